@@ -7,7 +7,6 @@ than about a millisecond. Format: https://github.com/libp2p/specs/blob/master/pe
 
 import hashlib
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 import nacl.bindings
@@ -16,6 +15,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_der_public_key
+from msgspec import Struct
 
 from dep2p.encoding.varint import encode_varint, read_varint
 from dep2p.errors import ProtocolError
@@ -41,8 +41,7 @@ Verify = Callable[[bytes, bytes], bool]
 """(signed bytes, signature) → whether the signature holds."""
 
 
-@dataclass(frozen=True, slots=True)
-class PublicKey:
+class PublicKey(Struct, frozen=True):
     """A peer's public key.
 
     ``encoded`` is the protobuf message ``PublicKey{Type, FileData}`` in its only encoding. ``verify`` says whether a

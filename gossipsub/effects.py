@@ -3,7 +3,6 @@
 The effects that are made for each message are structs: making a dataclass costs several times as much.
 """
 
-from dataclasses import dataclass
 from enum import IntEnum
 
 from msgspec import Struct
@@ -59,68 +58,59 @@ class PublishAccepted(Struct, gc=False):
     queued: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class PublishExpired:
+class PublishExpired(Struct, frozen=True):
     """A queued publish found no peer in time."""
 
     ref: int
     message: RpcMessage
 
 
-@dataclass(frozen=True, slots=True)
-class TopicMatched:
+class TopicMatched(Struct, frozen=True):
     """A pattern of this node matches this topic, which it has joined now. Messages follow."""
 
     topic: str
 
 
-@dataclass(frozen=True, slots=True)
-class TopicUnmatched:
+class TopicUnmatched(Struct, frozen=True):
     """The node has left a topic that it had joined for a pattern."""
 
     topic: str
 
 
-@dataclass(frozen=True, slots=True)
-class TopicsNotJoined:
+class TopicsNotJoined(Struct, frozen=True):
     """So many further topics match a pattern of this node and found no place."""
 
     count: int
 
 
-@dataclass(frozen=True, slots=True)
-class OpenStream:
+class OpenStream(Struct, frozen=True):
     """Open the outbound stream to a connected peer, then say `StreamUp` or `StreamDown`."""
 
     peer: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class ResetStream:
+class ResetStream(Struct, frozen=True):
     """Reset the peer's stream to us, which cannot be read any further."""
 
     peer: PeerId
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class HoldPeer:
+class HoldPeer(Struct, frozen=True):
     """Read nothing of the peer for so long: it sends more than its rate. A shell without back-pressure ignores it."""
 
     peer: PeerId
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class Disconnect:
+class Disconnect(Struct, frozen=True):
     """A hint that this peer is not worth its connection."""
 
     peer: PeerId
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Dial:
+class Dial(Struct, frozen=True):
     """A hint to connect: a direct peer that is away, or one named in a PRUNE (then ``info`` holds what was said).
 
     Check a signed record before using its addresses.

@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Literal
 
+from msgspec import Struct
+
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.gossipsub.scoring.params import TopicScoreParams
@@ -39,8 +41,7 @@ Validator = Callable[[PeerId, RpcMessage], Verdict]
 """An inline validator: pure and fast. When it raises, the message is ignored and the error logged."""
 
 
-@dataclass(frozen=True, slots=True)
-class PeerUp:
+class PeerUp(Struct, frozen=True):
     """A peer that speaks our protocol is connected. Nothing is sent to it before :class:`StreamUp`.
 
     ``identity`` is its peer id as multihash bytes; ``outbound`` whether we dialed; ``ips`` its addresses for P6.
@@ -53,23 +54,20 @@ class PeerUp:
     ips: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class PeerDown:
+class PeerDown(Struct, frozen=True):
     """The last connection to a peer is gone."""
 
     peer: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class StreamUp:
+class StreamUp(Struct, frozen=True):
     """Our outbound stream to a peer is open (again): it gets our subscriptions and grafts."""
 
     peer: PeerId
     protocol: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class StreamDown:
+class StreamDown(Struct, frozen=True):
     """Our outbound stream ended while the connection lives: the router asks for another, with growing pauses.
 
     Also said when opening it failed.
@@ -78,8 +76,7 @@ class StreamDown:
     peer: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class StreamAccepted:
+class StreamAccepted(Struct, frozen=True):
     """The peer opened a stream to us: what it said on an earlier one holds only if it says it again.
 
     ``says_hello``: this wire's nodes name all their topics on each new stream, also when there is none. Where that is
@@ -90,16 +87,14 @@ class StreamAccepted:
     says_hello: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class RpcReceived:
+class RpcReceived(Struct, frozen=True):
     """A decoded RPC from a peer."""
 
     peer: PeerId
     rpc: Rpc
 
 
-@dataclass(frozen=True, slots=True)
-class Malformed:
+class Malformed(Struct, frozen=True):
     """Bytes from a peer that are no RPC: it is punished (P7) and its stream is to be reset."""
 
     peer: PeerId
@@ -121,44 +116,38 @@ class Publish:
     headers: MessageHeaders = NO_HEADERS
 
 
-@dataclass(frozen=True, slots=True)
-class Join:
+class Join(Struct, frozen=True):
     """Join a topic. With ``deliver`` false the node only forwards (a relay)."""
 
     topic: str
     deliver: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class Leave:
+class Leave(Struct, frozen=True):
     """Leave a topic."""
 
     topic: str
 
 
-@dataclass(frozen=True, slots=True)
-class JoinMatching:
+class JoinMatching(Struct, frozen=True):
     """Join the topics that match a pattern, those of now and those to come."""
 
     pattern: str
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveMatching:
+class LeaveMatching(Struct, frozen=True):
     """End that."""
 
     pattern: str
 
 
-@dataclass(frozen=True, slots=True)
-class TopicAppeared:
+class TopicAppeared(Struct, frozen=True):
     """This node is about to publish to a topic: join it when a pattern of its own matches."""
 
     topic: str
 
 
-@dataclass(frozen=True, slots=True)
-class ConfigureTopic:
+class ConfigureTopic(Struct, frozen=True):
     """How messages of a topic are validated and scored, before or after joining it.
 
     ``inline`` runs in the router; ``external`` makes it emit `Validate` effects and wait for :class:`Validated`. The
@@ -171,40 +160,35 @@ class ConfigureTopic:
     score: TopicScoreParams | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Validated:
+class Validated(Struct, frozen=True):
     """The verdict on a `Validate` effect."""
 
     ticket: int
     verdict: Verdict
 
 
-@dataclass(frozen=True, slots=True)
-class SendDropped:
+class SendDropped(Struct, frozen=True):
     """A peer's outbound queue had no room for this part of a `Send`."""
 
     peer: PeerId
     rpc: Rpc
 
 
-@dataclass(frozen=True, slots=True)
-class SetAppScore:
+class SetAppScore(Struct, frozen=True):
     """The app's own opinion of a peer (P5)."""
 
     peer: PeerId
     value: float
 
 
-@dataclass(frozen=True, slots=True)
-class SetDirect:
+class SetDirect(Struct, frozen=True):
     """Make a peer direct: always sent to, never in a mesh, never scored down. Or end that."""
 
     peer: PeerId
     direct: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class SetBlacklist:
+class SetBlacklist(Struct, frozen=True):
     """Take nothing from a peer, neither as neighbour nor as author (``identity``: multihash bytes). Or end that."""
 
     peer: PeerId

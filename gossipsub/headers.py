@@ -5,9 +5,10 @@ bits, booleans, and flat lists of these.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.arguments import WrongTypeError
 from dep2p.encoding.cbor import ARRAY, BYTES, MAP, TEXT, UINT, CborReader, encode_bytes, encode_text, head
@@ -41,8 +42,7 @@ class OwnHeader(IntEnum):
     """Unsigned, with REPLY_TOKEN: how long the author waits, from its publish on."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReplyWanted:
+class ReplyWanted(Struct, frozen=True):
     """The author of a message waits for answers."""
 
     token: bytes

@@ -1,7 +1,5 @@
 """The messages between routers, free of any encoding. Ids, authors and keys are bytes everywhere."""
 
-from dataclasses import dataclass
-
 from msgspec import Struct
 
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
@@ -45,32 +43,28 @@ class RpcMessage(Struct, gc=False):
         return self.id, self.author, self.seqno, self.topic, self.data, self.headers, signing
 
 
-@dataclass(frozen=True, slots=True)
-class SubscriptionChange:
+class SubscriptionChange(Struct, frozen=True):
     """A peer's subscription to a topic, or the end of it."""
 
     topic: str
     subscribe: bool
 
 
-@dataclass(frozen=True, slots=True)
-class IHave:
+class IHave(Struct, frozen=True):
     """Announces ids of messages that the sender can give in a topic."""
 
     topic: str
     ids: tuple[bytes, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class PeerInfo:
+class PeerInfo(Struct, frozen=True):
     """A peer named in a PRUNE: multihash bytes, and its signed record when known."""
 
     peer: bytes
     record: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
-class Prune:
+class Prune(Struct, frozen=True):
     """The end of a mesh link. ``backoff_s`` in whole seconds; 0 means that the peer gave none."""
 
     topic: str

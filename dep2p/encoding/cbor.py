@@ -3,8 +3,9 @@
 Strict reading gives every value one encoding only, so a signature over bytes is a signature over the value.
 """
 
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 
@@ -45,8 +46,7 @@ def encode_text(value: str) -> bytes:
     return head(TEXT, len(raw)) + raw
 
 
-@dataclass(frozen=True, slots=True)
-class Bounds:
+class Bounds(Struct, frozen=True):
     """Limits of `item_end`: how deep arrays and maps nest, how many entries each has, whether floats may occur."""
 
     depth_max: int

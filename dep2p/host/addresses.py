@@ -2,12 +2,12 @@
 it cannot."""
 
 import socket
-from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_address
 from typing import Literal
 
 import ifaddr
+from msgspec import Struct
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
@@ -19,8 +19,7 @@ ADDR_BYTES_MAX = 512
 """Bytes of an address at most: none in use is longer, and a longer text is dropped before it is parsed."""
 
 
-@dataclass(frozen=True, slots=True)
-class Address:
+class Address(Struct, frozen=True):
     """A parsed multiaddr without its last ``/p2p/…``."""
 
     text: str

@@ -2,10 +2,10 @@
 `dep2p.testing.memory` implements it in memory for tests under a virtual clock."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final, Literal, Protocol
 
 import trio
+from msgspec import Struct
 
 from dep2p.host.resources.ledger import ConnectionResources
 from dep2p.host.resources.turns import Turns
@@ -21,8 +21,7 @@ EndCallback = Callable[[BaseException | None], None]
 """Called once when no more bytes will come: None for the peer's half-close, else a StreamClosedError."""
 
 
-@dataclass(frozen=True, slots=True)
-class CircuitUse:
+class CircuitUse(Struct, frozen=True):
     """The relay of a connection, and what it still carries.
 
     ``is_limited``: it carries little, or not for long. ``data_left_bytes``: bytes in the direction that has carried
@@ -206,15 +205,13 @@ StreamHandler = Callable[[ByteStream], Awaitable[None]]
 """Runs in a task of its own; an exception is logged and counted and resets that stream, nothing else."""
 
 
-@dataclass(frozen=True, slots=True)
-class PeerConnected:
+class PeerConnected(Struct, frozen=True):
     """A connection became usable."""
 
     connection: Connection
 
 
-@dataclass(frozen=True, slots=True)
-class PeerDisconnected:
+class PeerDisconnected(Struct, frozen=True):
     """A connection ended. ``last`` tells whether it was the peer's last one."""
 
     connection: Connection
@@ -226,8 +223,7 @@ LIVENESS_LOST: Final = "liveness"
 """The ``reason`` of `PeerDisconnected` when the multiplexer's probes had no answer, and nothing else came."""
 
 
-@dataclass(frozen=True, slots=True)
-class PeerDiscovered:
+class PeerDiscovered(Struct, frozen=True):
     """A discovery source named addresses of a peer."""
 
     peer: PeerId
@@ -235,23 +231,20 @@ class PeerDiscovered:
     source: str
 
 
-@dataclass(frozen=True, slots=True)
-class ConnectionPreferred:
+class ConnectionPreferred(Struct, frozen=True):
     """An older one of several connections to a peer is to be used from now on: the newer ones have ended, or both
     sides have chosen it. A new connection is preferred from its `PeerConnected` on."""
 
     connection: Connection
 
 
-@dataclass(frozen=True, slots=True)
-class NetworkChanged:
+class NetworkChanged(Struct, frozen=True):
     """This machine's addresses or routes have changed, or it has slept; ``what``, in words."""
 
     what: str
 
 
-@dataclass(frozen=True, slots=True)
-class ListenAddrsChanged:
+class ListenAddrsChanged(Struct, frozen=True):
     """The host has gained or lost an address at a relay, or one that members have verified."""
 
 

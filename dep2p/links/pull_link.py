@@ -2,10 +2,10 @@
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from dep2p.errors import (
     Dep2pError,
@@ -93,8 +93,7 @@ class PulledOutput(LinkOutput):
                 self._on_low()
 
 
-@dataclass(frozen=True, slots=True)
-class LinkCalls:
+class LinkCalls(Struct, frozen=True):
     """Callbacks of the user of a `SessionLink`."""
 
     collect: Callable[[int], list[bytes]]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import trio
+from msgspec import Struct
 
 from dep2p.concurrency.wait_queue import WaitQueue
 from dep2p.errors import ErrorCode, HandlerError, StreamClosedError
@@ -45,8 +46,7 @@ NotifyHandler = Callable[[Notification], Awaitable[None]]
 StreamHandler = Callable[["MessageStream"], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class RequestEntry:
+class RequestEntry(Struct, frozen=True, eq=False):
     """A handler of requests."""
 
     name: str

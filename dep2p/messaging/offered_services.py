@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from time import time
 
 import trio
+from msgspec import Struct
 
 from dep2p.arguments import WrongTypeError, check_text
 from dep2p.messaging.handlers import HandlerGoneError, Registry, RequestHandler
@@ -47,8 +48,7 @@ def offered_service(name: str, options: ServiceOptions) -> OfferedService | None
     return OfferedService(offer, dict(metadata))
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class ServiceHandler:
+class ServiceHandler(Struct, frozen=True, eq=False):
     """One handler of a service."""
 
     fn: RequestHandler

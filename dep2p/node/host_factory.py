@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
+
+from msgspec import Struct
 
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
@@ -12,8 +13,7 @@ from dep2p.limits import Limits
 from dep2p.protocols.relay.duties import RelayMode
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class NetworkOptions:
+class NetworkOptions(Struct, frozen=True, kw_only=True):
     """How a node is reached and finds peers; see `Node.open`."""
 
     listen: Sequence[str]

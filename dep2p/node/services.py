@@ -2,11 +2,11 @@
 
 import random
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
 import trio
+from msgspec import Struct
 
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
@@ -60,8 +60,7 @@ class RealmService(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class RealmParts:
+class RealmParts(Struct, frozen=True):
     """The parts of a realm that its services are made from."""
 
     realm: Realm
@@ -70,8 +69,7 @@ class RealmParts:
     pubsub: PubSub
 
 
-@dataclass(frozen=True, slots=True)
-class RealmServices:
+class RealmServices(Struct, frozen=True):
     """The services of one joined realm; the name of each field is the prefix of its counters."""
 
     delivery: ReliableDelivery

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 import trio
+from msgspec import Struct
 
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.delivery.trace_events import TracedStatuses
@@ -47,8 +48,7 @@ class Traceable(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class TraceSources:
+class TraceSources(Struct, frozen=True):
     """The sources of a trace. Each is called anew: realms come and go."""
 
     pubsubs: Callable[[], Iterable[PubSub]]

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 import trio
+from msgspec import Struct
 
 from dep2p.errors import Dep2pError, ErrorCode, ProtocolNotSupportedError, StreamClosedError
 from dep2p.gossipsub.events import Event, PeerDown, PeerUp, StreamAccepted, StreamDown, StreamUp, Version
@@ -62,8 +63,7 @@ class LinksOwner(Protocol):
     def space_found(self) -> None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class PeerTurns:
+class PeerTurns(Struct, frozen=True):
     """Turns of a network's peers. ``line``: the one in which all peers wait for their turn; None: each in its own."""
 
     fairness: Fairness

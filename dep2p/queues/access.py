@@ -1,12 +1,11 @@
 """Access to the queues of a realm: which peers may do which operations."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from typing import Final, cast
 
-from msgspec import UNSET, convert
+from msgspec import UNSET, Struct, convert
 
 from dep2p.errors import QueueAccessError
 from dep2p.protocols.queues.admin import AccessChange, QueueAccess
@@ -65,8 +64,7 @@ def require_host(members: MemberRights, broker: PeerId, name: str) -> None:
         raise QueueAccessError(denial_text(f"the broker {broker}", RightKind.QUEUE_HOST, queue))
 
 
-@dataclass(frozen=True, slots=True)
-class Access:
+class Access(Struct, frozen=True):
     """The peers that have each right on one queue."""
 
     publish: Who = "members"

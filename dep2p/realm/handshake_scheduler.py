@@ -7,10 +7,10 @@ peer said, or after a back-off. Only a verdict ends that, which the peer itself 
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final, Protocol
 
 import trio
+from msgspec import Struct
 
 from dep2p.errors import (
     Dep2pError,
@@ -57,8 +57,7 @@ was joined, or while too many were waiting, or that could not be reached at that
 _logger = logging.getLogger("dep2p.realm")
 
 
-@dataclass(frozen=True, slots=True)
-class HandshakeRefusal:
+class HandshakeRefusal(Struct, frozen=True):
     """A handshake that does not succeed for now: with whom, why, and when it is tried again (by the clock of trio)."""
 
     peer: PeerId

@@ -6,11 +6,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, TypeVar
 
 import trio
+from msgspec import Struct
 
 from dep2p.errors import (
     Dep2pError,
@@ -104,8 +105,7 @@ _logger = logging.getLogger("dep2p.realm")
 _T = TypeVar("_T")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MembershipOptions:
+class MembershipOptions(Struct, frozen=True, kw_only=True):
     """Options of a membership.
 
     ``records_path``: where the member table is kept between runs, with the ledger beside it; None for nowhere.

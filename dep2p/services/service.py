@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from dep2p.arguments import as_bytes
 from dep2p.errors import (
@@ -81,8 +82,7 @@ def failure_of(error: Dep2pError) -> Failure | None:
             return None
 
 
-@dataclass(frozen=True, slots=True)
-class AnyCall:
+class AnyCall(Struct, frozen=True):
     """A request to any member."""
 
     name: str
@@ -109,8 +109,7 @@ class AnyCall:
         return f"{self.name!r}" + (f" with {', '.join(said)}" if said else "")
 
 
-@dataclass(frozen=True, slots=True)
-class AnyAnswer:
+class AnyAnswer(Struct, frozen=True):
     """The answer of the member that was chosen."""
 
     peer: PeerId
@@ -326,8 +325,7 @@ class MemberServices:
         return ServiceNotFoundError(text)
 
 
-@dataclass(frozen=True, slots=True)
-class _FailedTry:
+class _FailedTry(Struct, frozen=True):
     peer: PeerId
     failure: Failure
     error: Dep2pError

@@ -6,11 +6,11 @@ import itertools
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
 from inspect import CORO_CLOSED, getcoroutinestate
 from typing import Final
 
 import trio
+from msgspec import Struct
 from outcome import Error, Value
 
 from dep2p.arguments import as_bytes
@@ -124,8 +124,7 @@ _TRIED_AGAIN: Final = (StreamClosedError, RequestTimeoutError)
 """Errors that may heal by themselves while a session is opened for the first time."""
 
 
-@dataclass(frozen=True, slots=True)
-class SessionContext:
+class SessionContext(Struct, frozen=True):
     """The context that the opened sessions of one realm share."""
 
     gate: RealmGate

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
 from typing import Final, Literal
 
 import trio
+from msgspec import Struct
 
 from dep2p.arguments import as_bytes
 from dep2p.concurrency.deadline_heap import DueTimes
@@ -41,8 +41,7 @@ SessionHandler = Callable[["Session"], Awaitable[None]]
 SessionRequestHandler = Callable[["SessionRequest"], Awaitable[bytes]]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class SessionEntry:
+class SessionEntry(Struct, frozen=True, eq=False):
     """The handlers and options for sessions of one name."""
 
     name: str

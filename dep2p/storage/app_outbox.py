@@ -18,11 +18,10 @@ import sqlite3
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, Unpack
 
-from msgspec import convert
+from msgspec import Struct, convert
 
 from dep2p.arguments import as_bytes
 from dep2p.errors import (
@@ -169,8 +168,7 @@ def _checked(table: str) -> str:
     return table
 
 
-@dataclass(frozen=True, slots=True)
-class RelayBatch:
+class RelayBatch(Struct, frozen=True):
     """Messages of one queue that a relay publishes together."""
 
     number: int
@@ -400,8 +398,7 @@ class NumberedBroker(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class OutboxWork:
+class OutboxWork(Struct, frozen=True):
     """The steps of a relay at its database, `OutboxDatabase`, each in a thread."""
 
     publisher: Callable[[], bytes]

@@ -1,13 +1,13 @@
 """The interface between the router and a wire, and the caps that both codecs put on a decoded RPC."""
 
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 from dep2p.gossipsub.rpc import Rpc, RpcMessage
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DecodeLimits:
+class DecodeLimits(Struct, frozen=True, kw_only=True):
     """More of anything is a protocol error: one RPC must not cost more than its size suggests."""
 
     subscriptions_max: int = 5_000

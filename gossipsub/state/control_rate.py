@@ -5,8 +5,9 @@ no more than the rate, and the flooder, which cannot send, little more. Dropping
 dropped, and a reset a new connection of the same flooder.
 """
 
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 CONTROL_ITEMS_PER_S: Final = 256.0
 """Subscriptions, grafts and prunes taken from one neighbour in a second, averaged: all its topics, each second."""
@@ -21,8 +22,7 @@ CONTROL_FLOOD_S: Final = 10.0
 announced all its topics many times by then."""
 
 
-@dataclass(frozen=True, slots=True)
-class ControlTaken:
+class ControlTaken(Struct, frozen=True):
     """The fate of one RPC's items."""
 
     taken: int

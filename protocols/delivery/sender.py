@@ -7,7 +7,6 @@ timeout, and that the receiver has passed over: a message behind them is settled
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import ClassVar, Final, Generic, TypeVar
 
 import msgspec
@@ -24,8 +23,7 @@ TOO_OLD: Final = "it was not acknowledged within the age allowed"
 NOT_TAKEN: Final = "the receiver had it, and no program there took it within the age allowed"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeliveryPolicy:
+class DeliveryPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """The times of retries and of giving up (docs/spec/delivery.md). Times in seconds."""
 
     ack_timeout_s: float = 5.0

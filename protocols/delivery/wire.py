@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.errors import ProtocolError
 from dep2p.protocols.wire.frame import HEADER, HEADERS, VERSION, Frame, FrameType, encode_frame
 from dep2p.protocols.wire.headers import HeaderMap
@@ -44,8 +46,7 @@ def delivery_protocol(realm_id: str) -> str:
     return f"/dep2p/app/{realm_id}/delivery/1.0.0"
 
 
-@dataclass(frozen=True, slots=True)
-class Hello:
+class Hello(Struct, frozen=True):
     """The first frame of a link, and again whenever ``settled`` has moved far."""
 
     epoch: bytes

@@ -5,8 +5,9 @@ round trip meanwhile. Then B sends SYNC and dials half a round trip later, A dia
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.hole_punching.messages import HolePunch, MessageType
@@ -15,8 +16,7 @@ RTT_MAX_S: Final = 8.0
 """A slower peer is not synchronised with."""
 
 
-@dataclass(frozen=True, slots=True)
-class DialTogether:
+class DialTogether(Struct, frozen=True):
     """Dial ``addrs`` (multiaddrs in binary, not checked) after ``wait_s`` seconds."""
 
     addrs: tuple[bytes, ...]

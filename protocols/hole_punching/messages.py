@@ -3,9 +3,10 @@
 Each is a protobuf with a length prefix: a type, and the multiaddrs, in binary, at which others see the sender.
 """
 
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.encoding.protobuf import ProtoReader, encode_field
 from dep2p.encoding.varint import encode_varint
@@ -29,8 +30,7 @@ class MessageType(IntEnum):
     SYNC = 300
 
 
-@dataclass(frozen=True, slots=True)
-class HolePunch:
+class HolePunch(Struct, frozen=True):
     """One message. ``addrs``: multiaddrs in binary, those of the sender."""
 
     type: MessageType

@@ -1,8 +1,9 @@
 """The order of the tries to find a direct path beside one relayed connection. Pure."""
 
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import Rng
@@ -26,8 +27,7 @@ class TryKind(Enum):
     """Exchange addresses over the relay, and dial at the same time."""
 
 
-@dataclass(frozen=True, slots=True)
-class NextTry:
+class NextTry(Struct, frozen=True):
     """Wait ``wait_s`` seconds, then try."""
 
     kind: TryKind

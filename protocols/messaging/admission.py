@@ -1,8 +1,9 @@
 """Admission of work on this node: limits per peer, and per handler across peers. Pure."""
 
 from collections.abc import Hashable
-from dataclasses import dataclass
 from typing import Final, Generic, Literal, TypeVar
+
+from msgspec import Struct
 
 from dep2p.errors import ErrorCode
 from dep2p.limits import Limits
@@ -15,8 +16,7 @@ Job = TypeVar("Job", bound=Hashable)
 _NO_PEER: Final = PeerId("")
 
 
-@dataclass(frozen=True, slots=True)
-class Refusal:
+class Refusal(Struct, frozen=True):
     """The reason why inbound work is not taken; becomes an ERROR frame."""
 
     code: ErrorCode

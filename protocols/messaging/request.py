@@ -4,7 +4,6 @@ Both take batches of frames. A violation is not raised but kept in `violation`, 
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -140,8 +139,7 @@ class Requester(Generic[Token]):
         return tokens
 
 
-@dataclass(frozen=True, slots=True)
-class RequestPolicy:
+class RequestPolicy(msgspec.Struct, frozen=True):
     """A handler's rules for requests, as the answering side applies them."""
 
     rate_per_s: float = 0.0

@@ -6,8 +6,9 @@ CANCEL says that its sender reads no more items; ERROR aborts both ways. All fra
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Final, Literal
+
+from msgspec import Struct
 
 from dep2p.errors import (
     ErrorCode,
@@ -49,8 +50,7 @@ _ERROR: Final = int(FrameType.ERROR)
 _CANCEL: Final = int(FrameType.CANCEL)
 
 
-@dataclass(frozen=True, slots=True)
-class StreamOpened:
+class StreamOpened(Struct, frozen=True):
     """Effect, accepting side: the opener's REQUEST. Answer by `accept` or `refuse`."""
 
     name: str
@@ -58,30 +58,25 @@ class StreamOpened:
     headers: HeaderMap
 
 
-@dataclass(frozen=True, slots=True)
-class Accepted:
+class Accepted(Struct, frozen=True):
     """Effect, opening side: the other side takes the stream."""
 
 
-@dataclass(frozen=True, slots=True)
-class Item:
+class Item(Struct, frozen=True):
     """Effect: one whole item came."""
 
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
+class Ended(Struct, frozen=True):
     """Effect: the peer will send no more items."""
 
 
-@dataclass(frozen=True, slots=True)
-class Stopped:
+class Stopped(Struct, frozen=True):
     """Effect: the peer reads no more items of ours."""
 
 
-@dataclass(frozen=True, slots=True)
-class Aborted:
+class Aborted(Struct, frozen=True):
     """Effect: the stream is over, both ways. Send ``frame`` first unless it is empty; then close."""
 
     error: WireError

@@ -1,25 +1,24 @@
 """One clock beside those of members. Pure."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from statistics import median
 from typing import Final
+
+from msgspec import Struct
 
 CLOCK_OFF_S: Final = 2.0
 """Seconds from which on a clock is called wrong. Member records last days and tolerate minutes; what people compare
 across machines (logs, times of messages) does not."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClockOffset:
+class ClockOffset(Struct, frozen=True):
     """How far a member's clock is ahead of this machine's, and the most by which that can be wrong, in ms."""
 
     ahead_ms: float
     error_ms: float
 
 
-@dataclass(frozen=True, slots=True)
-class OwnClock:
+class OwnClock(Struct, frozen=True):
     """How far this machine's clock is ahead of the median of ``members`` clocks; below 0 it is behind."""
 
     members: int

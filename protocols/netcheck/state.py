@@ -2,21 +2,21 @@
 
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from dep2p.protocols.port_mapping.model import PortMappingReport
 from dep2p.protocols.reachability.model import ReachabilityReport
 from dep2p.types import PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class HeldReservation:
+class HeldReservation(Struct, frozen=True):
     """A reservation that the host holds at a relay. ``until_s``: its end, by ``trio.current_time()``."""
 
     relay: PeerId
     until_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class RelayService:
+class RelayService(Struct, frozen=True):
     """The work of the host as a relay. Bytes and refusals are counted since it started."""
 
     serves: bool

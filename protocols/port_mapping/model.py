@@ -1,10 +1,11 @@
 """The words for ports that a router passes on to this node. Pure."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv4Address
 from typing import Final, Literal
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope
@@ -26,8 +27,7 @@ class MappingProtocol(StrEnum):
     """UPnP Internet Gateway Device, versions 1 and 2."""
 
 
-@dataclass(frozen=True, slots=True)
-class InternalPort:
+class InternalPort(Struct, frozen=True):
     """A port that this node listens on. ``suffix``: what follows the port in its multiaddr: "", "/ws", "/quic-v1"."""
 
     transport: MappedTransport
@@ -39,16 +39,14 @@ class InternalPort:
         return f"/ip4/{host}/{self.transport}/{port}{self.suffix}"
 
 
-@dataclass(frozen=True, slots=True)
-class ExternalPort:
+class ExternalPort(Struct, frozen=True):
     """A router's address and port outside. ``host``: an IPv4 literal; "" while it is not known."""
 
     host: str
     port: int
 
 
-@dataclass(frozen=True, slots=True)
-class GrantedMapping:
+class GrantedMapping(Struct, frozen=True):
     """A router's answer: it passes ``external`` on for ``lifetime_s`` seconds.
 
     ``is_permanent``: the router knows no lifetimes; it is asked again after ``lifetime_s`` all the same.
@@ -59,8 +57,7 @@ class GrantedMapping:
     is_permanent: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class PortMapping:
+class PortMapping(Struct, frozen=True):
     """The state of one port.
 
     ``addr``: the multiaddr outside, without the peer id; "" while the router does not pass the port on. ``is_public``:
@@ -77,8 +74,7 @@ class PortMapping:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class PortMappingReport:
+class PortMappingReport(Struct, frozen=True):
     """The ports that a node's router passes on to it.
 
     ``state``: one sentence. ``gateway``: the router's address inside, "" for none. ``protocol``: the one that the

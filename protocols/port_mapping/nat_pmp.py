@@ -1,9 +1,10 @@
 """The messages of NAT-PMP (RFC 6886). Pure."""
 
 import struct
-from dataclasses import dataclass
 from ipaddress import IPv4Address
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.port_mapping.model import InternalPort, checked_host
@@ -22,8 +23,7 @@ _REASONS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class NatPmpAnswer:
+class NatPmpAnswer(Struct, frozen=True):
     """An answer. ``result`` 0 is success; ``epoch_s``: how long the router has its state."""
 
     result: int
@@ -35,15 +35,13 @@ class NatPmpAnswer:
         return "" if not self.result else _REASONS.get(self.result, f"the router answers with code {self.result}")
 
 
-@dataclass(frozen=True, slots=True)
-class NatPmpExternalHost(NatPmpAnswer):
+class NatPmpExternalHost(NatPmpAnswer, frozen=True):
     """The router's external address; "" in an answer that refuses."""
 
     host: str
 
 
-@dataclass(frozen=True, slots=True)
-class NatPmpMapping(NatPmpAnswer):
+class NatPmpMapping(NatPmpAnswer, frozen=True):
     """The answer about a port; the external port and the lifetime are 0 after a deletion and in a refusal."""
 
     opcode: int

@@ -3,9 +3,10 @@
 import hashlib
 import hmac
 import struct
-from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.port_mapping.model import ExternalPort, InternalPort, checked_host
@@ -41,8 +42,7 @@ _REASONS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class PcpMapping:
+class PcpMapping(Struct, frozen=True):
     """The part of an answer about one port. ``external``: None in an answer that refuses."""
 
     nonce: bytes
@@ -51,8 +51,7 @@ class PcpMapping:
     external: ExternalPort | None
 
 
-@dataclass(frozen=True, slots=True)
-class PcpAnswer:
+class PcpAnswer(Struct, frozen=True):
     """An answer. ``lifetime_s``: of the mapping, or of the refusal. ``epoch_s``: how long the router has its state."""
 
     result: int

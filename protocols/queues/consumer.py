@@ -2,7 +2,6 @@
 
 import heapq
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 from msgspec import Struct
@@ -32,8 +31,7 @@ class ChannelDelivery(Struct, frozen=True, gc=False):
     """The epoch of the lock in an exclusive channel: results carry it."""
 
 
-@dataclass(frozen=True, slots=True)
-class ConsumerWindow:
+class ConsumerWindow(Struct, frozen=True):
     """The most that a consumer holds, and for how long."""
 
     max_in_flight: int

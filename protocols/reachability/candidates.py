@@ -1,8 +1,9 @@
 """The addresses of a node that may be reached from outside, and are worth a test. Pure."""
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope
 from dep2p.protocols.reachability.serving import is_testable
@@ -11,8 +12,7 @@ CANDIDATES_MAX: Final = 8
 """Addresses that are tested at most."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AddressSources:
+class AddressSources(Struct, frozen=True, kw_only=True):
     """The addresses that a node knows of itself, as multiaddrs without the peer id.
 
     ``listened``: its sockets. ``advertised``: those of its settings. ``mapped``: those at which its router passes

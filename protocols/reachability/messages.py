@@ -1,9 +1,10 @@
 """Messages of AutoNAT version 2: https://github.com/libp2p/specs/blob/master/autonat/autonat-v2.md. Pure."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, TypeVar
+
+from msgspec import Struct
 
 from dep2p.encoding.protobuf import VARINT, ProtoReader, encode_field, encode_fixed64, encode_uint
 from dep2p.errors import ProtocolError
@@ -45,16 +46,14 @@ class ResponseStatus(IntEnum):
     OK = 200
 
 
-@dataclass(frozen=True, slots=True)
-class DialRequest:
+class DialRequest(Struct, frozen=True):
     """Ask the server to dial the first of these binary multiaddrs that it can, and to bring ``nonce`` there."""
 
     addrs: tuple[bytes, ...]
     nonce: int
 
 
-@dataclass(frozen=True, slots=True)
-class DialResponse:
+class DialResponse(Struct, frozen=True):
     """The outcome. ``addr_index`` and ``dial_status`` mean something when ``status`` is OK."""
 
     status: ResponseStatus
@@ -62,16 +61,14 @@ class DialResponse:
     dial_status: DialStatus = DialStatus.UNUSED
 
 
-@dataclass(frozen=True, slots=True)
-class DialDataRequest:
+class DialDataRequest(Struct, frozen=True):
     """The server wants ``wanted_bytes`` of dial data before it dials another IP address than the asker's."""
 
     addr_index: int
     wanted_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class DialData:
+class DialData(Struct, frozen=True):
     """A part of the dial data, of ``data_bytes`` bytes. What the bytes are means nothing."""
 
     data_bytes: int

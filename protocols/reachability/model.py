@@ -1,7 +1,8 @@
 """The words for whether other nodes reach this one."""
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from msgspec import Struct
 
 
 class Reachability(StrEnum):
@@ -28,8 +29,7 @@ class NatKind(StrEnum):
     """One socket has another public port for each receiver (a "symmetric" NAT): hole punching seldom works."""
 
 
-@dataclass(frozen=True, slots=True)
-class TransportReachability:
+class TransportReachability(Struct, frozen=True):
     """How a node is reached over one transport that it listens on: ``tcp``, ``ws`` or ``quic``."""
 
     transport: str
@@ -37,8 +37,7 @@ class TransportReachability:
     nat: NatKind
 
 
-@dataclass(frozen=True, slots=True)
-class ReachabilityReport:
+class ReachabilityReport(Struct, frozen=True):
     """How a node is reached from outside.
 
     ``verified``: the public addresses, without the peer id, at which others have reached it. ``tested_at_s``: the time

@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from msgspec import Struct
+
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, dial_target
 from dep2p.protocols.reachability.model import NatKind
 from dep2p.types import PeerId
@@ -31,8 +33,7 @@ ADDRS_MAX: Final = 8
 """Addresses that are named at most."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observation:
+class Observation(Struct, frozen=True, kw_only=True):
     """How the peer of one connection sees this node.
 
     ``connection``: the connection's number. ``observer_addr``: the multiaddr at the peer's end. ``block``: the address

@@ -4,6 +4,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, dial_target
 from dep2p.protocols.reachability.observed import transport_of
 from dep2p.token_bucket import TokenBucket
@@ -15,8 +17,7 @@ DIAL_DATA_MAX_BYTES: Final = 100_000
 _BUCKETS_MAX: Final = 1_024
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DialBackRates:
+class DialBackRates(Struct, frozen=True, kw_only=True):
     """Rates of the requests that a server serves. A member may test its few addresses at once."""
 
     member_per_s: float = 0.1

@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.protocols.reachability.model import Reachability
 from dep2p.protocols.reachability.observed import ObservedTransport, transport_of
 from dep2p.types import PeerId
@@ -21,8 +23,7 @@ SILENT_RETEST_S: Final = 120.0
 """The same of a server that gave no answer which says something."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Test:
+class _Test(Struct, frozen=True):
     server: PeerId
     is_reached: bool | None
     """None: the server gave no answer that says anything."""

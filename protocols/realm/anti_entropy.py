@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.realm.messages import (
     Digest,
@@ -50,8 +52,7 @@ SUMMARY_DELAY_S: Final = 1.0
 """Seconds after records were pulled until neighbours are asked to compare: time to gather more."""
 
 
-@dataclass(frozen=True, slots=True)
-class SendFrames:
+class SendFrames(Struct, frozen=True):
     """Write these frames to a link's stream. Replies wait for the stream, gossip is dropped when it is full."""
 
     link: int

@@ -20,8 +20,9 @@ Pure: bytes and time come in as events, bytes and the verdict come out as effect
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.encoding.decoded import are_texts, is_array
 from dep2p.errors import (
@@ -72,37 +73,32 @@ class HandshakeEndedError(ProtocolError):
     """The peer has closed the stream before the verdict, as it does when its own deadline passes on a slow link."""
 
 
-@dataclass(frozen=True, slots=True)
-class HandshakeBytes:
+class HandshakeBytes(Struct, frozen=True):
     """Bytes arrived on the handshake's stream."""
 
     data: bytes | memoryview
 
 
-@dataclass(frozen=True, slots=True)
-class HandshakeStreamEnded:
+class HandshakeStreamEnded(Struct, frozen=True):
     """No more bytes will come. ``is_lost``: the connection has ended or the peer has reset the stream."""
 
     is_lost: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class SendBytes:
+class SendBytes(Struct, frozen=True):
     """Write these bytes to the stream."""
 
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class PeerAuthenticated:
+class PeerAuthenticated(Struct, frozen=True):
     """The peer holds the realm's secret. Always the last effect."""
 
     realm_id: RealmId
     features: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class HandshakeFailed:
+class HandshakeFailed(Struct, frozen=True):
     """The handshake is over without a proof. Always the last effect.
 
     ``by_peer`` tells whether the peer's bytes are to blame (false for a timeout, an end of stream, or its ERROR).
@@ -132,8 +128,7 @@ def _is_feature(value: object) -> bool:
     return isinstance(value, str) and 0 < len(value) <= FEATURE_BYTES_MAX and value.isascii() and value.isprintable()
 
 
-@dataclass(frozen=True, slots=True)
-class HandshakeChannel:
+class HandshakeChannel(Struct, frozen=True):
     """The connection under a handshake, as the transport authenticated it: both ends, and 32 bytes of channel binding.
 
     Raises ``ValueError`` for equal ids and for a binding of another length.
@@ -333,8 +328,7 @@ class HandshakeInitiator(_Handshake):
         return handshake_proof(keys.auth_key, side, context)
 
 
-@dataclass(frozen=True, slots=True)
-class ResponderKeys:
+class ResponderKeys(Struct, frozen=True):
     """The realms that a responder recognises, and a decoy: keys of a random secret that no peer has."""
 
     realms: tuple[RealmKeys, ...]

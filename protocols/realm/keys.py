@@ -12,6 +12,7 @@ from typing import Final, Literal
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
+from msgspec import Struct
 
 from dep2p.types import RealmId
 
@@ -93,8 +94,7 @@ def stretch_passphrase(passphrase: str, name: str) -> bytes:
     return Scrypt(salt=salt, length=PSK_BYTES, n=SCRYPT_N, r=SCRYPT_R, p=SCRYPT_P).derive(secret)
 
 
-@dataclass(frozen=True, slots=True)
-class ProofContext:
+class ProofContext(Struct, frozen=True):
     """The subject of a proof: one channel between two identities, in one handshake.
 
     ``initiator`` and ``responder`` are peer ids as multihash bytes, and ``channel`` is the connection's channel

@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+from msgspec import Struct
+
 from dep2p.encoding.decoded import are_texts, is_array, is_array_of, is_map
 from dep2p.errors import ProtocolError
 from dep2p.identity import public_key_from_peer_id, verify
@@ -69,8 +71,7 @@ class MemberRecord:
     """The member's words about itself, for programs."""
 
 
-@dataclass(frozen=True, slots=True)
-class SealedRecord:
+class SealedRecord(Struct, frozen=True):
     """A record with the envelope that proves it."""
 
     record: MemberRecord

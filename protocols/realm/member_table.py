@@ -8,6 +8,8 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from msgspec import Struct
+
 from dep2p.errors import ProtocolError
 from dep2p.protocols.addresses.dialable import AddressScope, plausible_addrs
 from dep2p.protocols.realm.anti_entropy import MemberSync, SendFrames
@@ -55,52 +57,45 @@ class RealmMember:
         return self.statement.services
 
 
-@dataclass(frozen=True, slots=True)
-class ClockObserved:
+class ClockObserved(Struct, frozen=True):
     """The wall clock at `now`, Unix seconds. Due before anything else, and from time to time."""
 
     wall_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class AddrsChanged:
+class AddrsChanged(Struct, frozen=True):
     """This node listens on these addresses."""
 
     addrs: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class StatementChanged:
+class StatementChanged(Struct, frozen=True):
     """This node says this about itself from now on."""
 
     statement: MemberStatement
 
 
-@dataclass(frozen=True, slots=True)
-class RecordsLoaded:
+class RecordsLoaded(Struct, frozen=True):
     """Records of an earlier run, from disk; verified like any other."""
 
     records: tuple[StoredRecord, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class PeerVerified:
+class PeerVerified(Struct, frozen=True):
     """A peer proved itself on a connection."""
 
     connection: int
     peer: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class PeerUnverified:
+class PeerUnverified(Struct, frozen=True):
     """A connection ended on which the peer had proved itself, or it does not count any more."""
 
     connection: int
     peer: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class LinkOpened:
+class LinkOpened(Struct, frozen=True):
     """The members stream of a verified connection is open."""
 
     link: int
@@ -109,15 +104,13 @@ class LinkOpened:
     """How far the connection's addresses reach."""
 
 
-@dataclass(frozen=True, slots=True)
-class LinkClosed:
+class LinkClosed(Struct, frozen=True):
     """A members stream ended."""
 
     link: int
 
 
-@dataclass(frozen=True, slots=True)
-class MessageReceived:
+class MessageReceived(Struct, frozen=True):
     """A members message came in on a link."""
 
     link: int
@@ -126,8 +119,7 @@ class MessageReceived:
     """This is a part of a message, and more of it follows."""
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveRequested:
+class LeaveRequested(Struct, frozen=True):
     """This node leaves the realm."""
 
 
@@ -155,32 +147,28 @@ TableEvent = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class MemberChanged:
+class MemberChanged(Struct, frozen=True):
     """Tell subscribers that a member came, went or changed."""
 
     peer: PeerId
     kind: ChangeKind
 
 
-@dataclass(frozen=True, slots=True)
-class MembershipEnded:
+class MembershipEnded(Struct, frozen=True):
     """The peer left, was removed, or its record expired: its connections are not verified from now on."""
 
     peer: PeerId
     reason: EndReason
 
 
-@dataclass(frozen=True, slots=True)
-class CloseLink:
+class CloseLink(Struct, frozen=True):
     """The peer broke the protocol on this link."""
 
     link: int
     error: ProtocolError
 
 
-@dataclass(frozen=True, slots=True)
-class RetainPeer:
+class RetainPeer(Struct, frozen=True):
     """Stay connected to this member."""
 
     peer: PeerId
@@ -188,15 +176,13 @@ class RetainPeer:
     ttl_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class ReleasePeer:
+class ReleasePeer(Struct, frozen=True):
     """This node need not stay connected to the peer any more."""
 
     peer: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class ProbePeer:
+class ProbePeer(Struct, frozen=True):
     """Dial this peer once, at these addresses and no others, for a handshake: it never proved itself to this node."""
 
     peer: PeerId

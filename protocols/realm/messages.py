@@ -4,8 +4,9 @@ Each message is the payload of a GOSSIP frame: the CBOR array [kind, items].
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.encoding.decoded import is_array, is_array_of
 from dep2p.errors import ProtocolError
@@ -33,29 +34,25 @@ def members_protocol(realm_id: RealmId) -> str:
     return f"/dep2p/realm/{realm_id}/members/1.0.0"
 
 
-@dataclass(frozen=True, slots=True)
-class Records:
+class Records(Struct, frozen=True):
     """Envelopes of member records, not yet verified."""
 
     envelopes: tuple[bytes, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Digest:
+class Digest(Struct, frozen=True):
     """Names the records that the sender has: peers and sequence numbers; a part of all that it has."""
 
     entries: tuple[tuple[PeerId, int], ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Want:
+class Want(Struct, frozen=True):
     """Asks for the records of these peers."""
 
     peers: tuple[PeerId, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Summary:
+class Summary(Struct, frozen=True):
     """A sum over all that the sender has: equal sums mean that there is nothing to exchange."""
 
     digest: bytes

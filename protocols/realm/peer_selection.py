@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.protocols.addresses.dialable import DialTarget, dial_target
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import PeerId
@@ -37,8 +39,7 @@ TARGETS_MAX: Final = 1_024
 """Sockets whose failures are remembered; the least recent is forgotten."""
 
 
-@dataclass(frozen=True, slots=True)
-class Probe:
+class Probe(Struct, frozen=True):
     """Dial this peer once at these addresses."""
 
     peer: PeerId

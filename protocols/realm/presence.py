@@ -7,6 +7,8 @@ not reported until it has stayed the same for five minutes; then its state is re
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from msgspec import Struct
+
 from dep2p.types import PeerId
 
 GRACE_S: Final = 15.0
@@ -15,8 +17,7 @@ FLAP_WINDOW_S: Final = 60.0
 STABLE_S: Final = 300.0
 
 
-@dataclass(frozen=True, slots=True)
-class PresenceChanged:
+class PresenceChanged(Struct, frozen=True):
     """The event for subscribers."""
 
     peer: PeerId

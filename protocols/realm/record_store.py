@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
+from msgspec import Struct
+
 from dep2p.errors import ProtocolError
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.realm.keys import RealmKeys
@@ -39,8 +41,7 @@ a thousand members from its first neighbour, and a tenth of the largest realm fr
 Refusal = Literal["invalid", "times", "stale", "conflict", "owner_rate", "full", "introducer_full", "unlisted"]
 
 
-@dataclass(frozen=True, slots=True)
-class Applied:
+class Applied(Struct, frozen=True):
     """The record counts from now on."""
 
     sealed: SealedRecord
@@ -49,8 +50,7 @@ class Applied:
     """The unproved record that made room for it."""
 
 
-@dataclass(frozen=True, slots=True)
-class RecordSource:
+class RecordSource(Struct, frozen=True):
     """Where a record came from: the member at the other end of the link (None: from disk), and the link's scope."""
 
     introducer: PeerId | None = None
@@ -59,8 +59,7 @@ class RecordSource:
     """It is from this node's disk, where records have the MAC of the realm's first key."""
 
 
-@dataclass(frozen=True, slots=True)
-class StoredRecord:
+class StoredRecord(Struct, frozen=True):
     """A record with what this node knows of it, as it is kept between runs."""
 
     envelope: bytes
@@ -69,16 +68,14 @@ class StoredRecord:
     """The narrowest scope of the links that brought the member's records."""
 
 
-@dataclass(frozen=True, slots=True)
-class OwnRecordSeen:
+class OwnRecordSeen(Struct, frozen=True):
     """A member has a record that this node signed and that is ahead of the current one: it is of an earlier run, by
     another clock."""
 
     sealed: SealedRecord
 
 
-@dataclass(frozen=True, slots=True)
-class Refused:
+class Refused(Struct, frozen=True):
     """The record does not count. ``reason`` is a counter's name; only "invalid" is the sender's fault."""
 
     reason: Refusal
@@ -91,6 +88,9 @@ Outcome = Applied | OwnRecordSeen | Refused
 class _Bucket:
     tokens: float
     filled_at: float
+
+
+_NO_SOURCE: Final = RecordSource()
 
 
 class RecordStore:
@@ -239,7 +239,7 @@ class RecordStore:
         """Set this node's own record."""
         self._put(sealed)
 
-    def offer(self, envelope: bytes, now_ms: int, now: float, source: RecordSource = RecordSource()) -> Outcome:
+    def offer(self, envelope: bytes, now_ms: int, now: float, source: RecordSource = _NO_SOURCE) -> Outcome:
         """Take a record from anywhere: cheap checks first, the signature last."""
         owner = self._owners.get(envelope)
         if owner is not None:

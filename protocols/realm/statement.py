@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.encoding.decoded import is_array, is_array_of, is_map
 from dep2p.errors import ProtocolError
 
@@ -43,8 +45,7 @@ class ServiceOffer:
     """The form of requests and answers, by any text that callers compare as a whole, such as a hash."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class TopicGroup:
+class TopicGroup(Struct, frozen=True, order=True):
     """The subscriptions of many members to one topic of which one gets each message."""
 
     topic: str

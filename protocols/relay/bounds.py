@@ -1,6 +1,6 @@
 """Bounds of a relay, and the peer that asks it."""
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from dep2p.token_bucket import TokenBucket
 from dep2p.types import PeerId
@@ -8,8 +8,7 @@ from dep2p.types import PeerId
 _BUCKETS_MAX = 4_096
 
 
-@dataclass(frozen=True, slots=True)
-class RelayAsker:
+class RelayAsker(Struct, frozen=True):
     """A peer that asks a relay for something.
 
     ``block``: its address block, by which strangers share. ``is_member``: it has proved its membership of a realm of
@@ -21,8 +20,7 @@ class RelayAsker:
     is_member: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReservationBounds:
+class ReservationBounds(Struct, frozen=True, kw_only=True):
     """Bounds of the reservations of one relay.
 
     Of ``total_max`` reservations, strangers hold ``unproven_max`` at most, and ``per_block_max`` in one address block;
@@ -45,8 +43,7 @@ class ReservationBounds:
     renewals_burst: int = 4
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CircuitBounds:
+class CircuitBounds(Struct, frozen=True, kw_only=True):
     """Bounds of the circuits of one relay.
 
     As with reservations, the places above ``unproven_max``, and above ``unproven_per_target_max`` to one peer, are

@@ -1,8 +1,9 @@
 """The choice of the relays at which a node reserves, by latency and load."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.types import PeerId
 
@@ -16,8 +17,7 @@ _SWITCH_FACTOR: Final = 2.0
 """A relay has to be so many times better to replace one in use: each change makes a new member record."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RelayCandidate:
+class RelayCandidate(Struct, frozen=True, kw_only=True):
     """A connected peer that relays. ``load``: the share of its places that are taken, from 0 to 1."""
 
     peer: PeerId

@@ -1,8 +1,9 @@
 """Whether a node relays for others, and whether it needs relays itself (docs/decisions/0041-relays-by-default.md)."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Literal
+
+from msgspec import Struct
 
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope
 
@@ -12,8 +13,7 @@ client: always reserve, also at relays that are no members. server: always relay
 peers. All but off dial through relays."""
 
 
-@dataclass(frozen=True, slots=True)
-class RelayDuties:
+class RelayDuties(Struct, frozen=True):
     """The two sides of relaying, as one node has them at the moment."""
 
     serves: bool

@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Literal
 
+from msgspec import Struct
+
 from dep2p.protocols.relay.bounds import AskRates, RelayAsker, ReservationBounds
 from dep2p.token_bucket import TokenBucket
 from dep2p.types import PeerId
@@ -43,8 +45,7 @@ class Reservation:
         self.last_used_s = now_s
 
 
-@dataclass(frozen=True, slots=True)
-class ReservationGranted:
+class ReservationGranted(Struct, frozen=True):
     """The peer has its reservation. ``replaced``: the holder of one that gave way."""
 
     replaced: PeerId | None = None

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from msgspec import Struct
+
 from dep2p.types import PeerId, Rng
 
 Failure = Literal["absent", "unreachable", "busy", "silent", "lost"]
@@ -58,8 +60,7 @@ class _Standing:
         return self.passed_over >= PASSED_OVER_MAX and not self.in_flight
 
 
-@dataclass(frozen=True, slots=True)
-class MemberStanding:
+class MemberStanding(Struct, frozen=True):
     """The experience of this node with a member as the provider of one service."""
 
     in_flight: int

@@ -39,7 +39,8 @@ def as_json(value: Any) -> Any:
     if isinstance(value, list | tuple):
         items: list[Any] = [*value]
         return [as_json(each) for each in items]
-    names = getattr(value, "__dataclass_fields__", None) or getattr(value, "__slots__", None)
+    names = getattr(value, "__dataclass_fields__", None) or getattr(value, "__struct_fields__", None)
+    names = names or getattr(value, "__slots__", None)
     if names and not isinstance(value, str | int | float):
         return [as_json(getattr(value, name)) for name in names]
     return value

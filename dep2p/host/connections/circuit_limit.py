@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Final, Protocol, runtime_checkable
 
+from msgspec import Struct
+
 from dep2p.host.interface import CircuitUse
 from dep2p.types import PeerId
 
@@ -17,8 +19,7 @@ _SPENT_S: Final = 1.0
 """The clocks of both ends and of the relay started within this time."""
 
 
-@dataclass(frozen=True, slots=True)
-class CircuitLimit:
+class CircuitLimit(Struct, frozen=True):
     """Bytes in each direction, and seconds, that a relay carries on one circuit; 0 for no limit."""
 
     data_bytes: int

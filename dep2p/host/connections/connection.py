@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 
 import trio
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError, ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.connections.circuit_limit import CircuitMeter
@@ -44,8 +45,7 @@ class Upgraded:
     """The port that this host listens on, where it has dialed from that one; None where it has dialed from another."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConnectionContext:
+class ConnectionContext(Struct, frozen=True, kw_only=True):
     """The context that all connections of a host share.
 
     ``handlers``: the handlers of inbound streams, by protocol. ``on_end``: called once for each connection, with the

@@ -6,7 +6,6 @@ Rules: https://github.com/libp2p/specs/tree/master/identify and /ping.
 import logging
 import secrets
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
 import trio
@@ -16,6 +15,7 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify as IdentifyMessage
 from libp2p.peer.envelope import seal_record
 from libp2p.peer.id import ID
 from libp2p.peer.peer_record import PeerRecord
+from msgspec import Struct
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
@@ -52,8 +52,7 @@ _PUSHES_PER_S = 1.0
 _ADDR_TTL_S = 86_400.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OwnDescription:
+class OwnDescription(Struct, frozen=True, kw_only=True):
     """The description of this host: its key, its software, and its present addresses and protocols."""
 
     key_pair: KeyPair

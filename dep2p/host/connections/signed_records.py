@@ -4,9 +4,9 @@ Format: https://github.com/libp2p/specs/blob/master/RFC/0002-signed-envelopes.md
 py-libp2p's reader is not used: it takes RSA private keys, and does not compare the signer with the peer of the record.
 """
 
-from dataclasses import dataclass
 from typing import Final
 
+from msgspec import Struct
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
@@ -25,8 +25,7 @@ _DOMAIN: Final = b"libp2p-peer-record"
 _PAYLOAD_TYPE: Final = b"\x03\x01"
 
 
-@dataclass(frozen=True, slots=True)
-class SignedPeerRecord:
+class SignedPeerRecord(Struct, frozen=True):
     """A record whose signature holds.
 
     ``seq``: grows with each record of its peer. ``addrs``: multiaddrs as text; those that this host cannot use are left

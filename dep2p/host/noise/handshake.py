@@ -4,7 +4,6 @@ py-libp2p supplies the cryptographic state and our own signed payload. The peer'
 takes private keys and tests their primes, which costs seconds (docs/explanation/py-libp2p-traps.md).
 """
 
-from dataclasses import dataclass
 from typing import Protocol, cast
 
 from google.protobuf.message import DecodeError
@@ -13,6 +12,7 @@ from libp2p.crypto.serialization import deserialize_public_key
 from libp2p.peer.id import ID
 from libp2p.security.noise.patterns import PatternXX
 from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
+from msgspec import Struct
 
 from dep2p.errors import LocalProtocolError, ProtocolError
 from dep2p.host.noise.codec import KEY_BYTES
@@ -24,8 +24,7 @@ HANDSHAKE_BYTES_MAX = 8_192
 SIGNED_PREFIX = b"noise-libp2p-static-key:"
 
 
-@dataclass(frozen=True, slots=True)
-class HandshakeResult:
+class HandshakeResult(Struct, frozen=True):
     """The peer's identity, and the keys of both directions."""
 
     remote_peer: ID

@@ -1,8 +1,9 @@
 """A router that maps ports, whatever protocol it speaks."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 from dep2p.protocols.port_mapping.model import ExternalPort, GrantedMapping, InternalPort, MappingProtocol
 from dep2p.protocols.port_mapping.pcp import PCP_PORT
@@ -17,8 +18,7 @@ class MappingRefusedError(Exception):
     """The router answers that it does not map the port; the text says why."""
 
 
-@dataclass(frozen=True, slots=True)
-class Gateway:
+class Gateway(Struct, frozen=True):
     """The router of this machine's default route.
 
     ``host``: its IPv4 address inside. ``own_host``: the address of this machine in that network. ``is_on_link``:
@@ -33,8 +33,7 @@ class Gateway:
     search_port: int = SSDP_PORT
 
 
-@dataclass(frozen=True, slots=True)
-class RouterCheck:
+class RouterCheck(Struct, frozen=True):
     """A router's answer about itself.
 
     ``external_host``: its address outside, "" when it does not say. ``forgotten``: ports that it passes on no more.

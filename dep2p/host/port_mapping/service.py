@@ -2,10 +2,10 @@
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from dep2p.host.counters import Counters
 from dep2p.host.port_mapping.gateway import NoGatewayError
@@ -44,8 +44,7 @@ OpenMapper = Callable[[], Awaitable[PortMapper]]
 """Finds out whether the router speaks one protocol. Raises NoAnswerError."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MappedHost:
+class MappedHost(Struct, frozen=True, kw_only=True):
     """The host, as port mapping uses it.
 
     ``listened``: the multiaddrs that it listens on, wildcards expanded. ``find_gateway`` raises NoGatewayError.

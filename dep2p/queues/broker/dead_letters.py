@@ -1,8 +1,9 @@
 """Dead letters of the queues of this node: listed, given to their channel again, or deleted."""
 
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import QueueMessageNotFoundError, StoreError
 from dep2p.protocols.queues.channel import Channel
@@ -20,8 +21,7 @@ _REPLAY_BYTES: Final = 4_194_304
 PAGE_ITEMS: Final = 256
 
 
-@dataclass(frozen=True, slots=True)
-class DeadLetter:
+class DeadLetter(Struct, frozen=True):
     """A message that a channel has given up."""
 
     id: int

@@ -7,11 +7,11 @@ reach.
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
 import trio
+from msgspec import Struct
 
 from dep2p.concurrency.contained import run_contained
 from dep2p.errors import (
@@ -68,8 +68,7 @@ _BYTES_MAX: Final = 67_108_864
 OnPublished = Callable[[Sequence[tuple[int, int]], Dep2pError | None], None]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EngineBounds:
+class EngineBounds(Struct, frozen=True, kw_only=True):
     """Bounds of a queue engine. Above the bounds of pending messages and bytes, those of all queues that wait to become
     durable, publishers wait, and other members are refused."""
 

@@ -1,8 +1,9 @@
 """The parts of a queue engine that other parts use, as interfaces."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol, TypeVar
+
+from msgspec import Struct
 
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.message import NewMessage
@@ -80,8 +81,7 @@ class ShardPublisher(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class RealmReach:
+class RealmReach(Struct, frozen=True):
     """The parts of a joined realm that the engine's own work needs: schedules, and the copy of a shard."""
 
     distributed: Callable[[str], ShardPublisher]

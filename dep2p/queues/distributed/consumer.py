@@ -8,10 +8,10 @@ finishes its work there and leaves; the next one waits there already, and has th
 import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueConsumerClosedError, QueueNotFoundError
@@ -29,8 +29,7 @@ _CHECK_S: Final = 5.0
 """How often a shared channel's consumer asks for partitions that were added."""
 
 
-@dataclass(frozen=True, slots=True)
-class ShardAccess:
+class ShardAccess(Struct, frozen=True):
     """How a consumer finds the partitions of its queue."""
 
     open: Callable[[int, int], Awaitable[Consumer]]

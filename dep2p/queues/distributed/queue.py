@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 import trio
-from msgspec import UNSET
+from msgspec import UNSET, Struct
 
 from dep2p.concurrency.exception_groups import open_nursery_unwrapped
 from dep2p.errors import (
@@ -51,8 +51,7 @@ _NOWHERE: Final = (0, 0)
 _BACKOFF: Final = Backoff(first_s=0.05, max_s=1.0)
 
 
-@dataclass(frozen=True, slots=True)
-class QueueNodes:
+class QueueNodes(Struct, frozen=True):
     """Access of a distributed queue to its nodes."""
 
     controllers: Callable[[], Sequence[str]]

@@ -7,9 +7,10 @@ import os
 import shutil
 import tempfile
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.realm.ledger.entries import FieldReader, LedgerEntry, decode_entry
@@ -24,8 +25,7 @@ _BODY_AT: Final = len(_FORMAT) + 32
 _logger = logging.getLogger("dep2p.realm")
 
 
-@dataclass(frozen=True, slots=True)
-class StoredLedger:
+class StoredLedger(Struct, frozen=True):
     """The content of a ledger file."""
 
     entries: Sequence[LedgerEntry] = ()

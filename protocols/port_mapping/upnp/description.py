@@ -1,7 +1,8 @@
 """The description of a router: which service maps ports, and where it is called. Pure."""
 
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.port_mapping.upnp.search import RouterUrl, router_url
@@ -14,8 +15,7 @@ _SERVICE_TYPES: Final = tuple(
 """The best first."""
 
 
-@dataclass(frozen=True, slots=True)
-class MappingService:
+class MappingService(Struct, frozen=True):
     """A service of a router that maps ports, and where it is called."""
 
     service_type: str

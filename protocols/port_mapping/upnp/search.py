@@ -4,9 +4,10 @@ A router names the address of its description, and the description that of its c
 may answer a search. So a name counts only when it is on the router that the kernel sends through.
 """
 
-from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urljoin, urlsplit
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 
@@ -18,8 +19,7 @@ _HEADERS_MAX: Final = 64
 SEARCHED: Final = tuple(f"urn:schemas-upnp-org:device:InternetGatewayDevice:{version}" for version in (1, 2))
 
 
-@dataclass(frozen=True, slots=True)
-class RouterUrl:
+class RouterUrl(Struct, frozen=True):
     """An address on the router itself. ``path`` begins with a slash, and has the query."""
 
     host: str

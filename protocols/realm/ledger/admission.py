@@ -10,6 +10,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from dep2p.errors import GovernanceError, ProtocolError
 from dep2p.identity import Identity, verify
 from dep2p.protocols.realm.keys import RealmKeys
@@ -71,31 +73,27 @@ class RealmTime(NamedTuple):
     now_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class SendLedger:
+class SendLedger(Struct, frozen=True):
     """Write the message to the link."""
 
     link: int
     message: LedgerMessage
 
 
-@dataclass(frozen=True, slots=True)
-class LinkJudged:
+class LinkJudged(Struct, frozen=True):
     """A verdict on the link has changed: ask `RealmAdmission.is_admitted` and `RealmAdmission.refusal`."""
 
     link: int
 
 
-@dataclass(frozen=True, slots=True)
-class LinkBroken:
+class LinkBroken(Struct, frozen=True):
     """The peer broke the protocol: end the link."""
 
     link: int
     error: ProtocolError
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerChanged:
+class LedgerChanged(Struct, frozen=True):
     """Members, rights or keys have changed. ``is_own``: this node has signed; store that before any peer sees it."""
 
     is_own: bool

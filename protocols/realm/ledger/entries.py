@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.encoding.decoded import is_array
 from dep2p.errors import ProtocolError
 from dep2p.identity import Identity, peer_id_from_public_key, public_key_from_peer_id, verify
@@ -37,8 +39,7 @@ _ITEMS_MAX: Final = 64
 _CHARTER, _CERTIFICATE, _REMOVAL, _INVITATION, _WITHDRAWAL, _CLAIM, _EPOCH, _ENVELOPES = range(1, 9)
 
 
-@dataclass(frozen=True, slots=True)
-class MemberGrant:
+class MemberGrant(Struct, frozen=True):
     """The name, role and rights that a certificate or an invitation gives."""
 
     name: str
@@ -73,8 +74,7 @@ class MemberCertificate:
     """When the peer was an admin and is none now: ids of its entries that stay valid."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberRemoval:
+class MemberRemoval(Struct, frozen=True):
     """The statement that a peer is no member, whatever certificate it has or gets."""
 
     peer: PeerId
@@ -85,8 +85,7 @@ class MemberRemoval:
     """Ids of the peer's own entries that stay valid. Times would not do: a thief can write any time."""
 
 
-@dataclass(frozen=True, slots=True)
-class Invitation:
+class Invitation(Struct, frozen=True):
     """The public half of an invite: the holder of the private ``key`` may join."""
 
     key: PeerId
@@ -96,22 +95,19 @@ class Invitation:
     is_bearer: bool
 
 
-@dataclass(frozen=True, slots=True)
-class InviteWithdrawal:
+class InviteWithdrawal(Struct, frozen=True):
     """The end of an invitation."""
 
     key: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class InviteClaim:
+class InviteClaim(Struct, frozen=True):
     """The request of a peer to join, signed by the key of an invitation."""
 
     peer: PeerId
 
 
-@dataclass(frozen=True, slots=True)
-class RealmEpoch:
+class RealmEpoch(Struct, frozen=True):
     """The statement that a new key is in use."""
 
     number: int

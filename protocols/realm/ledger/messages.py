@@ -1,8 +1,9 @@
 """The messages of a ledger stream (docs/spec/realm.md §11). Pure."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.realm.ledger.entries import (
@@ -37,76 +38,65 @@ def ledger_protocol(realm_id: RealmId) -> str:
     return f"/dep2p/realm/ledger-{realm_id}/2.0.0"
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerSummary:
+class LedgerSummary(Struct, frozen=True):
     """The digest of the sender's entries."""
 
     digest: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerHave:
+class LedgerHave(Struct, frozen=True):
     """The ids of the sender's entries: it asks for all others."""
 
     ids: tuple[bytes, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerEntries:
+class LedgerEntries(Struct, frozen=True):
     """Encoded entries, in the order of the sender's ledger."""
 
     entries: tuple[bytes, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerDone:
+class LedgerDone(Struct, frozen=True):
     """The end of the answer to a `LedgerHave`."""
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerClaim:
+class LedgerClaim(Struct, frozen=True):
     """The sender's encoded claim on an invitation."""
 
     entry: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerWantKeys:
+class LedgerWantKeys(Struct, frozen=True):
     """The ids of all epoch keys that the sender lacks."""
 
     ids: tuple[bytes, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerKeys:
+class LedgerKeys(Struct, frozen=True):
     """Epoch keys, each at the receiver's level or below."""
 
     keys: tuple[EpochKey, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerVerdict:
+class LedgerVerdict(Struct, frozen=True):
     """The reason why the sender does not admit the receiver; "" admits it. It holds until the next one."""
 
     refusal: str
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerChallenge:
+class LedgerChallenge(Struct, frozen=True):
     """The sender was away: it asks the receiver to bring vouchers of other members."""
 
     nonce: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerWantVoucher:
+class LedgerWantVoucher(Struct, frozen=True):
     """The sender was challenged, and asks for the receiver's voucher."""
 
     nonce: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class LedgerVoucher:
+class LedgerVoucher(Struct, frozen=True):
     """The signed word of a member that the challenged peer is a member by its ledger."""
 
     nonce: bytes

@@ -7,8 +7,9 @@ when a signer loses its power, its entries are void, except those that the one w
 
 import hashlib
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Final, Literal
+
+from msgspec import Struct
 
 from dep2p.protocols.realm.ledger.entries import (
     Charter,
@@ -40,8 +41,7 @@ EntryOutcome = Literal["added", "known", "unentitled", "number", "full", "forged
 InviteState = Literal["open", "used", "expired", "withdrawn"]
 
 
-@dataclass(frozen=True, slots=True)
-class ListedMember:
+class ListedMember(Struct, frozen=True):
     """A peer that has a certificate, or a claim on a bearer invite, and is not removed. Times are Unix milliseconds."""
 
     grant: MemberGrant

@@ -5,8 +5,9 @@ their own, or by a fresh signature that the peer fetches from them.
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.protocols.realm.keys import length_prefixed
 from dep2p.protocols.realm.ledger.entries import key_bytes
@@ -20,8 +21,7 @@ INTERRUPTION_S: Final = 60.0
 """Seconds without a member that count as an interruption, and not as an absence."""
 
 
-@dataclass(frozen=True, slots=True)
-class WitnessRule:
+class WitnessRule(Struct, frozen=True):
     """How many members a returning node must hear, and after how many seconds it does with fewer."""
 
     count: int = 2

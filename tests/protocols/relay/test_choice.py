@@ -1,8 +1,7 @@
 """The choice of relays."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from dep2p.protocols.relay.choice import RelayCandidate, choose_relays
 from dep2p.types import PeerId

@@ -5,10 +5,10 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import trio
+from msgspec import Struct
 from starlette.types import Receive, Scope, Send
 
 from dep2p.control_api.encoding import encode_headers, encode_line
@@ -34,8 +34,7 @@ _WITHOUT_TIMEOUT_S: Final = 1e9
 """Seconds for which a message of a queue without timeouts belongs to its consumer: JSON has no infinity."""
 
 
-@dataclass(frozen=True, slots=True)
-class Consuming:
+class Consuming(Struct, frozen=True):
     """The consumer that a control client asks for."""
 
     queues: Queues

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TypedDict
 
 import trio
-from msgspec import UNSET, structs
+from msgspec import UNSET, Struct, structs
 from starlette.types import Receive, Scope, Send
 
 from dep2p.control_api.encoding import encode_headers, encode_line
@@ -25,8 +25,7 @@ from dep2p.types import RealmId
 _BATCH_BYTES = 262_144
 
 
-@dataclass(frozen=True, slots=True)
-class Reading:
+class Reading(Struct, frozen=True):
     """The request of one subscriber."""
 
     topic: str

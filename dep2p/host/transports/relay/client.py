@@ -18,6 +18,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
     HopMessage,
     StopMessage,
 )
+from msgspec import Struct
 from multiaddr import Multiaddr
 
 from dep2p.errors import Dep2pError, ProtocolError, RequestTimeoutError
@@ -93,8 +94,7 @@ class _Relay:
     """Its addresses at the last try: a new one is worth a new grant, which names it."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReserveOptions:
+class ReserveOptions(Struct, frozen=True, kw_only=True):
     """How a client reserves.
 
     ``public_members_only``: use only members that are connected over the internet. ``on_change``: called when
