@@ -7,6 +7,7 @@ import typer
 
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
+from dep2p.concurrency.imports import lasting_objects
 
 AddrsOption = list[str] | None
 
@@ -61,7 +62,8 @@ def daemon(
     flags |= {key: value for key, value in given.items() if value is not None}
     config = run.config(flags, config_file)
 
-    from dep2p.daemon.process import run_daemon
+    with lasting_objects():
+        from dep2p.daemon.process import run_daemon
 
     return run_daemon(config)
 

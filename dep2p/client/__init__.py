@@ -1,15 +1,13 @@
 """A client of a running daemon, for asyncio and trio programs alike."""
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from dep2p.client.client import Client
 from dep2p.client.delivery import ClientOutbox, ClientReceipt, ClientTopicPublish
 from dep2p.client.gathers import ClientGathering
 from dep2p.client.governance import ClientGovernance
 from dep2p.client.models import Event, FeedInterrupted, FeedResumed
-from dep2p.client.queues.consumer import ClientMessages, ClientQueueMessage
-from dep2p.client.queues.producer import ClientPendingSend, ClientProducer
-from dep2p.client.queues.push_consumer import ClientPushConsumer, ClientPushedMessage
-from dep2p.client.queues.queues import ClientQueueHandle, ClientQueues, ClientSimpleConsumer
-from dep2p.client.queues.relay import ClientOutboxRelay
 from dep2p.client.reconnection.outages import ReconnectOptions
 from dep2p.client.rights import ClientBlockList
 from dep2p.client.sessions.served import ClientServedSession, ClientSessionRequest
@@ -22,7 +20,6 @@ from dep2p.control_api.errors import ControlError, DaemonUnreachableError, FeedE
 from dep2p.control_api.governance import AuthoritySummary, CertifiedMember, InviteSummary, LedgerReport, RemovedMember
 from dep2p.control_api.monitor import MonitorQuery, MonitorView
 from dep2p.control_api.network import NetworkReport, NetworkSummary
-from dep2p.control_api.queues import BackupSummary, PublishedMessage, QueuedMany
 from dep2p.control_api.replies import (
     Configuration,
     ConnectedPeer,
@@ -122,31 +119,39 @@ from dep2p.gossipsub.topic_types import (
 from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
 from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
 from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
-from dep2p.protocols.queues.admin import (
-    ChannelConsumers,
-    ChannelLocks,
-    DeadLetterInfo,
-    MessageInfo,
-    PendingDeletion,
-    QueueExpanded,
-    QueueInfo,
-    QueueRoute,
-    QueueSummary,
-    ReceivedMessage,
-)
-from dep2p.protocols.queues.clients.settings import ConsumerOptions, ProducerOptions
-from dep2p.protocols.queues.flow.limits import ChannelLimits, QueueLimits
-from dep2p.protocols.queues.flow.schedule import Timing
-from dep2p.protocols.queues.operations.schedules import ScheduleInfo
-from dep2p.protocols.queues.operations.stats import ChannelLatency, ChannelStats
-from dep2p.protocols.queues.options import ConsumeOptions, MessageOptions, QueueOptions
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.realm.member_update import MemberUpdate
 from dep2p.protocols.realm.statement import ServiceOffer
 from dep2p.protocols.services.options import AnyOptions, ServiceOptions
 from dep2p.protocols.sessions.wire import Push
 from dep2p.protocols.timing.backoff import Backoff
-from dep2p.storage.app_outbox import create_outbox, publish_in
+
+if TYPE_CHECKING:
+    from dep2p.client.queues.consumer import ClientMessages, ClientQueueMessage
+    from dep2p.client.queues.producer import ClientPendingSend, ClientProducer
+    from dep2p.client.queues.push_consumer import ClientPushConsumer, ClientPushedMessage
+    from dep2p.client.queues.queues import ClientQueueHandle, ClientQueues, ClientSimpleConsumer
+    from dep2p.client.queues.relay import ClientOutboxRelay
+    from dep2p.control_api.queues import BackupSummary, PublishedMessage, QueuedMany
+    from dep2p.protocols.queues.admin import (
+        ChannelConsumers,
+        ChannelLocks,
+        DeadLetterInfo,
+        MessageInfo,
+        PendingDeletion,
+        QueueExpanded,
+        QueueInfo,
+        QueueRoute,
+        QueueSummary,
+        ReceivedMessage,
+    )
+    from dep2p.protocols.queues.clients.settings import ConsumerOptions, ProducerOptions
+    from dep2p.protocols.queues.flow.limits import ChannelLimits, QueueLimits
+    from dep2p.protocols.queues.flow.schedule import Timing
+    from dep2p.protocols.queues.operations.schedules import ScheduleInfo
+    from dep2p.protocols.queues.operations.stats import ChannelLatency, ChannelStats
+    from dep2p.protocols.queues.options import ConsumeOptions, MessageOptions, QueueOptions
+    from dep2p.storage.app_outbox import create_outbox, publish_in
 
 __all__ = [
     "AccessDeniedError",
@@ -330,3 +335,30 @@ __all__ = [
     "create_outbox",
     "publish_in",
 ]
+
+_QUEUE_MODULES = (
+    "dep2p.client.queues.consumer",
+    "dep2p.client.queues.producer",
+    "dep2p.client.queues.push_consumer",
+    "dep2p.client.queues.queues",
+    "dep2p.client.queues.relay",
+    "dep2p.control_api.queues",
+    "dep2p.protocols.queues.admin",
+    "dep2p.protocols.queues.clients.settings",
+    "dep2p.protocols.queues.flow.limits",
+    "dep2p.protocols.queues.flow.schedule",
+    "dep2p.protocols.queues.operations.schedules",
+    "dep2p.protocols.queues.operations.stats",
+    "dep2p.protocols.queues.options",
+    "dep2p.storage.app_outbox",
+)
+"""These load at the first use of one of their names: they are a third of the client."""
+
+if not TYPE_CHECKING:  # else checkers would accept any name at all
+
+    def __getattr__(name: str) -> object:
+        if name in __all__:
+            for module in map(import_module, _QUEUE_MODULES):
+                if name in vars(module):
+                    return globals().setdefault(name, vars(module)[name])
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

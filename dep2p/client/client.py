@@ -25,7 +25,6 @@ from dep2p.client.models import Event, FeedInterrupted, FeedResumed, NoticingEve
 from dep2p.client.monitor import MonitorClientApi
 from dep2p.client.network import NetworkClientApi
 from dep2p.client.opening import transport_to
-from dep2p.client.queues.queues import ClientQueues
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
 from dep2p.client.reconnection.outages import ReconnectOptions, reconnect_bounds
 from dep2p.client.rights import ClientBlockList, RightsClientApi
@@ -96,6 +95,7 @@ from dep2p.protocols.services.options import ServiceOptions
 from dep2p.types import Headers, PeerId
 
 if TYPE_CHECKING:
+    from dep2p.client.queues.queues import ClientQueues
     from dep2p.realm.credentials import Realm, RealmChoice
 
 _LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
@@ -117,9 +117,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         self._transport = transport
         self._background = background
         self._incoming = Incoming(transport, background)
-        self.queues: ClientQueues = ClientQueues(transport)
-        """Durable queues. Its own calls reach the queues of this machine's programs; see :class:`ClientQueues` for
-        others."""
+        self._queues: ClientQueues | None = None
         self.sessions: ClientSessions = ClientSessions(transport, background)
         """Ordered sessions: pushes to a client in strict order across reconnects."""
         self.blocks: ClientBlockList = ClientBlockList(transport)
@@ -128,6 +126,16 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         """Reliable messages that wait, and those that were lost."""
         self.tracer: ClientTracer = ClientTracer(transport)
         """Starts and stops the trace of the daemon."""
+
+    @property
+    def queues(self) -> "ClientQueues":
+        """Durable queues. Its own calls reach the queues of this machine's programs; see :class:`ClientQueues` for
+        others."""
+        if self._queues is None:
+            from dep2p.client.queues.queues import ClientQueues
+
+            self._queues = ClientQueues(self._transport)
+        return self._queues
 
     @classmethod
     @asynccontextmanager

@@ -1,8 +1,11 @@
 """Imports that cost little: at the start of a program, and in a node that runs."""
 
+import atexit
 import gc
 import importlib
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Final
 
 _YOUNG_OBJECTS: Final = 100_000
@@ -12,6 +15,18 @@ _YOUNG_OBJECTS: Final = 100_000
 def raise_gc_threshold() -> None:
     """Set the garbage collector for a program that loads its modules next. Libraries must not call it."""
     gc.set_threshold(_YOUNG_OBJECTS)
+    atexit.register(gc.freeze)  # else the interpreter's exit walks all modules several times
+
+
+@contextmanager
+def lasting_objects() -> Generator[None, None, None]:
+    """Keep the garbage collector from all objects that exist at the block's end. Libraries must not call it."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 async def import_in_thread(module: str) -> None:

@@ -2,10 +2,8 @@
 
 import contextlib
 import fcntl
-import hashlib
 import os
 import re
-import ssl
 import stat
 import tempfile
 from collections.abc import Generator, Mapping
@@ -70,6 +68,9 @@ def fingerprint_of(text: str, where: str) -> str:
 def certificate_fingerprint(cert_file: Path) -> str:
     """SHA-256 of the first certificate in a PEM file, in hex. Raises :class:`ConfigError`."""
     start, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
+    import hashlib  # both load OpenSSL, which most commands do not need
+    import ssl
+
     try:
         text = cert_file.read_text("ascii")
         certificate = text[text.index(start) : text.index(end) + len(end)]

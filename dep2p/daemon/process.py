@@ -16,6 +16,7 @@ import trio
 
 import dep2p
 from dep2p.concurrency.exception_groups import leaves
+from dep2p.concurrency.imports import lasting_objects
 from dep2p.config.loader import Config
 from dep2p.config.nsq import NsqConfig
 from dep2p.control_api.errors import code_of
@@ -31,6 +32,7 @@ from dep2p.daemon.systemd import notify
 from dep2p.daemon.vitals import serve_seen, serve_vitals
 from dep2p.error_codes import ERRORS
 from dep2p.errors import Dep2pError
+from dep2p.host.libp2p_import import import_libp2p
 
 if TYPE_CHECKING:
     from dep2p.daemon.http.remote import RemoteControl
@@ -128,9 +130,12 @@ class _Daemon:
 
         started_s = time.monotonic()
         # Before the node runs: it would stand still for these, and report that as an overload of its machine.
-        import_module("dep2p.daemon.api.app")
-        if config.nsq != NsqConfig():
-            import_module("dep2p.daemon.nsq.server")
+        with lasting_objects():
+            import_libp2p()
+            import_module("dep2p.host.host")
+            import_module("dep2p.daemon.api.app")
+            if config.nsq != NsqConfig():
+                import_module("dep2p.daemon.nsq.server")
         identity = await trio.to_thread.run_sync(Identity.load_or_create, config.key_file)
         realms, problems = await trio.to_thread.run_sync(RealmFiles(config.realms_dir).load_all)
         trace_json = await trio.to_thread.run_sync(_trace_file, config.pubsub.trace_json)

@@ -19,8 +19,15 @@ _DEFERRED: Final = {
     "libp2p.crypto.secp256k1": ("Secp256k1PublicKey", "Secp256k1PrivateKey"),
 }
 """Classes, by module, that load aioquic, PyCryptodome and coincurve."""
-_USERS_OF_DEFERRED: Final = ("libp2p.crypto.serialization", "libp2p.custom_types", "libp2p.peer.envelope")
-"""Modules that every node needs. They name those classes in a type alias or call their ``from_bytes``, nothing else."""
+_USERS_OF_DEFERRED: Final = (
+    "libp2p.crypto.serialization",
+    "libp2p.custom_types",
+    "libp2p.peer.envelope",
+    "libp2p.records.pubkey",
+)
+"""Modules that name those classes in a type alias or call their ``from_bytes``, nothing else."""
+_UNCALLED: Final = {"multiaddr.utils": ("psutil",), "multihash": ("blake3", "mmh3")}
+"""Libraries that a node never calls, by the module that imports them."""
 _ADDRESS_CODECS: Final = ("cid", "domain", "ip4", "ip6", "uint16be")
 """multiaddr imports these at the first address with such a part, which may come when no descriptor is free."""
 
@@ -67,19 +74,44 @@ def _deferred_class(module: str, name: str) -> type:
     return type(name, (), {"from_bytes": staticmethod(from_bytes)})
 
 
+def _deferred_module(module: str) -> ModuleType:
+    """Return a placeholder that imports the module at the first request for a public name."""
+
+    def forward(name: str) -> object:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        if sys.modules.get(module) is placeholder:
+            del sys.modules[module]
+        return getattr(importlib.import_module(module), name)
+
+    placeholder = ModuleType(module)
+    vars(placeholder)["__getattr__"] = forward
+    return placeholder
+
+
+def _import_with(users: Sequence[str], placeholders: Sequence[ModuleType]) -> None:
+    """Import ``users``, which keep the placeholders. Each later import finds the real modules."""
+    for placeholder in placeholders:
+        sys.modules.setdefault(placeholder.__name__, placeholder)
+    try:
+        for user in users:
+            importlib.import_module(user)
+    finally:
+        for placeholder in placeholders:
+            if sys.modules.get(placeholder.__name__) is placeholder:
+                del sys.modules[placeholder.__name__]
+
+
 def import_libp2p() -> None:
     """Import libp2p lean, unless it is imported already."""
     if "libp2p" not in sys.modules:
         sys.meta_path.insert(0, _LazyPackageFinder())
+        for user, libraries in _UNCALLED.items():
+            _import_with([user], [_deferred_module(library) for library in libraries])
+        placeholders = {module: ModuleType(module) for module in _DEFERRED}
         for module, names in _DEFERRED.items():
-            placeholder = sys.modules[module] = ModuleType(module)
-            vars(placeholder).update({name: _deferred_class(module, name) for name in names})
-        try:
-            for module in _USERS_OF_DEFERRED:
-                importlib.import_module(module)
-        finally:
-            for module in _DEFERRED:
-                del sys.modules[module]
+            vars(placeholders[module]).update({name: _deferred_class(module, name) for name in names})
+        _import_with(_USERS_OF_DEFERRED, list(placeholders.values()))
         from libp2p.utils.logging import setup_logging
 
         setup_logging()  # the one effect of upstream's own __init__

@@ -5,13 +5,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from importlib import metadata
 from pathlib import Path
 from typing import Final, Protocol
 
 import trio
 from msgspec import Struct
 
+from dep2p._version import __version__
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.errors import TraceError, TraceRunningError
@@ -159,7 +159,7 @@ class Tracer:
             log = self.log
             log.start(rpcs=settings.rpcs, sample=settings.sample)
             sample = settings.sample if settings.sample < 1 else None
-            log.put(schema.NodeStartEvent(V, self._own, 0, log.t_us(), metadata.version("dep2p"), sample=sample))
+            log.put(schema.NodeStartEvent(V, self._own, 0, log.t_us(), __version__, sample=sample))
             for pubsub in self._sources.pubsubs():
                 pubsub.trace_to(log)
             for messaging, delivery in self._sources.apps():

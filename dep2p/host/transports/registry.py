@@ -22,12 +22,12 @@ from dep2p.host.supervisor import Supervisor
 from dep2p.host.transports.listening_ports import ListeningPorts
 from dep2p.host.transports.small_segments import SmallSegments
 from dep2p.host.transports.tcp import TCPListener, connect_tcp, open_tcp_listener
-from dep2p.host.transports.websocket import WebSocketStream
 from dep2p.limits import Limits
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.host.transports.quic import QuicEndpoint
+    from dep2p.host.transports.websocket import WebSocketStream
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -42,6 +42,13 @@ class RelayDials(Protocol):
     async def open_circuit(self, relay: Connection, peer: PeerId) -> ReadWriteCloser:
         """Return the raw connection through the relay, to be upgraded."""
         ...
+
+
+async def _websocket() -> "type[WebSocketStream]":
+    await import_in_thread("dep2p.host.transports.websocket")  # only hosts that speak it load wsproto
+    from dep2p.host.transports.websocket import WebSocketStream
+
+    return WebSocketStream
 
 
 class Transports:
@@ -79,7 +86,7 @@ class Transports:
             return
         if address.transport == "ws":
             listener = await open_tcp_listener(
-                address, self._swarm.accept, self._counters, suffix="tcp/ws", prepare=WebSocketStream.accept
+                address, self._swarm.accept, self._counters, suffix="tcp/ws", prepare=(await _websocket()).accept
             )
         else:
             listener = await open_tcp_listener(address, self._swarm.accept, self._counters)
@@ -128,7 +135,7 @@ class Transports:
             case "tcp":
                 return await self._connect_tcp(address, peer)
             case "ws":
-                raw: ReadWriteCloser = await WebSocketStream.connect(address, self._small_segments.prepare)
+                raw: ReadWriteCloser = await (await _websocket()).connect(address, self._small_segments.prepare)
             case "circuit":
                 return await self._connect_relayed(address, peer)
         return await self._upgrade(raw, address, peer)

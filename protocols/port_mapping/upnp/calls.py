@@ -1,9 +1,9 @@
 """The calls of a router's service that map ports (WANIPConnection:1 and :2), as SOAP. Pure."""
 
 from collections.abc import Mapping
+from html import escape
 from ipaddress import AddressValueError, IPv4Address
 from typing import Final
-from xml.sax.saxutils import escape
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.port_mapping.model import InternalPort, checked_host
@@ -43,7 +43,7 @@ class UpnpFaultError(Exception):
 
 def encode_call(service_type: str, name: str, arguments: Mapping[str, str]) -> bytes:
     """Return the body of a call."""
-    inside = "".join(f"<{key}>{escape(value)}</{key}>" for key, value in arguments.items())
+    inside = "".join(f"<{key}>{escape(value, quote=False)}</{key}>" for key, value in arguments.items())
     return (
         f'<?xml version="1.0"?>\r\n<s:Envelope xmlns:s="{_SOAP}" '
         's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>'
