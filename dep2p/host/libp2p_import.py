@@ -26,8 +26,11 @@ _USERS_OF_DEFERRED: Final = (
     "libp2p.records.pubkey",
 )
 """Modules that name those classes in a type alias or call their ``from_bytes``, nothing else."""
-_UNCALLED: Final = {"multiaddr.utils": ("psutil",), "multihash": ("blake3", "mmh3")}
-"""Libraries that a node never calls, by the module that imports them."""
+_HOMES: Final = {
+    "libp2p.utils.decode_uvarint_from_stream": "libp2p.utils.varint",
+    "libp2p.utils.encode_varint_prefixed": "libp2p.utils.varint",
+}
+"""Names that Noise takes from a package whose ``__init__`` loads psutil, and the modules that define them."""
 _ADDRESS_CODECS: Final = ("cid", "domain", "ip4", "ip6", "uint16be")
 """multiaddr imports these at the first address with such a part, which may come when no descriptor is free."""
 
@@ -43,6 +46,8 @@ class _LazyPackageLoader(SourceFileLoader):
                 raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
             if PathFinder.find_spec(f"{self.name}.{name}", module.__path__) is not None:
                 return importlib.import_module(f"{self.name}.{name}")
+            if home := _HOMES.get(f"{self.name}.{name}"):
+                return getattr(importlib.import_module(home), name)
             vars(module).pop("__getattr__", None)
             try:
                 run_init(module)
@@ -74,44 +79,19 @@ def _deferred_class(module: str, name: str) -> type:
     return type(name, (), {"from_bytes": staticmethod(from_bytes)})
 
 
-def _deferred_module(module: str) -> ModuleType:
-    """Return a placeholder that imports the module at the first request for a public name."""
-
-    def forward(name: str) -> object:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        if sys.modules.get(module) is placeholder:
-            del sys.modules[module]
-        return getattr(importlib.import_module(module), name)
-
-    placeholder = ModuleType(module)
-    vars(placeholder)["__getattr__"] = forward
-    return placeholder
-
-
-def _import_with(users: Sequence[str], placeholders: Sequence[ModuleType]) -> None:
-    """Import ``users``, which keep the placeholders. Each later import finds the real modules."""
-    for placeholder in placeholders:
-        sys.modules.setdefault(placeholder.__name__, placeholder)
-    try:
-        for user in users:
-            importlib.import_module(user)
-    finally:
-        for placeholder in placeholders:
-            if sys.modules.get(placeholder.__name__) is placeholder:
-                del sys.modules[placeholder.__name__]
-
-
 def import_libp2p() -> None:
     """Import libp2p lean, unless it is imported already."""
     if "libp2p" not in sys.modules:
         sys.meta_path.insert(0, _LazyPackageFinder())
-        for user, libraries in _UNCALLED.items():
-            _import_with([user], [_deferred_module(library) for library in libraries])
-        placeholders = {module: ModuleType(module) for module in _DEFERRED}
         for module, names in _DEFERRED.items():
-            vars(placeholders[module]).update({name: _deferred_class(module, name) for name in names})
-        _import_with(_USERS_OF_DEFERRED, list(placeholders.values()))
+            placeholder = sys.modules[module] = ModuleType(module)
+            vars(placeholder).update({name: _deferred_class(module, name) for name in names})
+        try:
+            for module in _USERS_OF_DEFERRED:
+                importlib.import_module(module)
+        finally:
+            for module in _DEFERRED:
+                del sys.modules[module]
         from libp2p.utils.logging import setup_logging
 
         setup_logging()  # the one effect of upstream's own __init__

@@ -1,7 +1,6 @@
 """The answering end of a link: request handlers in worker tasks, notify handlers one after the other."""
 
 import logging
-from collections import deque
 from functools import partial
 from typing import Final
 
@@ -68,9 +67,9 @@ class InboundLink(Link):
         )
         self.realm_id: RealmId = context.gate.realm_id
         self._turns = fairness
-        self._ready: deque[RequestWork] = deque()
+        self._ready: list[RequestWork] = []
         """Works that have a place, and wait for the peer's turn."""
-        self._held: deque[RequestWork] = deque()
+        self._held: list[RequestWork] = []
         """Works that wait until the peer reads its answers: they need no place before."""
         self._stalled_at = _NEVER
         """Time of the next check whether the peer reads; never while nothing waits for that."""
@@ -171,7 +170,7 @@ class InboundLink(Link):
         """Start works that have got a place, then take frames that wait."""
         ready = self._ready
         while ready and units > 0:
-            work = ready.popleft()
+            work = ready.pop(0)
             if work.has_place:
                 work.is_started = True
                 self._workers.start(work)
@@ -187,7 +186,7 @@ class InboundLink(Link):
     def _output_low(self) -> None:
         super()._output_low()
         self._stalled_at = _NEVER
-        held, self._held = self._held, deque()
+        held, self._held = self._held, []
         for work in held:
             if work.job in self._works:
                 self._offer(work)

@@ -75,6 +75,7 @@ class Handshakes:
         admission: AdmissionGate,
     ) -> None:
         """``admission`` gets a connection in the step in which its peer proves the secret, before any later byte."""
+        self._by_peer: dict[PeerId, dict[int, Connection]] = {}
         self.verified: dict[int, Verified] = {}
         self.keys = keys
         self._own = responder.own
@@ -102,12 +103,15 @@ class Handshakes:
         """Handshakes in progress, inbound ones of all realms included."""
         return self._responder.at_work + len(self._attempts)
 
+    def connections(self, peer: PeerId) -> list[Connection]:
+        """The verified connections to the peer, the oldest first."""
+        return list(self._by_peer.get(peer, {}).values())
+
     def connection(self, peer: PeerId) -> Connection | None:
         """The live verified connection to the peer that is not superseded; else the one that was verified last."""
         found: Connection | None = None
-        for entry in self.verified.values():
-            connection = entry.connection
-            if connection.peer == peer and not connection.is_closed:
+        for connection in self.connections(peer):
+            if not connection.is_closed:
                 found = connection
                 if not connection.is_superseded:
                     break
@@ -194,6 +198,16 @@ class Handshakes:
         self._counts["handshake_ok"] += 1
         self._admission.proved(connection, features)
 
+    def revoke(self, connection: Connection) -> bool:
+        """Count the connection as not verified; return whether that is new."""
+        if self.verified.pop(connection.id, None) is None:
+            return False
+        of_peer = self._by_peer[connection.peer]
+        del of_peer[connection.id]
+        if not of_peer:
+            del self._by_peer[connection.peer]
+        return True
+
     def admit(self, connection: Connection, features: tuple[str, ...]) -> bool:
         """Count the connection as verified; return whether that is new."""
         known = self.verified.get(connection.id)
@@ -201,6 +215,7 @@ class Handshakes:
             known.features = frozenset(features)
             return False
         self.verified[connection.id] = Verified(connection, frozenset(features), trio.current_time())
+        self._by_peer.setdefault(connection.peer, {})[connection.id] = connection
         attempt = self._attempts.get(connection.id)
         if attempt is not None:
             attempt.over.set()

@@ -84,6 +84,7 @@ class MemberLinks:
         self._owner = owner
         self._numbers = itertools.count(1)
         self._links: dict[int, _MemberLink] = {}
+        self._by_connection: dict[int, list[int]] = {}
         self._kept: dict[int, trio.Event] = {}
         self._one_ended = trio.Event()
         self._turns = trio.Lock()
@@ -93,7 +94,7 @@ class MemberLinks:
 
     def of(self, connection: Connection) -> list[int]:
         """Links of a connection."""
-        return [number for number, link in self._links.items() if link.stream.connection.id == connection.id]
+        return list(self._by_connection.get(connection.id, ()))
 
     async def keep(self, connection: Connection) -> None:
         """Keep a members stream open while the connection is verified; for the side that dialed.
@@ -209,6 +210,8 @@ class MemberLinks:
         number = next(self._numbers)
         link = self._links[number] = _MemberLink(stream, trio.CancelScope())
         connection = stream.connection
+        of_connection = self._by_connection.setdefault(connection.id, [])
+        of_connection.append(number)
         try:
             self._owner.link_opened(number, connection)
             with link.scope:
@@ -222,26 +225,38 @@ class MemberLinks:
             raise
         finally:
             del self._links[number]
+            of_connection.remove(number)
+            if not of_connection:
+                del self._by_connection[connection.id]
             self._owner.link_closed(number, connection)
             self._one_ended.set()
             self._one_ended = trio.Event()
         await self._close(stream, link.error)
 
     async def _read(self, number: int, stream: ByteStream) -> None:
-        connection = stream.connection
         decoder = FrameDecoder(MEMBERS_PAYLOAD_BYTES_MAX)
-        while data := await stream.read():
-            for frame in decoder.feed(data):
-                if not self._owner.is_verified(connection):
-                    raise NotMemberError("not a member any more")
-                if frame.type == FrameType.ERROR:
-                    self._on_error(connection, frame)
-                    return
-                for reply in await self._take(number, connection, frame):
-                    for encoded in reply.frames:
-                        await stream.write(encoded)
+        while await self._answer(number, stream, decoder, await stream.read()):
             if decoder.error is not None:
                 raise decoder.error
+
+    async def _answer(self, number: int, stream: ByteStream, decoder: FrameDecoder, data: bytes) -> bool:
+        """Act on one read; return whether the link goes on.
+
+        The replies can hold all records of the realm, so no variable may keep them while the link waits.
+        """
+        if not data:
+            return False
+        connection = stream.connection
+        for frame in decoder.feed(data):
+            if not self._owner.is_verified(connection):
+                raise NotMemberError("not a member any more")
+            if frame.type == FrameType.ERROR:
+                self._on_error(connection, frame)
+                return False
+            for reply in await self._take(number, connection, frame):
+                for encoded in reply.frames:
+                    await stream.write(encoded)
+        return True
 
     async def _take(self, number: int, connection: Connection, frame: Frame) -> list[SendFrames]:
         """Act on a message, a part at a time; return the replies.

@@ -682,9 +682,8 @@ class Membership(LedgerStanding):
                 case MemberChanged():
                     self._notify(self._subscribers, MemberEvent(effect.kind, effect.peer))
                 case MembershipEnded():
-                    for entry in list(self._verified.values()):
-                        if entry.connection.peer == effect.peer:
-                            self._unverify(entry.connection)
+                    for connection in self._handshakes.connections(effect.peer):
+                        self._unverify(connection)
                 case CloseLink():
                     self._links.end(effect.link, effect.error)
                 case RetainPeer():
@@ -717,7 +716,7 @@ class Membership(LedgerStanding):
             self._host.forget(peer, self.realm_id)
 
     def _unverify(self, connection: Connection) -> None:
-        if self._verified.pop(connection.id, None) is None:
+        if not self._handshakes.revoke(connection):
             return
         self._host.unprotect(connection, self.realm_id)
         self._feed(PeerUnverified(connection.id, connection.peer))

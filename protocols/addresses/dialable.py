@@ -8,6 +8,7 @@ address is dialed only when its scope is at least as wide as that of the link wh
 
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Final
 
@@ -45,6 +46,9 @@ _NOWHERE: Final = (
     IPv6Network("ff00::/8"),
     IPv6Network("fe80::/10"),  # means nothing without a zone, which only the interface's own machine knows
 )
+_SCOPES_CACHED_MAX: Final = 4_096
+"""A host asks for the scopes of all its connections at each join, and parsing one takes 20 µs."""
+_CACHED_CHARACTERS_MAX: Final = 256
 _SUBNET_BITS: Final = {4: 24, 6: 64}
 """A home or office network; two addresses that share them are taken for neighbours."""
 
@@ -68,6 +72,11 @@ def address_scope(addr: str) -> AddressScope | None:
 
     assert address_scope("/ip4/127.0.0.1/tcp/4001") is AddressScope.LOOPBACK
     """
+    return _scope(addr) if len(addr) <= _CACHED_CHARACTERS_MAX else _scope.__wrapped__(addr)
+
+
+@lru_cache(_SCOPES_CACHED_MAX)
+def _scope(addr: str) -> AddressScope | None:
     target = dial_target(addr)
     return None if target is None else _host_scope(target.host)
 

@@ -89,6 +89,7 @@ class MemberSync:
         self._rng = rng
         self._counts = counts
         self._links: dict[int, _SyncLink] = {}
+        self._by_peer: dict[PeerId, list[int]] = {}
         self._claims: dict[PeerId, _Claim] = {}
         self._claims_due: deque[tuple[float, PeerId]] = deque()
         """`next_at` of the claims, in order; what does not match its claim any more is skipped."""
@@ -111,7 +112,9 @@ class MemberSync:
     ) -> list[SendFrames]:
         """Greet a link's peer with our own record, then compare. ``scope``: how far the connection's addresses
         reach."""
+        self.closed(link)
         self._links[link] = _SyncLink(peer, scope)
+        self._by_peer.setdefault(peer, []).append(link)
         if self._summary_due is None:
             self._summary_due = now + self._jittered(SUMMARY_INTERVAL_S)
         frames = [] if own is None else encode_records([own])
@@ -120,7 +123,11 @@ class MemberSync:
     def closed(self, link: int) -> None:
         """Forget a link that ended."""
         entry = self._links.pop(link, None)
-        if entry is not None and all(other.peer != entry.peer for other in self._links.values()):
+        if entry is None:
+            return
+        self._by_peer[entry.peer].remove(link)
+        if not self._by_peer[entry.peer]:
+            del self._by_peer[entry.peer]
             self._pass_on.pop(entry.peer, None)
 
     def invalid_record(self, link: int) -> bool:
@@ -178,7 +185,7 @@ class MemberSync:
             return []
         news, entry.news = entry.news, []
         without = {entry.peer, news[0][0]} if len(news) == 1 else {entry.peer}
-        links = [link for link in self._one_link_per_peer() if self._links[link].peer not in without]
+        links = [of_peer[-1] for peer, of_peer in self._by_peer.items() if peer not in without]
         frames = tuple(encode_records([envelope for _, envelope in news]))
         return [SendFrames(link, frames, is_reply=False) for link in self._sample(links)]
 
@@ -298,10 +305,7 @@ class MemberSync:
         return [*effects, *(SendFrames(link, (frame,), is_reply=False) for link in links)]
 
     def _one_link_per_peer(self) -> list[int]:
-        chosen: dict[PeerId, int] = {}
-        for link, entry in self._links.items():
-            chosen[entry.peer] = link
-        return list(chosen.values())
+        return [of_peer[-1] for of_peer in self._by_peer.values()]
 
     def _sample(self, links: list[int]) -> list[int]:
         for at in range(min(FANOUT, len(links))):

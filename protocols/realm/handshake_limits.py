@@ -1,6 +1,5 @@
 """A limit on the failed handshakes of a peer (docs/spec/realm.md §3.5). Pure."""
 
-from collections import deque
 from typing import Final
 
 from dep2p.types import PeerId
@@ -48,7 +47,7 @@ class FailureLimit:
     def __init__(self, per_min: int) -> None:
         """``per_min``: failures per peer and minute from which on it is refused; 0 means no limit."""
         self._per_min = per_min
-        self._failures: dict[PeerId, deque[float]] = {}
+        self._failures: dict[PeerId, list[float]] = {}
 
     def __len__(self) -> int:
         """Peers remembered."""
@@ -67,8 +66,7 @@ class FailureLimit:
             return
         times = self._failures.pop(peer, None)
         if times is None:
-            times = deque[float](maxlen=self._per_min)
+            times = []
             if len(self._failures) >= _PEERS_MAX:
                 del self._failures[next(iter(self._failures))]
-        times.append(now)
-        self._failures[peer] = times
+        self._failures[peer] = [*times, now][-self._per_min :]

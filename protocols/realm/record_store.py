@@ -186,7 +186,7 @@ class RecordStore:
         """Return peers and sequence numbers, proved ones first: a node that takes only a part of them takes the real
         ones."""
         entries = [(peer, sealed.record.seq) for peer, sealed in self._records.items()]
-        return sorted(entries, key=lambda entry: entry[0] in self._introducers)
+        return sorted(entries, key=lambda entry: entry[0] in self._introducers) if self._introducers else entries
 
     def is_proved(self, peer: PeerId) -> bool:
         """Whether the peer has proved its membership to this node since its record is known, or is about to send it."""

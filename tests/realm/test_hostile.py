@@ -460,7 +460,7 @@ async def test_frames_are_not_taken_from_who_is_not_verified_any_more(autojump_c
         stream = await connection.open_stream(MEMBERS)
         stream.write_nowait(encode_summary(bytes(32)))
         await trio.sleep(0.1)
-        del node.membership._verified[inbound.id]  # pyright: ignore[reportPrivateUsage]
+        node.membership._handshakes.revoke(inbound)  # pyright: ignore[reportPrivateUsage]
         fresh = Identity.generate()
         record = MemberRecord(fresh.peer_id, (), 1, NOW_MS, NOW_MS + LIFE_MS)
         stream.write_nowait(encode_records([seal_record(record, TEAM.keys, fresh.sign).envelope])[0])

@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 
 import trio
@@ -43,6 +44,12 @@ class _PeerEntry:
     named: tuple[str, ...] = ()
     """The addresses in its last identify message."""
     signed_record: bytes = b""
+
+
+@lru_cache(16)
+def _shared(protocols: tuple[str, ...]) -> tuple[str, ...]:
+    """Return one copy for all peers that name the same protocols, as members do."""
+    return protocols
 
 
 class PeerStore:
@@ -162,7 +169,7 @@ class PeerStore:
                 break
             kept.append(name)
         entry = self._touch(peer)
-        entry.protocols = tuple(kept)
+        entry.protocols = _shared(tuple(kept))
         entry.agent = agent
         entry.signed_record = signed_record or entry.signed_record
 

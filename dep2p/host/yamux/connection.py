@@ -7,7 +7,6 @@ No caller ever waits on the socket, so cancelling one tears nothing.
 
 import inspect
 import logging
-from collections import deque
 from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Protocol
@@ -372,7 +371,7 @@ class YamuxConnection(IMuxedConn):
         """Ping the peer; end the connection when neither a pong nor anything else comes in time."""
         interval_s = self._limits.liveness_interval_s
         core = self._core
-        rtts_s = deque[float](maxlen=_RTTS_KEPT)
+        rtts_s: list[float] = []
         while interval_s > 0:
             self._ponged = trio.Event()
             self._pinged = self._pinged + 1 & 0xFFFFFFFF
@@ -385,7 +384,7 @@ class YamuxConnection(IMuxedConn):
                 return
             now = trio.current_time()
             self.rtt_s = now - sent_s
-            rtts_s.append(self.rtt_s)
+            rtts_s = [*rtts_s, self.rtt_s][-_RTTS_KEPT:]
             self.rtt_s_min = min(rtts_s)
             self._pipe.is_far = self.rtt_s_min >= FAR_RTT_S
             self._end_leftovers(now)

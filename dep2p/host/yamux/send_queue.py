@@ -1,6 +1,5 @@
 """The send queue of a yamux session: control frames first, then one quantum of each stream in turn."""
 
-from collections import deque
 from collections.abc import Callable
 
 from dep2p.host.yamux.frames import DATA, FIN, HEADER, HEADER_BYTES, VERSION, WINDOW_UPDATE, encode_header
@@ -36,8 +35,8 @@ class YamuxSendQueue:
         self._on_output = on_output
         self._on_fin = on_fin
         self._control = bytearray()
-        self._fresh: deque[StreamState] = deque()
-        self._ring: deque[StreamState] = deque()
+        self._fresh: list[StreamState] = []
+        self._ring: list[StreamState] = []
 
     @property
     def has_output(self) -> bool:
@@ -125,7 +124,7 @@ class YamuxSendQueue:
                 if left < _FRAGMENT_BYTES_MIN:
                     break
                 size = left
-            queue.popleft()
+            del queue[0]
             stream.is_scheduled = False
             start = position + HEADER_BYTES
             stream.take_into(out[start : start + size])

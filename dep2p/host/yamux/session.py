@@ -4,7 +4,6 @@ Whatever the peer sends either follows the protocol or raises ProtocolError, aft
 Frames of a stream that has just ended are normal (both sides end streams at the same time) and are ignored.
 """
 
-from collections import deque
 from collections.abc import Callable
 from typing import Generic, Never, Protocol, TypeVar
 
@@ -164,7 +163,7 @@ class YamuxCore(Generic[S]):
         self._owner = owner
         self._make_stream = make_stream
         self._streams_max = streams_max
-        self._backlog: deque[S] = deque()
+        self._backlog: list[S] = []
         self._backlog_max = accept_backlog_max
         self._next_id = 1 if is_initiator else 2
         self._header = bytearray()  # the start of a header whose end has not arrived
@@ -200,7 +199,7 @@ class YamuxCore(Generic[S]):
     def accept_stream(self) -> S | None:
         """Return the oldest inbound stream that was not accepted yet, which this acknowledges to the peer."""
         while self._backlog:
-            stream = self._backlog.popleft()
+            stream = self._backlog.pop(0)
             if stream.error is None:
                 self.counts["streams_accepted"] += 1
                 self.send_control(WINDOW_UPDATE, ACK, stream.id, 0)

@@ -1,7 +1,6 @@
 """One yamux stream without I/O: its windows, its unsent and received bytes, and its reader."""
 
 import logging
-from collections import deque
 from typing import Protocol
 
 from dep2p.errors import LocalProtocolError, StreamClosedError
@@ -89,7 +88,7 @@ class StreamState:
         self.is_scheduled: bool = False
         self.write_ended: bool = False
         self.fin_sent: bool = False
-        self._queue: deque[bytes | bytearray] = deque()
+        self._queue: list[bytes | bytearray] = []  # short, and an empty deque takes 760 bytes
         self._taken = 0  # bytes of the first chunk that were sent
         # receiving
         self.receive_window: int = WINDOW_INITIAL_BYTES
@@ -168,7 +167,7 @@ class StreamState:
             position += part
             taken += part
             if taken == len(chunk):
-                queue.popleft()
+                del queue[0]
                 taken = 0
         self._taken = taken
 
