@@ -9,6 +9,7 @@ import trio
 
 from bench.harness.compare import FULL, TINY, Run
 from bench.harness.report import Result, Sample
+from bench.live_realm import hub_costs
 from dep2p.identity import Identity
 from dep2p.limits import Limits
 from dep2p.node.node import Node
@@ -37,6 +38,9 @@ async def growth(run: Run) -> list[Result]:
     costs: Costs = defaultdict(dict)
     for size in (10, 100, 1_000, 10_000)[:steps]:
         _simulate(size, costs)
+    for size in (10, 100)[:steps]:
+        for work, cost in (await trio.to_thread.run_sync(hub_costs, size)).items():
+            costs[work][size] = cost
     await _topics((10, 100, 1_000)[:steps], costs)
     await _live(run, (10, 100, 200)[: 3 if run.effort == FULL else min(2, steps)], costs)
     return [

@@ -61,14 +61,14 @@ class Pair:
 
     server: Worker
     client: Worker
-    broker_pid: int = 0
-    """A third process between the two, or 0."""
+    broker_pids: tuple[int, ...] = ()
+    """Processes between the two."""
 
     def cpu_s(self) -> float:
         """User and system seconds of the processes."""
         if self.server is self.client:
             return self.server.cpu_s()
-        return self.server.cpu_s() + self.client.cpu_s() + (process_cpu_s(self.broker_pid) if self.broker_pid else 0.0)
+        return self.server.cpu_s() + self.client.cpu_s() + sum(map(process_cpu_s, self.broker_pids))
 
 
 async def start_pairs(run: Run, crew: Crew, sides: Sequence[str]) -> list[Pair]:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from importlib.util import find_spec
+from pathlib import Path
 from statistics import median
 
 from bench.harness import servers
@@ -15,8 +16,10 @@ from bench.harness.environment import process_rss_kb
 from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result
 from bench.messaging.messages import MESSAGE_BYTES, OUR_PIECE_BYTES, Measure, ask, sending
-from bench.peers.libraries import LIBRARIES
+from bench.peers.go_daemon import GoStreams, control_socket
+from bench.peers.worker import LIBRARIES
 
+P2PD = Path(__file__).parents[2] / "tests" / "interop" / "go" / "p2pd"
 _NEW_CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
 _CERTIFICATES = (
     "-subj /CN=authority -keyout ca.key -out ca.pem",
@@ -52,7 +55,7 @@ async def peers(run: Run) -> list[Result]:
 
 
 def _rss_mb(pair: Pair) -> int:
-    return round(sum(process_rss_kb(pid) for pid in (pair.server.pid, pair.client.pid, pair.broker_pid) if pid) / 1e3)
+    return round(sum(process_rss_kb(pid) for pid in (pair.server.pid, pair.client.pid, *pair.broker_pids)) / 1e3)
 
 
 def _make_certificates(directory: str) -> None:
@@ -60,28 +63,41 @@ def _make_certificates(directory: str) -> None:
         subprocess.run(f"{_NEW_CERTIFICATE} {arguments}".split(), cwd=directory, capture_output=True, check=True)
 
 
+def _start_p2pd(socket: Path, stack: ExitStack) -> int:
+    if not P2PD.exists():
+        raise servers.NotInstalledError("make interop-peer")
+    command = [str(P2PD), "-q", "-pubsub", "-listen", f"/unix{socket}", "-hostAddrs", "/ip4/127.0.0.1/tcp/0"]
+    process = stack.enter_context(subprocess.Popen(command))
+    stack.callback(process.kill)
+    return process.pid
+
+
 async def _start(crew: Crew, stack: ExitStack) -> dict[str, Pair]:
     keys = stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-bench-"))
     _make_certificates(keys)
     pairs: dict[str, Pair] = {}
     for name in LIBRARIES:
-        port, broker_pid = servers.free_port(), 0
+        address, broker_pids = f"127.0.0.1:{servers.free_port()}", list[int]()
         try:
-            if find_spec(name) is None:
+            if issubclass(LIBRARIES[name], GoStreams):
+                broker_pids = [
+                    _start_p2pd(control_socket(Path(keys), address, role), stack) for role in ("server", "client")
+                ]
+            elif find_spec(name) is None:
                 raise servers.NotInstalledError("pip install -r bench/peers/requirements.txt")
             if name == "nats":
                 files = f'cert_file: "{keys}/own.pem", key_file: "{keys}/own.key", ca_file: "{keys}/ca.pem"'
                 broker = servers.nats(f"tls {{{files}, verify: true}}")
                 stack.callback(broker.remove)
                 broker.start()
-                port, broker_pid = broker.port, broker.pid
+                address, broker_pids = f"127.0.0.1:{broker.port}", [broker.pid]
         except servers.NotInstalledError as error:
             print(f"bench peers: without {name}: {error}", file=sys.stderr)
             continue
         server, client = [await crew.start(name, role, "bench.peers.worker") for role in ("server", "client")]
-        await server.call("serve", keys=keys, address=f"127.0.0.1:{port}")
-        await client.call("connect", keys=keys, address=f"127.0.0.1:{port}")
-        pairs[name] = Pair(server, client, broker_pid)
+        await server.call("serve", keys=keys, address=address)
+        await client.call("connect", keys=keys, address=address)
+        pairs[name] = Pair(server, client, tuple(broker_pids))
     if not pairs:
         raise WorkerError("no peer is installed")
     return pairs

@@ -1,13 +1,15 @@
-"""Requests and one-way messages by other libraries. They are optional, so type checkers do not know them."""
+"""Requests and one-way messages by other libraries. They are optional, so protocols describe their objects."""
 
 import asyncio
 import json
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
+from functools import cached_property
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Protocol
 
 Arrived = Callable[[int], None]
 """Called with the bytes of one-way messages that have come."""
@@ -21,10 +23,14 @@ class Library(ABC):
     """Works for which it has no means."""
 
     def __init__(self, module: str, keys: Path, address: str) -> None:
-        self._module: Any = import_module(module)
+        self._module_name = module
         self._keys = keys
         self._address = address
         self._tasks: set[asyncio.Task[None]] = set()
+
+    @cached_property
+    def _module(self) -> ModuleType:
+        return import_module(self._module_name)
 
     def _start(self, work: Coroutine[None, None, None]) -> None:
         self._tasks.add(task := asyncio.create_task(work))
@@ -47,6 +53,19 @@ class Library(ABC):
         return await self.ask(data)
 
 
+class _ZenohBytes(Protocol):
+    def to_bytes(self) -> bytes: ...
+
+
+class _ZenohMessage(Protocol):
+    """A sample, a query or a reply."""
+
+    payload: _ZenohBytes
+    ok: "_ZenohMessage"
+
+    def reply(self, key: str, payload: bytes, /) -> None: ...
+
+
 class Zenoh(Library):
     """Two peers. Shared memory is off: it does not reach another machine."""
 
@@ -63,11 +82,11 @@ class Zenoh(Library):
         }
         self._session = self._module.open(self._module.Config.from_json5(json.dumps(settings)))
 
-    def _direct(self, call: Callable[[Any], object]) -> object:
+    def _direct(self, call: Callable[[_ZenohMessage], object]) -> object:
         return self._module.handlers.Callback(call, indirect=False)  # else each handler gets a thread
 
     async def serve(self, arrived: Arrived) -> None:
-        def count(sample: Any) -> None:
+        def count(sample: _ZenohMessage) -> None:
             arrived(len(sample.payload.to_bytes()))
 
         self._open("listen")
@@ -95,6 +114,13 @@ class Zenoh(Library):
         self._publisher.put(data)
 
 
+class _NatsMessage(Protocol):
+    reply: str
+    data: bytes
+
+    async def respond(self, data: bytes, /) -> None: ...
+
+
 class Nats(Library):
     """Both ends are clients of a server, which reads all messages."""
 
@@ -103,7 +129,7 @@ class Nats(Library):
     _sent_bytes = 0
 
     async def serve(self, arrived: Arrived) -> None:
-        async def take(message: Any) -> None:
+        async def take(message: _NatsMessage) -> None:
             if message.reply:
                 await message.respond(message.data)
             else:
@@ -203,6 +229,21 @@ class Grpc(Library):
         await self._stream.write(data)
 
 
+class _IrohStream(Protocol):
+    """A stream, or one of its two directions."""
+
+    def send(self) -> "_IrohStream": ...
+    def recv(self) -> "_IrohStream": ...
+    async def read(self, bytes_max: int, /) -> bytes: ...
+    async def read_to_end(self, bytes_max: int, /) -> bytes: ...
+    async def write_all(self, data: bytes, /) -> None: ...
+    async def finish(self) -> None: ...
+
+
+class _IrohConnection(Protocol):
+    async def accept_uni(self) -> _IrohStream: ...
+
+
 class Iroh(Library):
     """A QUIC stream for each request, and one without frames for all one-way messages."""
 
@@ -217,10 +258,10 @@ class Iroh(Library):
         self._endpoint = await self._module.Endpoint.bind(options)
 
     async def serve(self, arrived: Arrived) -> None:
-        async def echo(stream: Any) -> None:
+        async def echo(stream: _IrohStream) -> None:
             await self._write_whole(stream.send(), await stream.recv().read_to_end(self._READ_BYTES))
 
-        async def count(connection: Any) -> None:
+        async def count(connection: _IrohConnection) -> None:
             stream = await connection.accept_uni()
             while data := await stream.read(self._READ_BYTES):
                 arrived(len(data))
@@ -243,7 +284,7 @@ class Iroh(Library):
         )
         self._stream = await self._connection.open_uni()
 
-    async def _write_whole(self, stream: Any, data: bytes) -> None:
+    async def _write_whole(self, stream: _IrohStream, data: bytes) -> None:
         await stream.write_all(data)
         await stream.finish()
 
@@ -254,7 +295,3 @@ class Iroh(Library):
 
     async def send(self, data: bytes) -> None:
         await self._stream.write_all(data)
-
-
-LIBRARIES: dict[str, type[Library]] = {"zenoh": Zenoh, "nats": Nats, "zmq": ZeroMq, "grpc": Grpc, "iroh": Iroh}
-"""By the name of the module."""

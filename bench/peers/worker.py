@@ -1,5 +1,5 @@
 """A process of another library, with the commands of :mod:`bench.messaging.worker`. It runs on asyncio, and loads
-neither trio nor dep2p, so that its memory is the library's."""
+neither trio nor a node, so that its memory is the library's."""
 
 import asyncio
 import json
@@ -8,7 +8,19 @@ import sys
 import time
 from pathlib import Path
 
-from bench.peers.libraries import LIBRARIES, Library
+from bench.peers.go_daemon import GoGossipSub, GoStreams
+from bench.peers.libraries import Grpc, Iroh, Library, Nats, Zenoh, ZeroMq
+
+LIBRARIES: dict[str, type[Library]] = {
+    "zenoh": Zenoh,
+    "nats": Nats,
+    "zmq": ZeroMq,
+    "grpc": Grpc,
+    "iroh": Iroh,
+    "p2pd": GoStreams,
+    "p2pd-gossipsub": GoGossipSub,
+}
+"""By the name of the module or program."""
 
 
 class PeerCommands:

@@ -22,7 +22,7 @@ NAMES = {
     "memory": {"memory/idle", "memory/peer"},
     "footprint": {f"footprint/{each}" for each in ("daemon", "status", "version", "burst", "burst/after")},
     "growth": {f"growth/{each}/10" for each in ("table/join", "table/idle-hour", "table/expiry", "topic", "hub/join")}
-    | {"growth/hub/idle/10"},
+    | {f"growth/{each}/10" for each in ("hub/idle", "live/join", "live/spread", "live/idle", "live/leave")},
     "ordered": {"ordered/p2p", "ordered/handover"},
     "simulator": {"simulator/1000", "simulator/10000"},
     "trace": {"trace/event", "trace/event/all", "trace/bytes", "trace/overhead", "trace/overhead/cpu"}

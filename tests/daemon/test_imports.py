@@ -10,8 +10,8 @@ pytestmark = pytest.mark.real
 
 UNUSED = """aioquic coincurve Crypto cryptography.x509 dns httpx prometheus_client pydantic requests rich
 zeroconf libp2p.host libp2p.kad_dht libp2p.pubsub.pubsub dep2p.client dep2p.cli.commands.queue
-dep2p.daemon.nsq.server"""
-MODULES_MAX = 1_500
+dep2p.daemon.nsq.server psutil wsproto urllib.request importlib.metadata"""
+MODULES_MAX = 1_400
 
 TWO_MEMBERS = """
 import sys, trio
@@ -53,6 +53,18 @@ def test_a_daemon_loads_no_feature_that_is_off(tmp_path: Path) -> None:
     assert "dep2p.host.host" in loaded
     assert loaded & set(UNUSED.split()) == set()
     assert len(loaded) < MODULES_MAX
+
+
+def test_the_dht_loads_no_keys_of_other_kinds() -> None:
+    code = "from dep2p.host.libp2p_import import import_libp2p; import_libp2p(); import dep2p.host.discovery.dht"
+    assert printed(f"{code}; import sys; print(*sys.modules)") & {"Crypto", "coincurve"} == set()
+
+
+def test_the_client_loads_its_queues_with_their_first_name() -> None:
+    code = "import sys; from dep2p.client import {}; print(*sys.modules)"
+    queues = {"dep2p.client.queues", "dep2p.protocols.queues", "sqlite3"}
+    assert printed(code.format("Client")) & queues == set()
+    assert printed(code.format("*")) >= queues
 
 
 def test_a_first_connection_and_request_load_no_module() -> None:
