@@ -5,6 +5,8 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from functools import partial
+from unittest.mock import patch
 
 import trio
 import trio.testing
@@ -14,6 +16,7 @@ from dep2p.identity import Identity
 from dep2p.limits import Limits
 from dep2p.node.node import Node
 from dep2p.realm.credentials import Realm
+from dep2p.realm.membership import MembershipOptions
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.testing.memory import MemoryStream
 from dep2p.types import PeerId
@@ -23,6 +26,7 @@ _JOIN_INTERVAL_S = 0.05
 _SETTLED_S = 90
 """Each member compares its records with the hub's within 75 s."""
 _IDLE_S = 60
+_WALL_S = 1_700_000_000
 _is_hub = ContextVar("is_hub", default=False)
 
 
@@ -78,9 +82,14 @@ class _DialingHost(MemoryHost):
 def hub_costs(size: int) -> dict[tuple[str, str], float]:
     """Return the hub's CPU time, by work and unit. Each member checks each record: 1,000 take minutes and gigabytes."""
     meter = _HubTime()
+    # A node whose wall clock falls behind the virtual one takes it for set back, and issues its record again.
+    options = partial(MembershipOptions, wall_clock_s=lambda: _WALL_S + trio.current_time())
     gc.disable()  # it would walk the objects of all nodes within a step of one
     try:
-        return trio.run(_measure, size, meter, clock=trio.testing.MockClock(autojump_threshold=0), instruments=[meter])
+        with patch("dep2p.node.node.MembershipOptions", options):
+            return trio.run(
+                _measure, size, meter, clock=trio.testing.MockClock(autojump_threshold=0), instruments=[meter]
+            )
     finally:
         gc.enable()
 

@@ -67,6 +67,9 @@ def item_end(data: bytes, position: int, limit: int, bounds: Bounds, what: str) 
     position += 1
     if info < 24:
         argument = info
+    elif info == 24 and position < limit:
+        argument = data[position]
+        position += 1
     elif info <= 27:
         width = 1 << (info - 24)
         if position + width > limit:

@@ -7,12 +7,11 @@ address is dialed only when its scope is at least as wide as that of the link wh
 """
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Final
-
-from msgspec import Struct
 
 
 class AddressScope(IntEnum):
@@ -23,7 +22,8 @@ class AddressScope(IntEnum):
     PUBLIC = 2
 
 
-class DialTarget(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class DialTarget:
     """The socket that a dial of an address knocks at."""
 
     host: str

@@ -4,9 +4,9 @@ Each message is the payload of a GOSSIP frame: the CBOR array [kind, items].
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct, ValidationError, convert
 
 from dep2p.encoding.decoded import is_array, is_array_of
 from dep2p.errors import ProtocolError
@@ -26,7 +26,8 @@ ENTRIES_PER_MESSAGE_MAX: Final = 512
 SUMMARY_BYTES: Final = 32
 
 _RECORDS, _DIGEST, _WANT, _SUMMARY = range(1, 5)
-_PEER_BYTES_MAX: Final = 64
+_PeerBytes = Annotated[bytes, Meta(min_length=1, max_length=64)]
+_Seq = Annotated[int, Meta(ge=0, le=SEQ_MAX)]
 
 
 def members_protocol(realm_id: RealmId) -> str:
@@ -111,10 +112,14 @@ def decode_members(frame: Frame) -> MembersMessage:
         raise ProtocolError("a members message has no kind or no items")
     if kind == _RECORDS:
         return _decode_records(items)
-    if kind == _DIGEST:
-        return Digest(tuple(_digest_entry(entry) for entry in items))
-    if kind == _WANT:
-        return Want(tuple(_peer(entry) for entry in items))
+    try:
+        if kind == _DIGEST:
+            entries = convert(items, list[tuple[_PeerBytes, _Seq]], builtin_types=(bytes,))
+            return Digest(tuple([(peer_id_from_bytes(peer), seq) for peer, seq in entries]))
+        if kind == _WANT:
+            return Want(tuple(map(peer_id_from_bytes, convert(items, list[_PeerBytes], builtin_types=(bytes,)))))
+    except ValidationError as error:
+        raise ProtocolError(f"a members message has a malformed peer id or seq: {error}") from None
     raise ProtocolError(f"members message of kind {kind}")
 
 
@@ -133,21 +138,6 @@ def _decode_records(entries: list[object]) -> Records:
     if len(records) < len(entries):
         raise ProtocolError("a record in a members message is no byte string or too long")
     return Records(records)
-
-
-def _digest_entry(entry: object) -> tuple[PeerId, int]:
-    if not is_array_of(entry, 2):
-        raise ProtocolError("a digest's entry is not a pair")
-    peer, seq = entry
-    if type(seq) is not int or not 0 <= seq <= SEQ_MAX:
-        raise ProtocolError("a digest's seq is out of range")
-    return _peer(peer), seq
-
-
-def _peer(value: object) -> PeerId:
-    if not isinstance(value, bytes) or not 0 < len(value) <= _PEER_BYTES_MAX:
-        raise ProtocolError("a members message names a malformed peer id")
-    return peer_id_from_bytes(value)
 
 
 def _parts(entries: Sequence[object]) -> list[object]:
