@@ -36,6 +36,6 @@ def try_get(socket_path: Path, path: str, kind: type[R]) -> R | None:
                         body += event.data
                     elif not isinstance(event, h11.Response) or event.status_code != 200:
                         return None
-    except (OSError, ValueError, h11.RemoteProtocolError):
+    except (OSError, ValueError, RecursionError, h11.RemoteProtocolError):
         return None
     return None
