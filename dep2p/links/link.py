@@ -102,7 +102,7 @@ class Link(ABC):
     @property
     def is_busy(self) -> bool:
         """Whether frames wait to be sent or answered."""
-        return bool(self.out.items)
+        return bool(self.out.items or self.out.waiting_bytes or self.stream.unsent_bytes)
 
     @abstractmethod
     def collect_counts(self) -> None:
@@ -342,6 +342,7 @@ class LinkPool(Generic[L]):
         self._counters = counters
         self._make = make
         self._links: dict[PeerId, L] = {}
+        self._running: dict[L, None] = {}
         self._opening: dict[PeerId, _Opening[L]] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -353,6 +354,10 @@ class LinkPool(Generic[L]):
     def links(self) -> dict[PeerId, L]:
         """The live links, by peer."""
         return self._links
+
+    def running(self) -> list[L]:
+        """Return `links`, and those that finish their work on a connection that is superseded."""
+        return [link for link in self._running if link.error is None]
 
     def ready(self, peer: PeerId) -> L | None:
         """Return the peer's link if there is one and the peer is verified on its connection at this moment."""
@@ -432,9 +437,11 @@ class LinkPool(Generic[L]):
             return
         self._counters["links_opened"] += 1
         link.start()
+        self._running[link] = None
         try:
             await link.run()
         finally:
+            del self._running[link]
             self.forget(link)
 
     def forget(self, link: L) -> None:

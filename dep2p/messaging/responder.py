@@ -1,7 +1,9 @@
 """The answering end of a link: request handlers in worker tasks, notify handlers one after the other."""
 
 import logging
+from collections.abc import Iterable
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 import trio
@@ -33,6 +35,8 @@ _RESPONSE: Final = int(FrameType.RESPONSE)
 _URGENT_BYTES: Final = 16_384
 _NOTIFIES_PER_STEP: Final = 128
 """Notifies after which a handler that never waits gives other tasks a turn."""
+_EARLIER_SILENT_S: Final = 5.0
+"""Seconds without a notify after which an earlier link holds up a later one no more: a request may keep it open."""
 _NEVER: Final = float("inf")
 _STALLED_LOOKS: Final = 4
 """Checks in ``Limits.answers_unread_timeout_s`` whether a peer reads."""
@@ -54,8 +58,10 @@ class InboundLink(Link):
         workers: Workers,
         load: PeerLoad,
         nursery: trio.Nursery,
+        links: Iterable["InboundLink"],
     ) -> None:
-        """``nursery``: where the task of the notify handlers goes; the link ends before it does."""
+        """``nursery``: where the task of the notify handlers goes; the link ends before it does.
+        ``links``: a live view of the realm's inbound links, the oldest first."""
         limits, zstd, fairness = context.limits, context.zstd_for(stream.connection), context.fairness
         super().__init__(
             stream,
@@ -77,7 +83,11 @@ class InboundLink(Link):
         """Checks in a row that found that it does not."""
         self._stalled_writes = (0, 0)
         self._nursery = nursery
+        self._links = links
+        self.finished: trio.Event = trio.Event()
+        """Set when the link is over and its notifies are handled."""
         self._has_notify_task = False
+        self._notified_s = -_NEVER
         self._registry = registry
         self._workers = workers
         self._load = load
@@ -315,6 +325,7 @@ class InboundLink(Link):
             return
         inbox = self.inbox
         inbox.handle(frames, now)
+        self._notified_s = now
         self.counters["notifies_received"] += len(frames)
         self._notify_sleeper.wake()
         if not self._has_notify_task:
@@ -330,9 +341,21 @@ class InboundLink(Link):
             self._has_notify_task and self._notify_sleeper.task is None and not self._inbox_closed
         )
 
+    async def _wait_for_earlier_links(self) -> None:
+        """Keep the order when the peer has moved to this connection: notifies may still come over its last one."""
+        earlier = takewhile(lambda each: each is not self, self._links)
+        for link in [each for each in earlier if each.peer == self.peer and each.connection is not self.connection]:
+            while not link.finished.is_set():
+                began_s, was_busy = trio.current_time(), link.notifies_pending
+                with trio.move_on_after(_EARLIER_SILENT_S):
+                    await link.finished.wait()
+                if not was_busy and link._notified_s < began_s:
+                    break
+
     async def _handle_notifies(self) -> None:
         """Call the notify handlers of this link, in order, until the link is over and all is handled. One task does
         it."""
+        await self._wait_for_earlier_links()
         inbox, notifies, connection = self.inbox, self._registry.notifies, self.connection
         is_verified, realm = self.gate.is_verified, self.realm_id
         known: HeaderMap = {}

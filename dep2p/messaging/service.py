@@ -165,7 +165,7 @@ class Messaging:
             self._pool.close_idle()
             following = self._idle_check_at = now + self._limits.link_idle_timeout_s
         parts: list[OutboundLink | InboundLink | MessageStream] = [
-            *self._pool.links.values(),
+            *self._pool.running(),
             *self._inbound,
             *self._streams.streams,
         ]
@@ -177,7 +177,7 @@ class Messaging:
         return following
 
     def _on_unverified(self, connection: Connection) -> None:
-        for link in [*self._pool.links.values(), *self._inbound]:
+        for link in [*self._pool.running(), *self._inbound]:
             if link.connection.id == connection.id:
                 link.lose_membership()
         for stream in self._streams.streams:
@@ -196,7 +196,7 @@ class Messaging:
             with trio.move_on_after(self._limits.drain_timeout_s):
                 while self._work_left():  # noqa: ASYNC110  (many parts end work, and this happens once in a life)
                     await trio.sleep(0.02)
-                for link in [*self._inbound, *self._pool.links.values()]:
+                for link in [*self._inbound, *self._pool.running()]:
                     await link.flush()
         finally:  # also when the caller has the same timeout, and cancels this first
             self._counters["drain_abandoned"] += self._work_left()
@@ -240,6 +240,7 @@ class Messaging:
                     workers=self._workers,
                     load=load,
                     nursery=nursery,
+                    links=self._inbound,
                 )
                 self._inbound[link] = None
                 link.trace_log = self._trace_log
@@ -254,6 +255,7 @@ class Messaging:
             load.links -= 1
             if link is not None:
                 self._inbound.pop(link, None)
+                link.finished.set()
 
     def _load(self, peer: PeerId) -> PeerLoad:
         load = self._loads.get(peer)
@@ -376,6 +378,7 @@ class Messaging:
     ) -> None:
         """Send a message that is not answered. Notifies to one peer arrive in the order of the calls, or not at all.
 
+        When the peer gets a better connection, new notifies wait for those of the old one, unless it is silent for 5 s.
         Returns when the message is in the bounded buffer of the link; waits while that is full. Raises
         PeerNotFoundError, NotMemberError, ProtocolNotSupportedError, StreamClosedError, RequestTimeoutError (no link
         within ``Limits.request_timeout_s``), MessageTooLargeError or ``ValueError``; nothing was sent then.
@@ -443,7 +446,7 @@ class Messaging:
 
     def counters(self) -> dict[str, int]:
         """Monotonic counts by name; each drop and refusal has its reason in its name."""
-        for link in [*self._pool.links.values(), *self._inbound]:
+        for link in [*self._pool.running(), *self._inbound]:
             link.collect_counts()
         return dict(self._counters)
 

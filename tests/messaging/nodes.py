@@ -45,7 +45,7 @@ class FakeGate:
 
     def verified_connection(self, peer: PeerId) -> Connection | None:
         live = self._host.connections(peer)
-        return live[0] if live and peer not in self.strangers else None
+        return min(live, key=lambda one: one.is_superseded) if live and peer not in self.strangers else None
 
     async def connect(self, peer: PeerId, addrs: Sequence[str] = (), *, timeout_s: float | None = None) -> Connection:
         if peer in self.strangers:

@@ -158,7 +158,7 @@ class QueueService:
         with trio.move_on_after(self._limits.drain_timeout_s):
             while self._is_busy:  # noqa: ASYNC110  (once in a life)
                 await trio.sleep(_DRAIN_STEP_S)
-            for link in self._pool.links.copy().values():
+            for link in self._pool.running():
                 await link.flush()  # for results of consumers that were closed a moment ago
 
     @property
@@ -168,7 +168,7 @@ class QueueService:
         )
 
     def _on_unverified(self, connection: Connection) -> None:
-        for link in [*self._served, *self._pool.links.values()]:
+        for link in [*self._served, *self._pool.running()]:
             if link.connection.id == connection.id:
                 link.lose_membership()
 
