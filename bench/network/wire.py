@@ -11,6 +11,7 @@ import heapq
 import itertools
 import os
 import random
+import select
 import selectors
 import struct
 import threading
@@ -27,9 +28,8 @@ _IFF_TAP: Final = 0x0002
 _IFF_NO_PI: Final = 0x1000
 _FRAME_BYTES_MAX: Final = 65_536
 _FRAMES_AT_ONCE: Final = 64
-_EPOLL_STEP_S: Final = 0.001
-"""epoll rounds a wait up to this, which would add up to 4 ms to a round trip: the last step is slept in naps."""
-_NAP_S: Final = 0.0003
+_SELECT_FILES_MAX: Final = 1_024
+"""select(2) takes no file with a higher number."""
 _QUEUED_MAX: Final = 10_000
 """Frames that wait on one way of a cable; further ones are lost, as in any queue."""
 
@@ -80,7 +80,7 @@ class Wire:
 
     def __init__(self, seed: int = 1) -> None:
         self._random = random.Random(seed)
-        self._selector = selectors.DefaultSelector()
+        self._selector = selectors.EpollSelector()
         self._fds: list[int] = []
         self._due: list[tuple[float, int, bytes, _Way]] = []
         self._order = itertools.count()
@@ -172,9 +172,11 @@ class Wire:
                 way.queued -= 1
                 _write(way.out, frame)
             wait_s = 0.0 if self._settling else self._due[0][0] - now_s if self._due else None
-            if wait_s is not None and 0.0 < wait_s < _EPOLL_STEP_S:
-                time.sleep(min(wait_s, _NAP_S))
-            ready = self._selector.select(None if wait_s is None else wait_s - _EPOLL_STEP_S)
+            if wait_s and self._selector.fileno() < _SELECT_FILES_MAX:
+                # epoll rounds a wait up to milliseconds, which would add up to four of them to a round trip.
+                select.select([self._selector], [], [], wait_s)
+                wait_s = 0.0
+            ready = self._selector.select(wait_s)
             if not ready:
                 while self._settling:
                     self._settling.popleft().set()
