@@ -36,6 +36,8 @@ _QUIET_S = 5.0
 _TIMEOUT_S = 300.0
 _MODULE = "bench.distance.worker"
 _MESH_MIN = 4
+_CHOICE_RTTS = 200
+"""Round trips of requests in which nodes with both transports choose one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,7 @@ _DISTANCES = tuple(Far(rtt_s, loss) for rtt_s in (0.05, 0.2) for loss in (0.0, 0
 
 
 def plan_of(effort: Effort) -> Plan:
-    """The quick one takes two minutes, a part of which is the start of nineteen processes."""
+    """The quick one takes two minutes, a part of which is the start of 21 processes."""
     if effort == FULL:
         return Plan(_DISTANCES, 3, 6.0, 100, ("tcp", "quic"))
     if effort == QUICK:
@@ -122,6 +124,7 @@ async def _between_two(run: Run, plan: Plan, lab: Lab, results: list[Result]) ->
     with tempfile.TemporaryDirectory(prefix="dep2p-distance-") as directory:
         async with run.crew() as crew:
             pairs = [await _pair(run, crew, hosts, transport) for transport in ("plain", "tcp", "quic")]
+            both = await _pair(run, crew, hosts, "both")
             files = FileSenders(Path(directory), hosts)
             try:
                 await trio.to_thread.run_sync(files.join)
@@ -129,6 +132,7 @@ async def _between_two(run: Run, plan: Plan, lab: Lab, results: list[Result]) ->
                     _set(hosts, far)
                     run.load.begin(crew.pids)
                     results += await _at(run, plan, pairs, files, far)
+                    results.append(await _with_both(run, plan, both, far))
                     run.load.end(crew.pids)
             finally:
                 files.close()
@@ -158,23 +162,31 @@ async def _at(run: Run, plan: Plan, pairs: Sequence[_Pair], files: FileSenders, 
     plain, tcp, quic = (rates[pair.transport] for pair in pairs)
     # As with the streams, the first round does not count: TCP learns the path in it.
     sent = [await trio.to_thread.run_sync(files.send, size_bytes) for _ in range(plan.rounds + 1)][1:]
-    ideal = [Sample(IN_FLIGHT / far.rtt_s)]
     return [
         Result(f"distance/stream/tcp/{far.name}", "MB/s", "plain TCP", tcp, plain, target=STREAM_TARGET),
         Result(f"distance/stream/quic/{far.name}", "MB/s", "dep2p over TCP", quic, tcp, target=QUIC_TARGET),
         Result(f"distance/file/tcp/{far.name}", "MB/s", "plain TCP, a stream", sent, plain, target=STREAM_TARGET),
-        *[
-            Result(
-                f"distance/request/{pair.transport}/{far.name}",
-                "1/s",
-                f"{IN_FLIGHT} in each round trip",
-                [await _ask(pair, max(plan.seconds, 4 * far.rtt_s)) for _ in range(plan.rounds)],
-                ideal,
-                target=None if pair.transport == "plain" else REQUEST_TARGET,  # plain TCP shows what the link allows
-            )
-            for pair in pairs
-        ],
+        *[await _requests(plan, pair, far) for pair in pairs],
     ]
+
+
+async def _with_both(run: Run, plan: Plan, pair: _Pair, far: Far) -> Result:
+    """Requests between nodes that listen on TCP and QUIC. They begin on TCP."""
+    await pair.client.call("connect", timeout_s=_TIMEOUT_S, secret=run.secret, address=pair.address)
+    if far.loss:
+        await _ask(pair, _CHOICE_RTTS * far.rtt_s)
+    return await _requests(plan, pair, far)
+
+
+async def _requests(plan: Plan, pair: _Pair, far: Far) -> Result:
+    return Result(
+        f"distance/request/{pair.transport}/{far.name}",
+        "1/s",
+        f"{IN_FLIGHT} in each round trip",
+        [await _ask(pair, max(plan.seconds, 4 * far.rtt_s)) for _ in range(plan.rounds)],
+        [Sample(IN_FLIGHT / far.rtt_s)],
+        target=None if pair.transport == "plain" else REQUEST_TARGET,  # plain TCP shows what the link allows
+    )
 
 
 async def _plain_bytes_per_s(pair: _Pair, seconds: float) -> float:

@@ -1,7 +1,7 @@
 """A process on a machine of the laboratory, driven as :mod:`bench.messaging.worker` is.
 
-Its side is ``TRANSPORT@ADDRESS``, with the transport ``plain`` (TCP without a node), ``tcp`` or ``quic``, and
-``pubsub+TRANSPORT@ADDRESS`` for a subscribed node.
+Its side is ``TRANSPORT@ADDRESS``, with the transport ``plain`` (TCP without a node), ``tcp``, ``quic`` or ``both``,
+and ``pubsub+TRANSPORT@ADDRESS`` for a subscribed node.
 """
 
 import os
@@ -13,7 +13,7 @@ from bench.pubsub.worker import PubSubCommands
 from bench.sides.interface import Side
 from dep2p.daemon.gc import tune_gc
 
-_LISTEN = {"tcp": "/ip4/{}/tcp/4001", "quic": "/ip4/{}/udp/4001/quic-v1"}
+_LISTEN = {"tcp": "/ip4/{}/tcp/0", "quic": "/ip4/{}/udp/0/quic-v1"}
 
 
 def load_side(name: str) -> Side:
@@ -25,7 +25,7 @@ def load_side(name: str) -> Side:
         return PlainSide(address)
     from bench.sides.node import NodeSide
 
-    return NodeSide([_LISTEN[transport].format(address)])
+    return NodeSide([text.format(address) for each, text in _LISTEN.items() if transport in (each, "both")])
 
 
 class DistanceCommands(Commands):

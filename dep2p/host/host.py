@@ -29,6 +29,7 @@ from dep2p.host.connections.identify import (
     PingServer,
     ping,
 )
+from dep2p.host.connections.lossy_paths import LossyPaths
 from dep2p.host.connections.peerstore import PeerStore
 from dep2p.host.connections.reconnect import Reconnector
 from dep2p.host.connections.signed_records import open_signed_record
@@ -236,6 +237,10 @@ class LibP2PHost:
         for text in listen:
             await self._transports.listen(listenable(text))
         self._start_reachability(nursery)
+        if any(listenable(text).transport == "quic" for text in listen):
+            dials = DirectDials(self._transports, self._counters, random.SystemRandom())
+            paths = LossyPaths(self._swarm.connections, self._peer_store.addrs, dials.dial, self._counters)
+            nursery.start_soon(self._supervisor.run, "lossy paths", paths.run)
         if self._relay_mode != "off":
             self._start_relaying(nursery)
         for source in self._discovery:

@@ -2,7 +2,8 @@
 
 A second connection has one of two causes. The peer has restarted, or its path has changed, and the older connection is
 dead without a word: every part of the node has to leave it now, not when its liveness probe fails. Or both sides dialed
-at the same time: then both connections live, and both sides choose the same one.
+at the same time: then both connections live, and both sides choose the same one. A node also adds a QUIC connection to
+a lossy TCP connection; both of those stay.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -87,6 +88,14 @@ def elect(one: C, other: C, own: PeerId) -> C:
     return max(one, other, key=lambda each: each.id)
 
 
+def _is_move_to_quic(new: DuplicateConnection, old: DuplicateConnection) -> bool:
+    """Whether `LossyPaths` may have dialed ``new``. A lossy ``old`` answers late, so its liveness probe judges it."""
+    if is_relayed(new) or is_relayed(old) or new.direction != old.direction:
+        return False
+    new_host, is_quic, _ = new.remote_addr.partition("/udp/")
+    return bool(is_quic) and old.remote_addr.startswith(f"{new_host}/tcp/")
+
+
 def is_idle(connection: DuplicateConnection) -> bool:
     """Whether no work of an app is under way on the connection, and it carries no relayed one: the other streams
     move to another connection by themselves."""
@@ -141,7 +150,7 @@ class Duplicates(Generic[C]):
         is_alive = await self._answers(old)
         if new.is_closed or old.is_closed:
             return
-        if not is_alive:
+        if not is_alive and not _is_move_to_quic(new, old):
             self._count("connections_replaced_silent")
             old.abort("it is silent, and there is a newer connection to the peer")
             return

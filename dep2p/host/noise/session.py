@@ -7,9 +7,12 @@ py-libp2p's own session makes two exact reads, three locks and one write of ever
 import fcntl
 import logging
 import os
+import socket
 import struct
+import sys
 import termios
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import trio
 from libp2p.abc import IRawConnection, ISecureConn, ISecureTransport
@@ -46,6 +49,8 @@ SEND_MESSAGES_MAX = 4
 """Full Noise messages per send: about 256 KiB."""
 CLOSE_TIMEOUT_S = 1.0
 """Seconds for closing a connection that is not a plain TCP socket."""
+_TCP_INFO = struct.Struct("=100xI52xI")
+"""`tcpi_total_retrans` and `tcpi_data_segs_out` in Linux's `struct tcp_info`."""
 
 Fill = Callable[[memoryview], int]
 """Writes plaintext to the start of the buffer; returns how many bytes, 0 for none."""
@@ -100,6 +105,7 @@ class NoiseSession(ISecureConn):
         self._plain = bytearray()  # decrypted and not yet read
         self._unsent = bytearray()  # encrypted, and the socket did not take it yet
         self._written_bytes = 0  # that the socket took
+        self._segments = self._retransmitted = 0
 
     # For the muxer
 
@@ -129,6 +135,14 @@ class NoiseSession(ISecureConn):
         except (OSError, ConnectionClosedError):
             return self._written_bytes
         return self._written_bytes - int(waiting)
+
+    def counters(self) -> dict[str, int]:
+        """Return the kernel's counts of a TCP connection; after its end the last ones that were read."""
+        if self._socket is not None and sys.platform == "linux":
+            with suppress(OSError, struct.error):
+                info = self._socket.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                self._retransmitted, self._segments = _TCP_INFO.unpack(info)
+        return {"segments_out": self._segments, "segments_retransmitted": self._retransmitted}
 
     @property
     def incomplete_bytes(self) -> int:

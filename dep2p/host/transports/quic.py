@@ -1,8 +1,8 @@
 """QUIC (/udp/…/quic-v1) by py-libp2p and aioquic, with its socket, its time limits and its end under our control.
 
-Slower than TCP here (some MB/s, for its cost in CPU time): it is for peers that offer nothing else. What py-libp2p's
-listener does by itself: its UDP socket shares the port with any other process (SO_REUSEPORT), a read gives up after
-30 s of silence, and a dead peer is noticed after ten minutes.
+It costs more CPU time than TCP, and so carries about 10 MB/s: it is for lossy paths, and for peers that offer nothing
+else. What py-libp2p's listener does by itself: its UDP socket shares the port with any other process (SO_REUSEPORT), a
+read gives up after 30 s of silence, and a dead peer is noticed after ten minutes.
 """
 
 import logging
@@ -66,7 +66,6 @@ from dep2p.host.upstream.quic_internals import (
     forget_handshake,
     forget_initial_cid,
     held_by,
-    hold_slow_start,
     is_handshake_complete,
     new_handshake,
     on_peer_close,
@@ -339,6 +338,7 @@ class _QuicByteStream(MuxedByteStream):
         *,
         on_done: Callable[[MuxedByteStream], None],
         close_timeout_s: float,
+        sender: OneSender,
     ) -> None:
         """Take over from py-libp2p's stream; before anything else is awaited."""
         super().__init__(muxed, connection, nursery, on_done=on_done, close_timeout_s=close_timeout_s)
@@ -347,6 +347,7 @@ class _QuicByteStream(MuxedByteStream):
             # aioquic takes a stream for finished when a later one was written to first, and py-libp2p's writes race.
             open_early(muxed)
         self._quic = muxed.muxed_conn
+        self._send = partial(sender.write_now, muxed)
         self._stream_id = int(muxed.stream_id)
         self._received, self._has_fin = take_over_receiving(muxed)
         self._read_bytes = 0
@@ -372,6 +373,9 @@ class _QuicByteStream(MuxedByteStream):
             await handle_reset(error_code)
 
         replace_receivers(muxed, take_data, take_reset)
+
+    def _write_now(self, data: bytes) -> bool:
+        return self._send(data)
 
     async def _pull(self, max_bytes: int) -> bytes:
         while not self._received and not self._has_fin:
@@ -405,7 +409,8 @@ class _QuicMuxer(UpstreamMuxer):
     """Ends at once when the peer says goodbye; py-libp2p waits until aioquic has drained the connection, about 2 s."""
 
     def __init__(self, connection: QUICConnection, received: _ReceivedBytes) -> None:
-        super().__init__(connection, _QuicByteStream)
+        self._sender = OneSender(connection)
+        super().__init__(connection, partial(_QuicByteStream, sender=self._sender))
         self._quic = connection
         self._received = received
         on_peer_close(connection, self._peer_closed)
@@ -419,7 +424,7 @@ class _QuicMuxer(UpstreamMuxer):
         drop_held(aioquic_of(self._quic))  # which lives on for a while, to answer late packets
 
     def counters(self) -> dict[str, int]:
-        return stream_bytes(self._quic)
+        return stream_bytes(self._quic) | {"datagrams_copied": self._sender.datagrams_copied}
 
     def _peer_closed(self) -> None:
         if self._connection is not None:
@@ -498,7 +503,6 @@ class QuicEndpoint:
         if found is None:
             found = self._received[id(quic)] = _ReceivedBytes(quic, self.count)
             bound_probe_wait(quic)
-            hold_slow_start(quic)
         return found
 
     def count(self, name: str) -> None:
@@ -546,7 +550,6 @@ class QuicEndpoint:
             logger.exception("an inbound QUIC connection could not be taken over")
 
     def _muxer(self, connection: QUICConnection) -> _QuicMuxer:
-        OneSender(connection)
         return _QuicMuxer(connection, self.watch(aioquic_of(connection)))
 
     async def dial(self, address: Address, peer: PeerId) -> Upgraded:

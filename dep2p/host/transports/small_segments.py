@@ -3,8 +3,8 @@
 Where a tunnel on the path takes packets of 1,400 bytes and its errors (ICMP "fragmentation needed") are filtered, the
 handshake passes and the first full segment is sent again and again, for good. Linux finds that out by itself only with
 `net.ipv4.tcp_mtu_probing`, which is off by default, and a program cannot turn it on for a socket. So a dial after such
-an end names segments that any path of IPv6 carries; the peer's segments keep to that as well. QUIC's datagrams are
-small from the start.
+an end names segments that any path of IPv6 carries; the peer's segments keep to that as well. QUIC finds the size
+by probes.
 """
 
 import logging

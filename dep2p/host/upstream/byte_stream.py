@@ -127,15 +127,22 @@ class MuxedByteStream:
     # Writing
 
     def write_nowait(self, data: bytes | bytearray | memoryview, *, urgent: bool = False) -> None:
-        del urgent  # the muxed stream's own write needs a task in any case
         if self._error is not None:
             raise StreamClosedError(str(self._error))
         if self._write_closed:
             raise StreamClosedError("the stream is closed for writing")
-        if data:
-            self._queue.append(bytes(data))
-            self._unsent += len(data)
-            self._wake_writer()
+        if not data:
+            return
+        if urgent and not self._writing and len(data) <= _CHUNK_BYTES and self._write_now(bytes(data)):
+            self.sent_bytes += len(data)
+            return
+        self._queue.append(bytes(data))
+        self._unsent += len(data)
+        self._wake_writer()
+
+    def _write_now(self, data: bytes) -> bool:
+        """Hand all of ``data`` to the muxer without a task; False where the muxer has no such way."""
+        return False
 
     def _wake_writer(self) -> None:
         if not self._writing:

@@ -1,7 +1,7 @@
 """Connections multiplexed by py-libp2p itself (QUIC, relayed) behind our `Muxer`."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 import trio
@@ -20,7 +20,7 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 class UpstreamMuxer:
     """Runs a py-libp2p muxed connection and its streams."""
 
-    def __init__(self, muxed: "IMuxedConn", stream_type: type[MuxedByteStream] = MuxedByteStream) -> None:
+    def __init__(self, muxed: "IMuxedConn", stream_type: Callable[..., MuxedByteStream] = MuxedByteStream) -> None:
         self._muxed = muxed
         self._stream_type = stream_type
         self._streams: dict[int, MuxedByteStream] = {}

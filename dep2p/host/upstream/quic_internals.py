@@ -29,7 +29,6 @@ from multiaddr import Multiaddr
 from dep2p.errors import StreamClosedError
 from dep2p.host.resources.receiving import Held
 
-SLOW_START_BYTES = 1_048_576
 PROBE_WAIT_MAX_S = 0.8
 """Seconds up to which the wait for an acknowledgement doubles; a longer round trip has its own time."""
 
@@ -141,22 +140,6 @@ def bound_probe_wait(quic: QuicConnection) -> None:
             loss._pto_count -= 1
 
     loss.on_loss_detection_timeout = on_bounded_timeout  # type: ignore[method-assign]
-
-
-def hold_slow_start(quic: QuicConnection) -> None:
-    """Let only a loss end slow start below `SLOW_START_BYTES`, as in RFC 9002.
-
-    aioquic also ends it when the round trip has risen for ten milliseconds. Any pause of a Python process does that,
-    and from then on the window grows by one packet in a round trip.
-    """
-    control = quic._loss._cc
-    on_measurement = control.on_rtt_measurement
-
-    def on_late_measurement(*, now: float, rtt: float) -> None:
-        if control.congestion_window >= SLOW_START_BYTES:
-            on_measurement(now=now, rtt=rtt)
-
-    control.on_rtt_measurement = on_late_measurement  # type: ignore[method-assign]
 
 
 async def forget_ended(listener: QUICListener) -> None:

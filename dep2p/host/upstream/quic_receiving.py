@@ -24,6 +24,11 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 DATAGRAM_BYTES_MAX = 65_536
 DATAGRAMS_AT_ONCE = 16
 """Datagrams that are taken before other tasks have their turn: 2 ms."""
+LIGHT_DATAGRAMS_MAX = 64
+LIGHT_PERIOD_S = 0.1
+"""The load is light while no more datagrams come in such a time."""
+_ANSWER_PASSES = 3
+"""Passes of the event loop from a request's bytes to its answer: the reader, the handler, the writer."""
 _LONG_HEADER = 0x80
 _CONNECTION_ID_BYTES = 8
 
@@ -32,25 +37,63 @@ FindDialed = Callable[[bytes, tuple[str, int]], SharedSocketConnection | None]
 """Returns the dialed connection that a datagram of a sender is for."""
 
 
+class Load:
+    """Says whether a socket's load is light, by the datagrams of this period and of the last one.
+
+    Under a light load the node answers the first requests of a burst before it decrypts the last ones, which costs
+    processor time and saves latency. Under a heavy one it works in batches, as a network card does with interrupts.
+    """
+
+    def __init__(self) -> None:
+        self._period = self._count = self._count_before = 0
+
+    def add(self, now_s: float) -> None:
+        """Count a datagram."""
+        period = int(now_s / LIGHT_PERIOD_S)
+        if period != self._period:
+            self._count_before = self._count if period == self._period + 1 else 0
+            self._period, self._count = period, 0
+        self._count += 1
+
+    @property
+    def is_light(self) -> bool:
+        """Whether the load was light at the last datagram."""
+        return max(self._count, self._count_before) <= LIGHT_DATAGRAMS_MAX
+
+
 async def receive_datagrams(listener: QUICListener, find_dialed: FindDialed) -> None:
     """Take what comes to the listener's socket until it is closed or this task is cancelled."""
     sock = listener._socket
     if sock is None:
         return
     reader = socket.socket(fileno=os.dup(sock.fileno()))
+    load = Load()
     try:
         reader.setblocking(False)
         while listener._listening and listener._socket is not None:
             await trio.lowlevel.wait_readable(reader)
-            for connection in await _take(listener, reader, find_dialed):
+            for connection in await _take(listener, reader, find_dialed, load):
                 await _answer(connection)
+            if load.is_light and _has_more(reader):
+                for _ in range(_ANSWER_PASSES):
+                    await trio.lowlevel.checkpoint()
     except trio.ClosedResourceError:
         return
     finally:
         reader.close()
 
 
-async def _take(listener: QUICListener, reader: socket.socket, find_dialed: FindDialed) -> list[QUICConnection]:
+def _has_more(reader: socket.socket) -> bool:
+    try:
+        reader.recv(1, socket.MSG_PEEK)
+    except OSError:
+        return False
+    return True
+
+
+async def _take(
+    listener: QUICListener, reader: socket.socket, find_dialed: FindDialed, load: Load
+) -> list[QUICConnection]:
     """Take the datagrams that wait; return the connections that got some."""
     touched: dict[QUICConnection, None] = {}
     for _ in range(DATAGRAMS_AT_ONCE):
@@ -73,6 +116,10 @@ async def _take(listener: QUICListener, reader: socket.socket, find_dialed: Find
         except Exception as error:  # a library's fault with one datagram ends no other connection
             logger.debug("a datagram from %s is dropped: %r", addr, error)
         touched[connection] = None
+        if connection._quic._events:  # no acknowledgement, and no copy
+            load.add(time.monotonic())
+            if load.is_light:
+                break
     return list(touched)
 
 

@@ -14,6 +14,7 @@ import socket
 import struct
 import sys
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
@@ -22,8 +23,11 @@ import trio
 from aioquic.quic.connection import NetworkAddress, QuicConnection
 from aioquic.tls import Epoch
 from libp2p.transport.quic.connection import QUICConnection
+from libp2p.transport.quic.stream import QUICStream
 
 from dep2p.host.scopes import new_scope
+from dep2p.host.upstream.quic_congestion import tolerate_loss
+from dep2p.host.upstream.quic_mtu import PathMtu, forbid_fragments
 
 _UDP_SEGMENT = 103
 """Linux: the kernel cuts one buffer into datagrams of this size (udp(7))."""
@@ -74,17 +78,35 @@ def widen(sock: trio.socket.SocketType) -> None:
             sock.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BYTES)
 
 
+def _send_each(sock: socket.socket, batch: list[bytes], addr: NetworkAddress) -> bool:
+    """Send datagrams and take them out of ``batch``. Return False when one was lost as too large to send."""
+    all_fit = True
+    while batch:
+        try:
+            sock.sendto(batch[0], addr)
+        except OSError as error:
+            if error.errno != errno.EMSGSIZE:
+                raise
+            all_fit = False
+        del batch[0]
+    return all_fit
+
+
 class OneSender:
-    """Sends for all tasks of a connection, one at a time."""
+    """Sends for all tasks of a connection. A turn of sending never waits, so none can overtake another."""
 
     segments: bool = sys.platform == "linux"
     """Whether the kernel cuts buffers; false from the first time that it refused."""
 
     def __init__(self, connection: QUICConnection) -> None:
+        self.datagrams_copied: int = 0
         self._connection = connection
         self._quic: QuicConnection = connection._quic
-        self._lock = trio.Lock()
-        self._begun = 0
+        self._control = tolerate_loss(self._quic)
+        self._unsent: deque[tuple[list[bytes], NetworkAddress]] = deque()
+        """The rest of one turn, while the socket is full."""
+        self._error: OSError | None = None
+        self._is_building = False
         self._began_s = -math.inf
         self._due_s = math.inf
         """When to send because of what has come, or was written, since the last turn of sending began."""
@@ -99,49 +121,83 @@ class OneSender:
         connection._signal_activity = self.transmit_soon  # type: ignore[method-assign]
         if connection._socket is not None:
             widen(connection._socket)
+        self._mtu = PathMtu(self._quic, self._control)
+        self._can_probe = connection._socket is not None and forbid_fragments(connection._socket)
+
+    def write_now(self, stream: QUICStream, data: bytes) -> bool:
+        """Send on a stream in this very step. Return False, with nothing done, when its own `write` must do it."""
+        # A write from a callback of aioquic would build a second packet with the same number, and so the same nonce.
+        if self._is_building or stream._write_closed or not stream._backpressure_event.is_set():
+            return False
+        try:
+            self._quic.send_stream_data(stream._stream_id, data)
+        except (ValueError, RuntimeError, AssertionError):  # the stream has ended, and `write` says how
+            return False
+        stream._update_send_backpressure()
+        self._take_turn()
+        return True
 
     async def transmit(self) -> None:
-        """Send what aioquic has to send at this moment, after what others send."""
-        wanted = self._begun + 1
+        """Send what aioquic has to send at this moment. An error of the socket ends the connection."""
+        self._take_turn()
+        error, self._error = self._error, None
+        if error is not None:
+            await self._connection._handle_connection_error(error)
+
+    def _take_turn(self) -> None:
+        self._began_s = trio.current_time()
+        self._due_s = math.inf
+        if self._connection._socket is None:
+            return
+        sock: socket.socket = vars(self._connection._socket)["_sock"]  # the calls of trio's socket would wait
         try:
-            self._lock.acquire_nowait()
-        except trio.WouldBlock:
-            await self._lock.acquire()
-        try:
-            if self._begun >= wanted:
-                return  # another task began after this one asked
-            self._begun += 1
-            self._began_s = trio.current_time()
-            self._due_s, self._acknowledged = math.inf, self._space.largest_received_packet
-            if self._space.ack_at is not None:
-                self._space.ack_at = 0.0  # aioquic adds an acknowledgement to other frames only when it is due
-            sock = self._connection._socket
-            if sock is None:
-                return
-            try:
-                for batch, addr in batches(self._quic.datagrams_to_send(now=time.time())):
-                    await self._send(sock, batch, addr)
-            except OSError as error:
-                if error.errno not in _LOST_ON_THE_WAY:
-                    await self._connection._handle_connection_error(error)
-                    return
-        finally:
-            self._lock.release()
+            self._flush(sock)
+            self._unsent += batches(self._build())
+            self._flush(sock)
+        except BlockingIOError:
+            self._due_s = self._began_s + _PACE_S
+        except OSError as error:
+            self._unsent.clear()
+            if error.errno not in _LOST_ON_THE_WAY:
+                self._error, self._due_s = error, self._began_s
         self._connection._refresh_send_backpressure()
         self._arm()
 
-    async def _send(self, sock: trio.socket.SocketType, batch: list[bytes], addr: NetworkAddress) -> None:
-        if len(batch) > 1 and OneSender.segments:
-            control = [(socket.IPPROTO_UDP, _UDP_SEGMENT, struct.pack("=H", len(batch[0])))]
-            try:
-                await sock.sendmsg(batch, control, 0, addr)
-                return
-            except OSError as error:
-                if error.errno not in _NO_SEGMENTS:
-                    raise
-                OneSender.segments = False
-        for data in batch:
-            await sock.sendto(data, addr)
+    def _build(self) -> list[Datagram]:
+        self._acknowledged = self._space.largest_received_packet
+        if self._space.ack_at is not None:
+            self._space.ack_at = 0.0  # aioquic adds an acknowledgement to other frames only when it is due
+        before_bytes = self._control.bytes_in_flight
+        self._mtu.detect_black_hole()
+        self._is_building = True
+        try:
+            datagrams = self._quic.datagrams_to_send(now=time.time())
+        finally:
+            self._is_building = False
+        path = self._quic._network_paths[0]
+        if self._control.bytes_in_flight == before_bytes or not path.is_validated:
+            return datagrams  # mere acknowledgements, or an address that may be a victim's (RFC 9000, section 8)
+        probes = self._mtu.probe(time.time()) if len(datagrams) > 1 and self._can_probe else []
+        if self._control.take_copies(len(datagrams)):
+            copies = [each for each in datagrams if each[1] == path.addr]
+            self.datagrams_copied += len(copies)
+            datagrams += copies
+        return datagrams + probes
+
+    def _flush(self, sock: socket.socket) -> None:
+        while self._unsent:
+            batch, addr = self._unsent[0]
+            if len(batch) == 1 or not OneSender.segments:
+                _send_each(sock, batch, addr)
+            else:
+                try:
+                    sock.sendmsg(batch, [(socket.IPPROTO_UDP, _UDP_SEGMENT, struct.pack("=H", len(batch[0])))], 0, addr)
+                except OSError as error:
+                    if error.errno not in _NO_SEGMENTS:
+                        raise
+                    if _send_each(sock, batch, addr):  # else their size was the cause
+                        OneSender.segments = False
+            self._unsent.popleft()
 
     # Timers
 

@@ -91,6 +91,7 @@ class _SecureStream(Protocol):
     @property
     def offered_bytes(self) -> int: ...
     def arrived_bytes(self) -> int: ...
+    def counters(self) -> dict[str, int]: ...
     def send_now(self, plaintext: bytes) -> bool: ...
     async def send(self, fill: Fill) -> None: ...
     async def receive(self, on_plaintext: OnPlaintext, bytes_max: int = ..., turn: Turn | None = ...) -> bool: ...
@@ -111,6 +112,9 @@ class _GenericPipe:
     def __init__(self, conn: ISecureConn) -> None:
         self._conn = conn
         self._buffer = memoryview(bytearray(PLAINTEXT_BYTES_MAX))
+
+    def counters(self) -> dict[str, int]:
+        return {}
 
     def send_now(self, plaintext: bytes) -> bool:
         raise AssertionError("can_send_now is False")
@@ -252,7 +256,7 @@ class YamuxConnection(IMuxedConn):
 
     def counters(self) -> dict[str, int]:
         """Monotonic counts of frames, bytes, refusals, resets and violations."""
-        return self._core.counters()
+        return self._core.counters() | self._pipe.counters()
 
     # Running
 

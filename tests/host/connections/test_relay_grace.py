@@ -7,6 +7,7 @@ import pytest
 import trio
 import trio.lowlevel
 
+from dep2p.errors import RequestTimeoutError
 from dep2p.host.connections.duplicates import LATE_S, Duplicates
 from dep2p.host.connections.relay_grace import QUIET_BYTES, QUIET_S, RELAYED_GRACE_S, RelayGrace
 from dep2p.host.transports.relay.messages import HOP, STOP
@@ -106,3 +107,16 @@ async def test_a_surplus_connection_stays_while_it_carries_a_relayed_one(autojum
         assert not surplus.is_closed
         surplus.protocols.clear()
     assert surplus.is_closed
+
+
+@pytest.mark.parametrize(
+    ("newer_addr", "stays"),
+    [("/ip4/192.0.2.2/udp/1/quic-v1", True), ("/ip4/192.0.2.3/udp/1/quic-v1", False), ("/ip4/192.0.2.2/tcp/2", False)],
+)
+async def test_a_late_answer_ends_no_connection_whose_traffic_moves_to_quic(newer_addr: str, stays: bool) -> None:
+    old, new = Fake(1, "/ip4/192.0.2.2/tcp/1", [APP]), Fake(2, newer_addr, [])
+    late = AsyncMock(side_effect=RequestTimeoutError("no answer"))
+    duplicates = Duplicates[Fake](SMALLER, late, lambda _event: None, lambda _name: None)
+    duplicates.admitted(new, [old])
+    await duplicates.settle(new, [old])
+    assert old.is_closed != stays and old.is_superseded and not new.is_superseded

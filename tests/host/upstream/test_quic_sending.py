@@ -3,8 +3,8 @@
 # pyright: reportPrivateUsage=false
 
 import errno
+import math
 import socket
-from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -12,10 +12,9 @@ import trio
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnection
 from aioquic.tls import Epoch
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from dep2p.host.upstream import quic_sending
-from dep2p.host.upstream.quic_internals import SLOW_START_BYTES, hold_slow_start
 from dep2p.host.upstream.quic_sending import Datagram, OneSender, batches
 
 ADDR = ("192.0.2.1", 4003)
@@ -50,6 +49,9 @@ class FakeQuic:
         self.timer_s: float | None = None
         self._events: list[object] = []
         self.timeouts = 0
+        self._loss = QuicConnection(configuration=QuicConfiguration())._loss
+        self._max_datagram_size = 1_200
+        self._network_paths = [SimpleNamespace(is_validated=True, addr=ADDR)]
         self._streams: dict[int, object] = {}
         self.space = SimpleNamespace(ack_at=None, largest_received_packet=-1)
         self._spaces = {Epoch.ONE_RTT: self.space}
@@ -66,29 +68,37 @@ class FakeQuic:
 
 
 class FakeSocket:
-    """A socket in which each datagram takes a while."""
+    """trio's socket, and the system's under it."""
+
+    family = socket.AF_INET
 
     def __init__(self, *, refuses: int = 0) -> None:
+        self._sock = self
         self.sent: list[bytes] = []
         self.refuses = refuses
         self.calls: list[str] = []
-        self.passage = trio.Event()
-        self.passage.set()
+        self.calls_max = math.inf
+        self.interface_bytes = 1_472
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
-        assert (level, value) == (socket.SOL_SOCKET, 4_194_304)
+        assert (level, value) in {(socket.SOL_SOCKET, 4_194_304), (socket.IPPROTO_IP, 3)}
 
-    async def sendmsg(self, parts: list[bytes], control: list[object], flags: int, addr: object) -> None:
-        self.calls.append("sendmsg")
+    def sendmsg(self, parts: list[bytes], control: list[object], flags: int, addr: object) -> None:
+        self._call("sendmsg", parts[0])
         if self.refuses:
             raise OSError(self.refuses, "no")
-        await self.passage.wait()
         self.sent += parts
 
-    async def sendto(self, data: bytes, addr: object) -> None:
-        self.calls.append("sendto")
-        await self.passage.wait()
+    def sendto(self, data: bytes, addr: object) -> None:
+        self._call("sendto", data)
         self.sent.append(data)
+
+    def _call(self, name: str, data: bytes) -> None:
+        if len(self.calls) >= self.calls_max:
+            raise BlockingIOError
+        if len(data) > self.interface_bytes:
+            raise OSError(errno.EMSGSIZE, "too long")
+        self.calls.append(name)
 
 
 class FakeConnection:
@@ -130,16 +140,14 @@ async def test_datagrams_of_many_tasks_do_not_overtake_each_other(
     connection = FakeConnection()
     one = sender(connection)
     assert connection._socket is not None
-    connection._socket.passage = trio.Event()
+    connection._socket.calls_max = 1
     async with trio.open_nursery() as nursery:
         for _ in range(51):
             nursery.start_soon(one.transmit)
-        await wait_all_tasks_blocked()
-        connection._socket.passage.set()
-    sent = connection._socket.sent
-    assert len(sent) == 6 and all(a < b for a, b in pairwise(sent))
-    # A task that asks while another sends shares the next turn with all that ask meanwhile.
-    assert connection._quic.number == 6
+    assert connection._quic.number <= 6, "no more than one turn waits for a full socket"
+    connection._socket.calls_max = math.inf
+    await one.transmit()
+    assert list(map(int, connection._socket.sent)) == list(range(connection._quic.number))
 
 
 async def test_a_kernel_that_cannot_cut_gets_each_datagram(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,14 +233,3 @@ async def test_a_moment_without_a_network_ends_no_connection(number: int, monkey
     connection = FakeConnection(refuses=number)
     await sender(connection).transmit()
     assert connection.errors == []
-
-
-@pytest.mark.parametrize("window_bytes", [SLOW_START_BYTES - 1, SLOW_START_BYTES])
-def test_a_pause_does_not_end_the_slow_start_of_a_small_window(window_bytes: int) -> None:
-    quic = QuicConnection(configuration=QuicConfiguration())
-    hold_slow_start(quic)
-    control = quic._loss._cc
-    control.congestion_window = window_bytes
-    for number, rtt_s in enumerate([0.05] * 20 + [0.08] * 20):
-        control.on_rtt_measurement(now=number / 500, rtt=rtt_s)
-    assert (control.ssthresh is None) == (window_bytes < SLOW_START_BYTES)
