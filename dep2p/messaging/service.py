@@ -14,6 +14,7 @@ import trio
 from dep2p.arguments import checks_arguments, unchecked
 from dep2p.concurrency.contained import run_contained
 from dep2p.concurrency.deadlines import DeadlineTimer
+from dep2p.concurrency.shared_nursery import shared_nursery
 from dep2p.errors import Dep2pError, RequestTimeoutError
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import HANDLER_CONCURRENCY, Limits
@@ -137,11 +138,8 @@ class Messaging:
         """Serve until cancelled. ``task_status.started`` is called when peers can reach the handlers."""
         unsubscribe = self._gate.subscribe_unverified(self._on_unverified)
         try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
-                self._pool.serve_in(nursery)
+            async with shared_nursery(self._serve_in) as nursery:
                 self._workers.serve_in(nursery)
-                self._streams.serve_in(nursery)
                 self._host.set_stream_handler(self._protocol, self._accept_link)
                 self._host.set_stream_handler(self._streams.protocol, self._accept_stream)
                 if self._limits.link_idle_timeout_s > 0:
@@ -150,14 +148,16 @@ class Messaging:
                 task_status.started()
                 await self._timer.run()
         finally:
-            self._nursery = None
-            self._pool.serve_in(None)
-            self._streams.serve_in(None)
             unsubscribe()
             self._host.remove_stream_handler(self._protocol)
             self._host.remove_stream_handler(self._streams.protocol)
             for stream in self._streams.streams:
                 stream.reset()
+
+    def _serve_in(self, nursery: trio.Nursery | None) -> None:
+        self._nursery = nursery
+        self._pool.serve_in(nursery)
+        self._streams.serve_in(nursery)
 
     def _on_time(self, now: float) -> float:
         following = self._idle_check_at

@@ -11,6 +11,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.arguments import as_bytes
+from dep2p.concurrency.shared_nursery import shared_nursery
 from dep2p.errors import (
     Dep2pError,
     HandlerError,
@@ -157,13 +158,14 @@ class MemberServices:
             INFO_NAME, self._answer_infos, concurrency=INFO_CONCURRENCY, rate_per_s=INFO_RATE_PER_S
         )
         try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
+            async with shared_nursery(self._serve_in):
                 task_status.started()
                 await trio.sleep_forever()
         finally:
-            self._nursery = None
             unregister()
+
+    def _serve_in(self, nursery: trio.Nursery | None) -> None:
+        self._nursery = nursery
 
     async def drain(self) -> None:
         """Offer nothing any more. Messaging refuses requests that still come; their callers try other members."""

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from dep2p.errors import Dep2pError
+from dep2p.errors import Dep2pError, StreamClosedError
 from dep2p.limits import Limits
 from dep2p.messaging.service import MessageStream, Notification, Request
 from dep2p.testing.memory import MemoryNetwork
@@ -189,3 +189,14 @@ async def test_the_handler_cancelled_at_every_await_by_its_caller(autojump_clock
         assert completed >= 5
         await _check_health(a, b)
         assert a.count("links_opened") == 1
+
+
+@pytest.mark.parametrize("steps", range(6))
+async def test_a_call_in_any_step_of_the_stop_gets_an_error_of_ours(autojump_clock: trio.abc.Clock, steps: int) -> None:
+    for _ in range(8):  # trio shuffles the tasks of a step
+        async with sides() as (a, b):
+            a.stop()
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            with pytest.raises(StreamClosedError):
+                await a.messaging.request(b.peer, "n", b"")

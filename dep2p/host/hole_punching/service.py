@@ -13,6 +13,7 @@ import trio
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
+from dep2p.concurrency.shared_nursery import shared_nursery
 from dep2p.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
 from dep2p.errors import Dep2pError, ProtocolError, ProtocolNotSupportedError, RequestTimeoutError
 from dep2p.host.addresses import Address, parse_address
@@ -123,8 +124,11 @@ class HolePunching:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        async with trio.open_nursery() as self._nursery:
+        async with shared_nursery(self._serve_in):
             await trio.sleep_forever()
+
+    def _serve_in(self, nursery: trio.Nursery | None) -> None:
+        self._nursery = nursery
 
     def consider(self, peer: PeerId) -> None:
         """Look for a direct path to a peer that identify has answered for, if it is reached through a relay only."""

@@ -9,6 +9,7 @@ from typing import Final, cast
 import trio
 
 from dep2p.concurrency.contained import run_contained
+from dep2p.concurrency.shared_nursery import shared_nursery
 from dep2p.errors import (
     Dep2pError,
     ProtocolError,
@@ -126,13 +127,11 @@ class QueueService:
         unsubscribe = self._gate.subscribe_unverified(self._on_unverified)
         unsubscribe_rights = self._gate.rights.subscribe(self._on_rights)
         try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
+            async with shared_nursery(self._serve_in) as nursery:
                 admit_bytes = partial(self._quotas.admit_bytes, self._realm_id)
                 self._ownership.realms[self._realm_id] = RealmReach(
                     partial(self.distributed, None), self._queues_at, admit_bytes
                 )
-                self._pool.serve_in(nursery)
                 self._host.set_stream_handler(self.protocol, self._accept)
                 nursery.start_soon(self.controller.run)
                 nursery.start_soon(self._broker_directory.run)
@@ -142,12 +141,14 @@ class QueueService:
                     self._pool.close_idle()
                     self._end_idle_publishers()
         finally:
-            self._nursery = None
             self._ownership.realms.pop(self._realm_id, None)
-            self._pool.serve_in(None)
             unsubscribe()
             unsubscribe_rights()
             self._host.remove_stream_handler(self.protocol)
+
+    def _serve_in(self, nursery: trio.Nursery | None) -> None:
+        self._nursery = nursery
+        self._pool.serve_in(nursery)
 
     async def drain(self) -> None:
         """Take no new streams and deliver nothing more. Wait at most ``drain_timeout_s`` until other nodes have

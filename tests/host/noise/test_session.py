@@ -179,3 +179,20 @@ async def test_another_file_with_the_number_of_a_closed_socket_is_never_written(
     assert not one.send_now(b"x")
     with pytest.raises(ConnectionClosedError):
         await one.send(nothing)
+
+
+@pytest.mark.parametrize(("is_far", "messages"), [(False, 1), (True, 3)])
+async def test_a_burst_to_a_far_peer_over_tcp_goes_in_a_message_for_each_segment(
+    raw_pair: RawPair, secured: Any, is_far: bool, messages: int
+) -> None:
+    one, other = await secured(raw_pair)
+    one.is_far, sizes = is_far, [0, 4_000]
+
+    def fill(_buffer: memoryview) -> int:
+        return sizes.pop()
+
+    if one.can_send_now:
+        one.send_now(bytes(4_000))
+        await one.send(fill)
+        await read_exactly(other, 8_000)
+        assert one.offered_bytes == 2 * (4_000 + 18 * messages)
