@@ -48,9 +48,13 @@ class QueueSealing:
     def outgoing(self, queue: str, messages: Sequence[WireMessage]) -> Sequence[WireMessage]:
         """Return messages as they go to the broker. Raises SealedContentError."""
         sealer = self._sealer
-        if sealer.audience_of("queue", queue) is None and MARK not in [each.body[:MARK_BYTES] for each in messages]:
-            return messages
-        return [each._replace(body=sealer.outgoing("queue", queue, each.body)) for each in messages]
+        if not sealer.has_rules or sealer.audience_of("queue", queue) is None:
+            for each in messages:
+                if each.body[:MARK_BYTES] == MARK:
+                    break
+            else:
+                return messages
+        return [replace(each, body=sealer.outgoing("queue", queue, each.body)) for each in messages]
 
     def outgoing_request(self, request: AdminRequest[R]) -> AdminRequest[R]:
         """Return a request as it goes to the broker: that of a schedule has a payload. Raises SealedContentError."""

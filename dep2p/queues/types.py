@@ -17,7 +17,7 @@ from dep2p.errors import (
 )
 from dep2p.protocols.queues.attributes import decode_attributes, encode_attributes
 from dep2p.protocols.queues.message import NewMessage
-from dep2p.protocols.queues.wire.frames import ATTRIBUTES_BYTES_MAX, WireMessage
+from dep2p.protocols.queues.wire.frames import ATTRIBUTES_BYTES_MAX, Delivered, WireMessage
 
 UNREACHABLE_ERRORS: Final = (NotMemberError, PeerNotFoundError, RequestTimeoutError, StreamClosedError)
 """The node is not there now; another try may reach it."""
@@ -54,6 +54,23 @@ class MessageDelivery(Struct, frozen=True, gc=False):
     """In an exclusive channel: the epoch of the partition's lock when it was delivered."""
 
 
+def arrived(messages: Sequence[Delivered], now: float, epoch: int = 0) -> list[MessageDelivery]:
+    """Convert the messages of a frame that has come just now."""
+    return [
+        MessageDelivery(
+            each.partition,
+            each.seq,
+            each.attempts,
+            each.published_us,
+            now + each.timeout_ms / 1000,
+            each.attributes,
+            each.body,
+            epoch,
+        )
+        for each in messages
+    ]
+
+
 def node_names(nodes: Sequence[str]) -> list[str]:
     """Convert node names to the form of requests between nodes: "self", the node that is asked, is "home" there."""
     return ["home" if each == "self" else each for each in nodes]
@@ -64,7 +81,8 @@ def check_messages(messages: Sequence[WireMessage]) -> None:
 
     Raises `WrongTypeError` for anything but bytes, MessageTooLargeError for more attributes than a frame takes.
     """
-    for attributes, body in messages:
+    for each in messages:
+        attributes, body = each.attributes, each.body
         if type(body) is not bytes or type(attributes) is not bytes:
             wrong = body if type(body) is not bytes else attributes
             raise WrongTypeError(f"body and attributes of a message must be bytes, not {type(wrong).__name__}")
@@ -77,7 +95,8 @@ def check_messages(messages: Sequence[WireMessage]) -> None:
 def new_messages(messages: Sequence[WireMessage]) -> list[NewMessage]:
     """Convert messages for the core. Raises :class:`ProtocolError`."""
     return [
-        NewMessage(body, *_for_core(attributes)) if attributes else NewMessage(body) for attributes, body in messages
+        NewMessage(each.body, *_for_core(each.attributes)) if each.attributes else NewMessage(each.body)
+        for each in messages
     ]
 
 

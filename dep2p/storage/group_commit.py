@@ -21,6 +21,8 @@ logger: logging.Logger = logging.getLogger("dep2p.storage")
 BACKOFF: Final = Backoff(first_s=0.1, max_s=5.0)
 _HANGS_S: Final = 5.0
 """A commit that takes longer is logged."""
+_ROOM_S: Final = 10.0
+"""Seconds without a refusal after which the log says that a full store takes messages again."""
 _SLOW_BUCKETS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 
 T = TypeVar("T")
@@ -109,6 +111,10 @@ class GroupCommit(Generic[B]):
         """Commits by upper bound of their seconds; the rest is under infinity."""
         self.problem: str = ""
         """The present problem of the store, human-readable; "" when it works."""
+        self._logged = ""
+        """The problem that the log has called present."""
+        self._full_s: float | None = None
+        """The time of the last error, if that was for lack of room."""
         self._owner = owner
         self._before = before
         self._after = after
@@ -165,6 +171,11 @@ class GroupCommit(Generic[B]):
         return f"{self.store.location} does not answer: a commit has been under way for {took_s:.0f} s"
 
     @property
+    def is_prompt(self) -> bool:
+        """Whether it looks at its owner right after a `kick`: it neither writes nor waits out an error."""
+        return not (self._is_writing or self.problem or self._limiter.borrowed_tokens)
+
+    @property
     def _is_due(self) -> bool:
         return self._doubtful is not None or self._owner.has_changes
 
@@ -216,17 +227,21 @@ class GroupCommit(Generic[B]):
         return may_go_on
 
     def note_error(self, error: StoreError) -> None:
-        if self.problem != str(error):
-            self.problem = str(error)
+        self.problem = str(error)
+        self._full_s = trio.current_time() if isinstance(error, StoreFullError) else None
+        if self._logged != self.problem:
+            self._logged = self.problem
             logger.error("%s", error)
 
-    def note_health(self) -> None:
-        if self.problem:
+    def note_health(self, *, took_messages: bool = False) -> None:
+        self.problem = ""
+        # A full disk takes acknowledgements, and now and then a message: neither ends the problem for the log.
+        if self._logged and (self._full_s is None or (took_messages and trio.current_time() >= self._full_s + _ROOM_S)):
+            self._logged = ""
             logger.info("the store works again")
-            self.problem = ""
 
     def _count(self, batch: B, took_s: float) -> None:
-        self.note_health()
+        self.note_health(took_messages=bool(batch.groups))
         if took_s >= _HANGS_S:
             logger.warning("a commit took %.1f s: all callers waited for %s", took_s, self.store.location)
         if not batch.is_empty:

@@ -108,7 +108,7 @@ class MemoryStore:
     def check(self, batch: StoreBatch) -> None:
         """Raises what `commit` would raise."""
         there = self._partitions
-        check_numbers(batch.appends, {p: there[p].last_seq for p, *_ in batch.appends if p in there})
+        check_numbers(batch.appends, {p: there[p].last_seq for row in batch.appends if (p := row.partition) in there})
 
     def commit(self, batch: StoreBatch) -> None:
         """Take all of it."""

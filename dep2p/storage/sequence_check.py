@@ -11,15 +11,17 @@ def check_numbers(appends: Sequence[MessageRow], last: Mapping[int, int]) -> dic
     the partitions in ``appends``. Raises StoreError (about the batch) for a number that is not above those before
     it."""
     found: dict[int, int] = {}
-    for partition, seq, _meta, _body in appends:
-        before = found.get(partition)
-        if before is None:
-            before = last.get(partition, 0)
+    partition = before = -1
+    for row in appends:
+        seq = row.seq
+        if row.partition != partition:
+            partition = row.partition
+            before = found.get(partition) or last.get(partition, 0)
         if seq <= before:
             refused = StoreError(
                 f"message {seq} of partition {partition} is there already, or was: the last is {before}"
             )
             refused.is_about_batch = True
             raise refused
-        found[partition] = seq
+        found[partition] = before = seq
     return found

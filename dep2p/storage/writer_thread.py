@@ -8,9 +8,8 @@ from typing import Final
 
 import trio
 
-_MEANWHILE_S: Final = 0.002
+_MEANWHILE_S: Final = 0.001
 """Seconds after which other work goes on when a store does not report that it waits (its server may be away)."""
-_WAITS: Final = b"w"
 _DONE: Final = b"d"
 
 
@@ -26,14 +25,15 @@ class WriterThread:
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._heard_fd = self._notify_fd = -1
-        self._is_asked = False
+        self._computing: threading.Lock | None = None
+        """Locked while the event loop has to rest."""
         self._error: BaseException | None = None
 
     def notify_waiting(self) -> None:
         """Report, in the thread, that the call now only waits for a disk or a server."""
-        if self._is_asked:
-            self._is_asked = False
-            os.write(self._notify_fd, _WAITS)
+        computing, self._computing = self._computing, None
+        if computing is not None:
+            computing.release()
 
     async def run(self, work: Callable[[], None], meanwhile: Callable[[], None] | None = None) -> None:
         """Return when ``work`` has ended in the thread; raises what it raises. It must not be cancelled: shield it.
@@ -42,27 +42,23 @@ class WriterThread:
         """
         if self._thread is None:
             self._start()
-        self._is_asked, self._error = meanwhile is not None, None
+        computing = threading.Lock()
+        computing.acquire()
+        self._computing, self._error = computing, None
         self._jobs.put(work)
-        is_done = False
-        if meanwhile is not None:
-            with trio.move_on_after(_MEANWHILE_S):
-                is_done = await self._hear()
-            try:
+        try:
+            if meanwhile is not None:
+                # It blocks all tasks: any of them would take the interpreter's lock from the thread.
+                computing.acquire(timeout=_MEANWHILE_S)
                 meanwhile()
-            except BaseException:
-                while not is_done:
-                    is_done = await self._hear()
-                raise
-        while not is_done:
-            is_done = await self._hear()
+        finally:
+            await trio.lowlevel.wait_readable(self._heard_fd)
+            self._hear()
         if self._error is not None:
             raise self._error
 
-    async def _hear(self) -> bool:
-        """Wait for a report of the thread. Returns whether it has ended."""
-        await trio.lowlevel.wait_readable(self._heard_fd)
-        return _DONE in os.read(self._heard_fd, 16)
+    def _hear(self) -> None:
+        os.read(self._heard_fd, len(_DONE))
 
     def _start(self) -> None:
         self._heard_fd, self._notify_fd = os.pipe()
@@ -77,6 +73,7 @@ class WriterThread:
             except BaseException as error:
                 self._error = error
             del work  # the work is not kept in memory until the next one
+            self.notify_waiting()
             os.write(self._notify_fd, _DONE)
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ _SPARSE: Final = 16
 class BodySizes:
     """Exact for messages of this run. Of earlier ones the store knows only the sum: each counts with their mean."""
 
-    __slots__ = ("_earlier_bytes", "_earlier_items", "_recent", "_recent_from", "_scattered", "append", "earlier_to")
+    __slots__ = ("_earlier_bytes", "_earlier_items", "_recent", "_recent_from", "_scattered", "earlier_to", "extend")
 
     def __init__(self, record: PartitionRecord) -> None:
         self.earlier_to: int = record.last_seq
@@ -26,8 +26,8 @@ class BodySizes:
         self._recent_from = record.last_seq + 1
         self._scattered: dict[int, int] = {}
         """Sizes of the few messages that stayed while those around them left."""
-        self.append: Callable[[int], None] = self._recent.append
-        """Add the size of the next number."""
+        self.extend: Callable[[list[int]], None] = self._recent.fromlist
+        """Add the sizes of the next numbers."""
 
     def total(self, low: int, high: int) -> int:
         """Return the bytes of a range without gaps."""

@@ -10,18 +10,18 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
-from dep2p.protocols.queues.consumer import ChannelConsumer, ChannelDelivery, HeldMessage, not_in_flight
+from dep2p.protocols.queues.consumer import ChannelConsumer, HeldMessage, not_in_flight
 from dep2p.protocols.queues.cursor import PartitionCursor
 from dep2p.protocols.queues.failure_history import add_failure
 from dep2p.protocols.queues.filters import Filter
 from dep2p.protocols.queues.flow.deferred import DeferredHeap
 from dep2p.protocols.queues.flow.limits import DeliveryPace
-from dep2p.protocols.queues.flow.meter import ChannelMeter
+from dep2p.protocols.queues.flow.meter import ChannelMeter, RunLength
 from dep2p.protocols.queues.flow.moves import ShardMove
 from dep2p.protocols.queues.message import QueuedMessage, encode_meta
 from dep2p.protocols.queues.names import is_ephemeral
 from dep2p.protocols.queues.options import QueueOptions
-from dep2p.protocols.queues.partition_log import PartitionLog, Read
+from dep2p.protocols.queues.partition_log import RUN_ITEMS, LogRun, PartitionLog, Read
 from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, PartitionRecord, StateRow
 from dep2p.protocols.queues.trace_hooks import OVERDUE, QueueTrace
@@ -107,6 +107,7 @@ class Channel:
         self._deferred = DeferredHeap()
         self._order = itertools.count()
         self._turn = 0
+        self._run_length = RunLength()
 
     # Partitions
 
@@ -133,16 +134,10 @@ class Channel:
     # Done
 
     def _done(self, position: PartitionCursor, seq: int) -> None:
-        cursor, done = position.cursor, position.done
         change = position.change or self._touch(position)
         if position.states and position.states.pop(seq, None) is not None:
             change.states_removed.append(seq)
-        if seq == cursor.ack_floor + 1:
-            ack_floor = cursor.ack_floor = done.take_after(seq) if done.items else seq
-            if cursor.delivered_up_to < ack_floor:
-                cursor.delivered_up_to = ack_floor
-        elif seq > cursor.ack_floor and done.add(seq):
-            change.done_added.append((seq, seq))
+        position.finish(seq, seq, change)
         if position.undelivered:
             position.undelivered.pop(seq, None)
 
@@ -273,9 +268,10 @@ class Channel:
         log = position.log
         start = position.read
         ready = 0
-        is_plain = self.filter is None and not self.is_exclusive
-        if is_plain and not position.states:
-            ready = self._look_plainly(position, most)
+        if self.filter is None and not self.is_exclusive and (run := position.plain_unread(most)):
+            position.undelivered.update(dict.fromkeys(run))
+            self._ready.extend(zip(itertools.repeat(log.id), run))
+            position.read, ready = run.stop, len(run)
         while ready < most and position.read <= log.visible and len(self._deferred.due) < _DEFERRED_MAX:
             seq = position.read
             if seq <= position.cursor.ack_floor:  # the store had no such message
@@ -294,17 +290,6 @@ class Channel:
             position.read += 1
             ready += self._look_at(position, message, now, wall_us)
         return ready > 0, position.read > start
-
-    def _look_plainly(self, position: PartitionCursor, most: int) -> int:
-        """Do as `_look_in` and `_look_at`, for nearly all messages: those without attributes and without a state."""
-        log, cursor, start = position.log, position.cursor, position.read
-        if start <= max(cursor.ack_floor, cursor.delivered_up_to, log.trimmed, position.done.last):
-            return 0
-        run = log.plain_run(start, most)
-        position.undelivered.update(dict.fromkeys(run))
-        self._ready.extend(zip(itertools.repeat(log.id), run))
-        position.read += len(run)
-        return len(run)
 
     def _look_at(self, position: PartitionCursor, message: QueuedMessage, now: float, wall_us: int) -> bool:
         seq = message.seq
@@ -376,7 +361,7 @@ class Channel:
             self._defer(partition, message, now + delay_s)
 
     def _undefer(self, now: float) -> None:
-        for partition, seq in self._deferred.take(now):
+        for partition, seq in self._deferred.take(now) if self._deferred.is_due(now) else ():
             if self._is_open(partition, seq):
                 message = self._positions[partition].log.rows.get(seq)
                 if message is not None:
@@ -400,6 +385,9 @@ class Channel:
         self._undefer(now)
         if self.is_paused or self.queue.is_paused or not self.queue.move.delivers:
             return []
+        self._run_length.observe(self.counts["finished"], len(self.consumers), now)
+        if self._pass_through(now):
+            return []
         wants: dict[int, Read] = {}
         # Pages of ready messages come first: pages further ahead would push them out of the cache again and again.
         is_missing = any(seq not in self._positions[each].log.rows for each, seq in self.next_in_line()[:1])
@@ -409,7 +397,7 @@ class Channel:
             return []
         turn = self._turn
         # Each consumer gets a run of ready messages: its results come together, and the ack floor moves with them.
-        share = len(self._ready) // len(hungry)
+        share = self._run_length.of(len(self._ready), len(hungry))
         given = 0
         while hungry and (allowed := self.pace.allowed(now)):
             index = turn % len(hungry)
@@ -451,46 +439,55 @@ class Channel:
             self._done(position, message.seq)
         return is_dropped
 
+    def _pass_through(self, now: float) -> bool:
+        """Give new messages to the next consumer without the ready line, when it would get all of them anyway. Returns
+        whether nothing is left to do."""
+        if self._ready or self._urgent or self.filter is not None or len(self._positions) != 1:
+            return False
+        (position,) = self._positions.values()
+        count = position.log.visible + 1 - position.read
+        if count <= 0:
+            return True
+        hungry = [each for each in self.consumers.values() if each.room > 0]
+        if not hungry or self.pace.limits.deliver_per_s or count > self._run_length.of(count, len(hungry)):
+            return False
+        consumer = hungry[self._turn % len(hungry)]
+        if count >= consumer.room or position.undelivered or len(seqs := position.plain_unread(count)) < count:
+            return False
+        run = position.log.run_of(seqs, consumer.bytes_max, self.queue.registry.dropped_authors)
+        if not run or len(run.messages) < count or consumer.held_bytes + run.summary.size_bytes >= consumer.bytes_max:
+            return False
+        position.read += count
+        self._turn += 1
+        self._assign_run(position, run, consumer, now)
+        return True
+
     def _deliver_run(self, consumer: ChannelConsumer, most: int, now: float) -> int:
         """Do as `_deliver`, while the cursor alone says what was delivered: nearly always. Returns how many."""
         ready = self._ready
         if not ready or self._urgent:
             return 0
-        partition = ready[0][0]
-        position = self._positions.get(partition)
-        if position is None or position.states:
-            return 0
-        rows, undelivered, cursor = position.log.rows, position.undelivered, position.cursor
-        above = max(cursor.ack_floor, position.log.trimmed, position.done.last)
-        held_of, staged, trace = consumer.held, consumer.staged, self.queue.registry.trace
-        deadline, dropped = now + consumer.msg_timeout_s, self.queue.registry.dropped_authors
-        size = count = 0
+        position = self._positions[ready[0][0]]
+        seqs = position.undelivered_run(itertools.islice(ready, min(most, consumer.room, RUN_ITEMS)))
         room_bytes = consumer.bytes_max - consumer.held_bytes
-        most = min(most, consumer.max_in_flight - len(held_of))
-        for key, seq in zip(itertools.islice(ready, most), undelivered, strict=False):
-            message = rows.get(seq)
-            if message is None or key[1] != seq or key[0] != partition or seq <= above or size >= room_bytes:
-                break
-            if dropped and message.author in dropped:
-                break
-            held_of[key] = held = HeldMessage(message, 1, now, deadline, len(message[7]))
-            size += held.size
-            staged.append(ChannelDelivery(partition, message, 1, deadline, key, held))
-            count += 1
-            if trace is not None:
-                trace.delivered(self, partition, message, consumer.id, 1)
-        if count:
-            for _ in range(count):
-                del undelivered[ready.popleft()[1]]
-            delivered_up_to = next(iter(undelivered), position.read) - 1
-            if delivered_up_to > cursor.delivered_up_to:
-                cursor.delivered_up_to = delivered_up_to
-            self._touch(position)
-            consumer.held_bytes += size
-            consumer.delivered += count
-            self.counts["delivered"] += count
-            self.queue.registry.staged[consumer] = None
-        return count
+        run = position.log.run_of(seqs, room_bytes, self.queue.registry.dropped_authors) if len(seqs) > 1 else None
+        if run is None:
+            return 0
+        for _ in run.messages:
+            del position.undelivered[ready.popleft()[1]]
+        self._assign_run(position, run, consumer, now)
+        return len(run.messages)
+
+    def _assign_run(self, position: PartitionCursor, run: LogRun, consumer: ChannelConsumer, now: float) -> None:
+        registry = self.queue.registry
+        position.note_delivered()
+        self._touch(position)
+        consumer.assign_run(position.log.id, run, now)
+        self.counts["delivered"] += len(run.messages)
+        registry.staged[consumer] = None
+        if registry.trace is not None:
+            for message in run.messages.values():
+                registry.trace.delivered(self, position.log.id, message, consumer.id, 1)
 
     def _deliver(
         self, position: PartitionCursor, message: QueuedMessage, consumer: ChannelConsumer, now: float
@@ -501,22 +498,17 @@ class Channel:
         if state is None and not message.due_us and undelivered and next(iter(undelivered)) == seq:
             # In order: the cursor alone says that it was delivered.
             del undelivered[seq]
-            cursor = position.cursor
-            delivered_up_to = next(iter(undelivered), position.read) - 1
-            if delivered_up_to > cursor.delivered_up_to:
-                cursor.delivered_up_to = delivered_up_to
+            position.note_delivered()
             attempts = 1
             if position.change is None:
                 self._touch(position)
         else:
             undelivered.pop(seq, None)
-            before = self._attempts_before(position, seq, state)
-            attempts = before + 1
+            attempts = 1 if state is None else state.attempts + 1
             self._set_state(position, seq, attempts, 0, b"" if state is None else state.history)
         self.counts["delivered"] += 1
         if attempts > 1:
             self.counts["redelivered"] += 1
-        consumer.delivered += 1
         consumer.assign(position.log.id, message, attempts, now)
         trace = self.queue.registry.trace
         if trace is not None:
@@ -524,34 +516,24 @@ class Channel:
         if len(consumer.staged) == 1:
             self.queue.registry.staged[consumer] = None
 
-    def _attempts_before(self, position: PartitionCursor, seq: int, state: StateRow | None) -> int:
-        return 0 if state is None else state.attempts
-
     # Settling
 
     def finish(self, consumer: ChannelConsumer, keys: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
         """Finish messages. Returns those that the consumer does not hold."""
-        refused: list[tuple[int, int]] = []
-        due_us: list[int] = []
-        positions, held_of, trace = self._positions, consumer.held, self.queue.registry.trace
-        partition, next_seq, cursor = 0, 0, Cursor()
-        for key in keys:
-            held = held_of.pop(key, None)
-            if held is None:
-                refused.append(key)
-                continue
-            consumer.held_bytes -= held.size
-            due_us.append(held.message.due_us or held.message.published_us)
-            if trace is not None:
-                trace.settled(self, "finished", key[0], held)
-            if key[1] == next_seq and key[0] == partition:
-                cursor.ack_floor = next_seq
-                next_seq += 1
+        trace = self.queue.registry.trace
+        if trace is not None:
+            for key in filter(consumer.held.__contains__, dict.fromkeys(keys)):
+                trace.settled(self, "finished", key[0], consumer.held[key].one(key))
+        finished = consumer.finish(keys)
+        for partition, low, high in finished.ranges:
+            position = self._positions[partition]
+            if position.states or self.is_exclusive:
+                for seq in range(low, high + 1):
+                    self._done(position, seq)
             else:
-                partition, cursor = key[0], positions[key[0]].cursor
-                self._done(positions[partition], key[1])
-                next_seq = 0 if self.is_exclusive else positions[partition].next_in_order()
-        self.meter.add(due_us, self.queue.registry.wall_us)
+                position.finish(low, high, position.change or self._touch(position))
+        self.meter.add(finished.due_us, self.queue.registry.wall_us)
+        refused = finished.refused
         self.counts["finished"] += len(keys) - len(refused)
         if refused:
             self.counts["refused_not_in_flight"] += len(refused)
@@ -586,12 +568,10 @@ class Channel:
 
     def touch(self, consumer: ChannelConsumer, key: tuple[int, int], now: float) -> float:
         """Begin a message's time anew; return the new deadline. Raises NotInFlightError."""
-        held = consumer.held.get(key)
-        if held is None:
+        if key not in consumer.held:
             raise not_in_flight(key)
-        consumer.touch(key, held, now, held.first + self.queue.options.msg_timeout_max_s)
         self.counts["touched"] += 1
-        return held.deadline
+        return consumer.touch(key, now, self.queue.options.msg_timeout_max_s)
 
     def _drop(self, consumer: ChannelConsumer, key: tuple[int, int]) -> HeldMessage:
         held = consumer.drop(key)
@@ -693,7 +673,6 @@ class Channel:
             while (key := consumer.overdue(now)) is not None:
                 held = consumer.drop(key)
                 assert held is not None
-                consumer.unstage(key)
                 self.counts["timed_out"] += 1
                 self._back(key, held, now, 0.0, OVERDUE)
             self._settled(consumer)
@@ -704,8 +683,7 @@ class Channel:
         """Close the deleted channel."""
         consumers, self.consumers = list(self.consumers.values()), {}
         for consumer in consumers:
-            consumer.held.clear()
-            consumer.staged = []
+            consumer.drop_all()
             consumer.on_closed(reason)
         self.queue.registry.active.pop(self, None)
         self.queue.registry.awake.pop(self, None)
@@ -763,9 +741,7 @@ class Channel:
     def seek(self, ack_floors: Mapping[int, int]) -> None:
         """Begin anew behind a number in each partition. Consumers lose what they hold; attempts count from 1."""
         for consumer in self.consumers.values():
-            consumer.held.clear()
-            consumer.held_bytes = 0
-            consumer.staged = []
+            consumer.drop_all()
         self._ready.clear()
         self._urgent.clear()
         self._deferred = DeferredHeap()

@@ -1,13 +1,15 @@
 """A consumer of a channel: the messages that it holds, and how many more it takes."""
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.errors import NotInFlightError
 from dep2p.protocols.queues.message import QueuedMessage
+from dep2p.protocols.queues.partition_log import LogRun, RunSummary
 
 SIGN_OF_LIFE_S: Final = 2.0
 """Seconds after a delivery within which a consumer on a connection says something, at most; or half of the message's
@@ -24,9 +26,6 @@ class ChannelDelivery(Struct, frozen=True, gc=False):
     """The number of this delivery, from 1."""
     deadline: float
     """On the clock of `now`: the message goes to others then, unless it was touched."""
-    key: tuple[int, int]
-    held: "HeldMessage"
-    """The delivery counts while its consumer holds this very object under `key`."""
     epoch: int = 0
     """The epoch of the lock in an exclusive channel: results carry it."""
 
@@ -42,16 +41,53 @@ class ConsumerWindow(Struct, frozen=True):
     """Seconds after which a message that it holds goes to others."""
 
 
-class HeldMessage(Struct, eq=False, gc=False):
-    """A message that a consumer holds. Each delivery makes one, and a struct costs a quarter of a plain class."""
+class HeldMessage(Struct, frozen=True, gc=False):
+    """One message of a `HeldRun`."""
 
     message: QueuedMessage
     attempts: int
     first: float
+    is_out: bool
+
+
+class HeldRun(Struct, eq=False, gc=False):
+    """Messages of one partition that a consumer got together: docs/decisions/0091-queues-work-in-runs.md."""
+
+    partition: int
+    messages: dict[tuple[int, int], QueuedMessage]
+    """Those that the consumer still holds by this delivery, by partition and number."""
+    attempts: int
+    first: float
+    """The time of the delivery."""
     deadline: float
-    size: int
+    epoch: int = 0
+    summary: RunSummary | None = None
+    """Describes all messages that it had at first."""
     is_out: bool = False
-    """Whether the consumer has seen it."""
+    """Whether the consumer has seen them."""
+
+    def one(self, key: tuple[int, int]) -> HeldMessage:
+        """Return one of its messages."""
+        return HeldMessage(self.messages[key], self.attempts, self.first, self.is_out)
+
+
+def deliveries_of(runs: Iterable[HeldRun]) -> list[ChannelDelivery]:
+    """Return a delivery for each message that is still held."""
+    return [
+        ChannelDelivery(run.partition, message, run.attempts, run.deadline, run.epoch)
+        for run in runs
+        for message in run.messages.values()
+    ]
+
+
+class FinishedMessages(Struct, frozen=True, gc=False):
+    """The result of `ChannelConsumer.finish`."""
+
+    ranges: list[tuple[int, int, int]]
+    """Partition, first and last number."""
+    due_us: list[int]
+    """For each message, the time since which it was due."""
+    refused: list[tuple[int, int]]
 
 
 class ChannelConsumer:
@@ -62,7 +98,7 @@ class ChannelConsumer:
         consumer_id: str,
         window: ConsumerWindow,
         *,
-        on_deliver: Callable[[list[ChannelDelivery]], None],
+        on_deliver: Callable[[list[HeldRun]], None],
         on_closed: Callable[[str], None],
     ) -> None:
         self.id = consumer_id
@@ -74,14 +110,16 @@ class ChannelConsumer:
         """Called when deliveries may be delivered: their attempts are committed."""
         self.on_closed = on_closed
         """Called with the reason when queue or channel is deleted."""
-        self.held: dict[tuple[int, int], HeldMessage] = {}
-        """By (partition, seq), in the order of their deadlines."""
+        self.held: dict[tuple[int, int], HeldRun] = {}
+        """The run of each message, by (partition, seq), in the order of their deadlines."""
         self.held_bytes: int = 0
         self._capped: list[tuple[float, tuple[int, int]]] = []
         """Heap of messages whose deadline is earlier than their place in `held` says."""
-        self.staged: list[ChannelDelivery] = []
+        self.staged: list[HeldRun] = []
         """Deliveries that are not committed yet."""
-        self.delivered = 0
+        self.delivered: int = 0
+        self.epochs: dict[int, int] = {}
+        """In an exclusive channel, the epoch of each partition that it gets messages from."""
         self.is_gone = False
         """Whether its program is gone; its messages stay with it until their time is over."""
         self.is_stalled: bool = False
@@ -100,36 +138,82 @@ class ChannelConsumer:
 
     def assign(self, partition: int, message: QueuedMessage, attempts: int, now: float) -> None:
         """Hold a message, and stage its delivery."""
-        deadline = now + self.msg_timeout_s
-        held = self.held[(partition, message.seq)] = HeldMessage(message, attempts, now, deadline, len(message[7]))
-        self.held_bytes += held.size
-        self.staged.append(ChannelDelivery(partition, message, attempts, deadline, (partition, message.seq), held))
+        key, epoch = (partition, message.seq), self.epochs.get(partition, 0)
+        run = self.held[key] = HeldRun(partition, {key: message}, attempts, now, now + self.msg_timeout_s, epoch)
+        self.held_bytes += len(message.body)
+        self.delivered += 1
+        self.staged.append(run)
 
-    def holds(self, delivery: ChannelDelivery) -> bool:
-        """Whether it holds just this delivery: it was not taken back, nor delivered to it once more since."""
-        return self.held.get(delivery.key) is delivery.held
+    def assign_run(self, partition: int, given: LogRun, now: float) -> None:
+        """Do as `assign`, for first attempts in a shared channel."""
+        run = HeldRun(partition, given.messages.copy(), 1, now, now + self.msg_timeout_s, 0, given.summary)
+        self.held.update(dict.fromkeys(run.messages, run))
+        self.held_bytes += given.summary.size_bytes
+        self.delivered += len(run.messages)
+        self.staged.append(run)
+
+    def holds(self, run: HeldRun) -> bool:
+        """Whether it holds a message by just this delivery: it was not taken back, nor passed to a newer link."""
+        return next(iter(run.messages), None) in self.held
 
     def drop(self, key: tuple[int, int]) -> HeldMessage | None:
         """Remove a message that is not held any more."""
-        held = self.held.pop(key, None)
-        if held is not None:
-            self.held_bytes -= held.size
+        run = self.held.pop(key, None)
+        if run is None:
+            return None
+        held = run.one(key)
+        self.held_bytes -= len(run.messages.pop(key).body)
         return held
 
-    def touch(self, key: tuple[int, int], held: HeldMessage, now: float, latest: float) -> None:
-        """Begin a message's time anew, until ``latest`` at most."""
-        del self.held[key]
-        self.held[key] = held
-        held.deadline = now + self.msg_timeout_s
-        if latest < held.deadline:
-            held.deadline = latest
-            if len(self._capped) > 2 * len(self.held) + 16:
-                self._prune()
-            heapq.heappush(self._capped, (latest, key))
+    def drop_all(self) -> None:
+        """Remove all messages."""
+        for run in self.held.values():
+            run.messages.clear()
+        self.held.clear()
+        self.held_bytes = 0
+        self.staged = []
 
-    def hold_until(self, key: tuple[int, int], held: HeldMessage, deadline: float) -> None:
+    def finish(self, keys: Sequence[tuple[int, int]]) -> FinishedMessages:
+        """Remove finished messages; a whole run at once where the keys name it in its order."""
+        found = FinishedMessages([], [], [])
+        held, ranges, at = self.held, found.ranges, 0
+        while at < len(keys):
+            partition, low = key = keys[at]
+            run, count = held.get(key), 1
+            if run is None:
+                found.refused.append(key)
+                at += 1
+                continue
+            whole = run.summary
+            if whole and len(run.messages) == len(whole.keys) and keys[at : at + len(whole.keys)] == whole.keys:
+                count = len(whole.keys)
+                for each in whole.keys:
+                    del held[each]
+                run.messages.clear()
+                self.held_bytes -= whole.size_bytes
+                found.due_us.extend(whole.published_us)
+            else:
+                message = held.pop(key).messages.pop(key)
+                self.held_bytes -= len(message.body)
+                found.due_us.append(message.due_us or message.published_us)
+            at += count
+            high = low + count - 1
+            if ranges and ranges[-1][2] == low - 1 and ranges[-1][0] == partition:
+                low = ranges.pop()[1]
+            ranges.append((partition, low, high))
+        return found
+
+    def touch(self, key: tuple[int, int], now: float, held_max_s: float) -> float:
+        """Begin a message's time anew, until ``held_max_s`` after its delivery at most; return the new deadline."""
+        run = self.held.pop(key)
+        self.held[key] = replace(run, deadline=now + self.msg_timeout_s, is_out=True)
+        if run.first + held_max_s < now + self.msg_timeout_s:
+            self.hold_until(key, run.first + held_max_s)
+        return self.held[key].deadline
+
+    def hold_until(self, key: tuple[int, int], deadline: float) -> None:
         """Hold a message until then, however long the others are held; for a consumer that does so for each message."""
-        held.deadline = deadline
+        self.held[key] = replace(self.held[key], deadline=deadline, is_out=True)  # the copy shares `messages`
         if len(self._capped) > 2 * len(self.held) + 16:
             self._prune()
         heapq.heappush(self._capped, (deadline, key))
@@ -156,11 +240,6 @@ class ChannelConsumer:
         first = self._first()
         return None if first is None or first[1] > now else first[0]
 
-    def unstage(self, key: tuple[int, int]) -> None:
-        """Withdraw a delivery that is not committed yet."""
-        if self.staged:
-            self.staged = [each for each in self.staged if (each.partition, each.message.seq) != key]
-
     def stall(self, now: float) -> list[tuple[int, int]]:
         """Stall the consumer when it lets messages time out unread or in silence. Returns the messages that go back
         without an attempt, the last one first."""
@@ -181,7 +260,7 @@ class ChannelConsumer:
             return []
         return sorted((key for key, _held in unanswered[0 if self.is_stalled else 1 :]), reverse=True)
 
-    def _unanswered(self) -> list[tuple[tuple[int, int], HeldMessage]]:
+    def _unanswered(self) -> list[tuple[tuple[int, int], HeldRun]]:
         heard_at = self.heard_at
         if heard_at is None:
             return []

@@ -1,5 +1,7 @@
 """A channel's position in one partition: finished messages, delivered ones, changes to commit. Pure."""
 
+from collections.abc import Iterable
+
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import Cursor, CursorChange, StateRow
@@ -33,10 +35,45 @@ class PartitionCursor:
         state = self.states.get(seq)
         return b"" if state is None else state.history
 
-    def next_in_order(self) -> int:
-        """Return the number behind the ack floor while finishing in order moves only that; else 0. Without states,
-        every message in flight is within `Cursor.delivered_up_to`."""
-        return 0 if self.states or self.done.items else self.cursor.ack_floor + 1
+    def plain_unread(self, most: int) -> range:
+        """Return the next numbers to look at, as far as their messages have no options and no past: nearly all."""
+        cursor, read = self.cursor, self.read
+        if self.states or read <= cursor.ack_floor or read <= cursor.delivered_up_to or read <= self.log.trimmed:
+            return range(0)
+        return range(0) if self.done.items and read <= self.done.last else self.log.plain_run(read, most)
+
+    def undelivered_run(self, ready: Iterable[tuple[int, int]]) -> range:
+        """Return the first ready numbers, as far as the cursor alone can say that they were delivered."""
+        partition = self.log.id
+        first = end = next(iter(self.undelivered), 0)
+        if not self.states and first > max(self.cursor.ack_floor, self.log.trimmed, self.done.last):
+            for key, seq in zip(ready, self.undelivered, strict=False):
+                if seq != end or key[1] != seq or key[0] != partition:
+                    break
+                end += 1
+        return range(first, end)
+
+    def note_delivered(self) -> None:
+        """Move the cursor up to the first message that was never delivered."""
+        delivered_up_to = next(iter(self.undelivered), self.read) - 1
+        if delivered_up_to > self.cursor.delivered_up_to:
+            self.cursor.delivered_up_to = delivered_up_to
+
+    def finish(self, low: int, high: int, change: CursorChange) -> None:
+        """Mark a range as done whose messages have no states and are not among the `undelivered`."""
+        cursor, done = self.cursor, self.done
+        if low > cursor.ack_floor + 1:
+            if low < high:
+                done.add_range(low, high)
+            elif not done.add(low):
+                return
+            change.done_added.append((low, high))
+        elif high > cursor.ack_floor:
+            if low < high and done.items:
+                done.drop_up_to(high)
+            cursor.ack_floor = done.take_after(high) if done.items else high
+            if cursor.delivered_up_to < cursor.ack_floor:
+                cursor.delivered_up_to = cursor.ack_floor
 
     def done_in(self, low: int, high: int) -> list[tuple[int, int]]:
         """Return the parts of a range that the channel has finished."""

@@ -2,11 +2,13 @@
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
+from itertools import repeat
 from typing import Final, Protocol
 
 from dep2p.protocols.queues.aging.dedup_window import DedupWindow, IdChunk
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.records import MessageRow, Run
+from dep2p.protocols.wire.cbor import encode_canonical
 
 _PUBLISHERS_MAX: Final = 1_024
 """Producers whose last publishes a queue remembers."""
@@ -64,7 +66,7 @@ class PendingPublish:
         """(partition, seq) of each message, in the order given."""
         if len(self.answers) == 1:
             partition, first, items = self.answers[0]
-            return [(partition, first)] if items == 1 else [(partition, first + n) for n in range(items)]
+            return list(zip(repeat(partition), range(first, first + items)))
         return [(run.partition, run.first_seq + n) for run in self.answers for n in range(run.items)]
 
     def doubt(self, error: Exception) -> None:
@@ -82,13 +84,15 @@ class PendingPublish:
 class _ProducerState:
     """The last publishes of one producer. Its first number identifies a publish that is sent again."""
 
-    __slots__ = ("last", "recent")
+    __slots__ = ("encoded", "last", "recent")
 
     def __init__(self) -> None:
         self.last = 0
         self.recent: OrderedDict[int, PendingPublish | list[Run]] = OrderedDict()
         """Publishes by their first number. An empty list: it was not written, and counts as new when it is sent
         again."""
+        self.encoded: dict[int, bytes] = {}
+        """The stored form of those that are committed: each commit of the producer writes all of them again."""
 
 
 class ProducerDeduplication:
@@ -155,24 +159,30 @@ class ProducerDeduplication:
         known.last = max(known.last, number + count - 1)
         publish.publisher = name
         while len(known.recent) > _PUBLISHES_REMEMBERED:
-            known.recent.popitem(last=False)
+            known.encoded.pop(known.recent.popitem(last=False)[0], None)
 
-    def remembered(self, name: bytes, written: Mapping[PendingPublish, None]) -> list[object] | None:
-        """Return the value that the store keeps of a producer: only publishes that are written, or just being
+    def remembered(self, name: bytes, written: Mapping[PendingPublish, None]) -> bytes | None:
+        """Return the CBOR that the store keeps of a producer: only publishes that are written, or just being
         written."""
         known = self._publishers.get(name)
         if known is None:
             return None
         last = known.last
-        runs: list[object] = []
-        for number, each in known.recent.items():
-            if isinstance(each, PendingPublish) and not each.is_done and each not in written:
-                last = min(last, number - 1)
-                runs.append((number, ()))
-            else:
-                of: list[Run] = each.answers if isinstance(each, PendingPublish) else each
-                runs.append((number, tuple(tuple(run) for run in of)))
-        return [last, runs]
+        entries: list[bytes] = []
+        for number in known.recent:
+            entry = known.encoded.get(number)
+            if entry is None:
+                each = known.recent[number]
+                runs: list[Run] = each.answers if isinstance(each, PendingPublish) else each
+                if isinstance(each, PendingPublish) and not each.is_done and each not in written:
+                    last, runs = min(last, number - 1), []
+                entry = encode_canonical((number, [tuple(run) for run in runs]))
+                if runs and (not isinstance(each, PendingPublish) or each.is_done):
+                    known.encoded[number] = entry
+            entries.append(entry)
+        # None is one byte: the entries take the places of so many.
+        head = encode_canonical([last, [None] * len(entries)])
+        return head[: len(head) - len(entries)] + b"".join(entries)
 
     def forget(self, publish: PendingPublish) -> None:
         """Forget a publish that was not committed: the queue takes it when it is sent again."""

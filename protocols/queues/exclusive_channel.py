@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from dep2p.errors import LockLostError, QueueExistsError
 from dep2p.protocols.queues.channel import Channel, ChannelQueue, ChannelRegistry
-from dep2p.protocols.queues.consumer import ChannelConsumer, ChannelDelivery, ConsumerWindow, HeldMessage
+from dep2p.protocols.queues.consumer import ChannelConsumer, ConsumerWindow, HeldMessage, HeldRun
 from dep2p.protocols.queues.cursor import PartitionCursor
 from dep2p.protocols.queues.filters import Filter
 from dep2p.protocols.queues.message import QueuedMessage
@@ -36,7 +36,7 @@ _BACKOFF: Final = Backoff(first_s=0.1, max_s=30.0)
 class ExclusiveChannelConsumer(ChannelConsumer):
     """A member of the channel's group, over one link."""
 
-    held: dict[tuple[int, int], HeldMessage]
+    held: dict[tuple[int, int], HeldRun]
     held_bytes: int
 
     def __init__(
@@ -45,25 +45,13 @@ class ExclusiveChannelConsumer(ChannelConsumer):
         member: bytes,
         window: ConsumerWindow,
         *,
-        on_deliver: Callable[[list[ChannelDelivery]], None],
+        on_deliver: Callable[[list[HeldRun]], None],
         on_closed: Callable[[str], None],
         on_lease: Callable[[Lease], None],
     ) -> None:
         super().__init__(consumer_id, window, on_deliver=on_deliver, on_closed=on_closed)
         self.member = member
         self.on_lease = on_lease
-        self.epochs: dict[int, int] = {}
-        """The epoch of each partition that it gets messages from."""
-
-    def assign(self, partition: int, message: QueuedMessage, attempts: int, now: float) -> None:
-        deadline = now + self.msg_timeout_s
-        held = self.held[(partition, message.seq)] = HeldMessage(message, attempts, now, deadline, len(message[7]))
-        self.held_bytes += held.size
-        self.staged.append(
-            ChannelDelivery(
-                partition, message, attempts, deadline, (partition, message.seq), held, self.epochs[partition]
-            )
-        )
 
     def adopt(self, before: "ExclusiveChannelConsumer") -> None:
         """Take over the messages that the same member holds from its last link."""

@@ -4,7 +4,9 @@ import hashlib
 import struct
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from dep2p.encoding.shapes import is_list, is_map
 from dep2p.errors import ProtocolError
@@ -23,7 +25,7 @@ OVERHEAD_BYTES: Final = 512
 """Bytes that a message in memory counts for besides its body: its fields, and its entries in the log and the cache."""
 
 
-class NewMessage(NamedTuple):
+class NewMessage(Struct, frozen=True, gc=False):
     """A message to publish. ``attributes``: encoded CBOR map, or nothing (`queues.attributes.encode_attributes`)."""
 
     body: bytes
@@ -34,7 +36,7 @@ class NewMessage(NamedTuple):
     dedup_id: str = ""
 
 
-class QueuedMessage(NamedTuple):
+class QueuedMessage(Struct, frozen=True, gc=False):
     """A message in memory."""
 
     seq: int

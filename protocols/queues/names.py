@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+from functools import lru_cache
 from typing import Final
 
 EPHEMERAL: Final = "#ephemeral"
@@ -15,6 +16,7 @@ _SEQ_MASK: Final = (1 << _SEQ_BITS) - 1
 _NAME: Final = re.compile(r"[.a-zA-Z0-9_-]{1,64}(#ephemeral)?")
 
 
+@lru_cache(256)  # each publish asks
 def check_name(name: str, what: str = "queue") -> None:
     """Check the name of a queue or channel. Raises ``ValueError``."""
     if not _NAME.fullmatch(name):
@@ -31,7 +33,7 @@ def is_ephemeral(name: str) -> bool:
 
 def message_id(partition: int, seq: int) -> str:
     """Return the public id of a message: 16 hex digits."""
-    return f"{(partition << _SEQ_BITS) | seq & _SEQ_MASK:016x}"
+    return hex(partition << _SEQ_BITS | seq & _SEQ_MASK)[2:].zfill(16)  # a format takes longer
 
 
 def parse_message_id(text: str) -> tuple[int, int]:

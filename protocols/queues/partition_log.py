@@ -1,9 +1,11 @@
 """A partition: an ordered log of which only a window is in memory."""
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import compress
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from dep2p.protocols.queues.body_sizes import BodySizes
 from dep2p.protocols.queues.message import OVERHEAD_BYTES, QueuedMessage
@@ -13,8 +15,8 @@ from dep2p.protocols.queues.records import PartitionRecord
 PAGE_BYTES: Final = 4_194_304
 """Bytes of messages that one read brings from the store, at most."""
 _PAGE_ITEMS: Final = 1_024
-_PLAIN: Final = (0, 0, 0, 0)
-"""The values of due_us, expires_us, only_channel and priority of a message that has no options."""
+RUN_ITEMS: Final = 256
+_GONE_KEPT: Final = 32
 
 
 class Read(NamedTuple):
@@ -26,53 +28,82 @@ class Read(NamedTuple):
     bytes_max: int
 
 
+class RunSummary(Struct, frozen=True, eq=False, gc=False):
+    """All that a channel needs to finish a `LogRun` at once. It keeps no body in memory."""
+
+    keys: list[tuple[int, int]]
+    size_bytes: int
+    published_us: list[int]
+
+
+class LogRun(Struct, frozen=True, gc=False):
+    """Messages with numbers in a row. Channels that deliver the same ones share it."""
+
+    messages: dict[tuple[int, int], QueuedMessage]
+    """By partition and number."""
+    summary: RunSummary
+
+
 class LogCache:
     """Messages in memory, of all partitions: bounded in bytes, the oldest go first."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes: int = 0
-        self.order: deque[int] = deque()
+        self.order: deque[range] = deque()
         """Numbers by age. Some are gone already: removing them one by one costs more than passing them by."""
-        self.logs: deque[PartitionLog] = deque()
-        """The log of each. Pairs would be one more object a message for the garbage collector."""
-        self._gone = 0
-        """About the number of those that are gone."""
+        self._logs: deque[PartitionLog] = deque()
+        """The log of each. Pairs would be one more object a publish for the garbage collector."""
+        self._order_max = _GONE_KEPT
+        self.last_run: LogRun | None = None
 
     def put(self, log: "PartitionLog", message: QueuedMessage) -> None:
         """Keep a message; older ones may go."""
-        seq = message[0]
-        rows = log.rows
-        if seq in rows:
-            return
-        rows[seq] = message
-        self.order.append(seq)
-        self.logs.append(log)
-        self.bytes += len(message[7]) + OVERHEAD_BYTES
-        if self.bytes > self.bytes_max:
-            self.make_room()
+        seq = message.seq
+        if seq not in log.rows:
+            log.rows[seq] = message
+            self.added(log, range(seq, seq + 1), len(message.body))
 
-    def make_room(self) -> None:
-        """Drop the oldest messages, while there are too many."""
+    def added(self, log: "PartitionLog", seqs: range, size_bytes: int) -> None:
+        """Count new rows of a log; older ones may go."""
+        self.bytes += size_bytes + OVERHEAD_BYTES * len(seqs)
         order = self.order
-        while self.bytes > self.bytes_max and len(order) > 1:
-            log, seq = self.logs.popleft(), order.popleft()
-            if log.is_pinned:  # nowhere else: an ephemeral queue is bounded by its own options
-                continue
-            message = log.rows.pop(seq, None)
-            if message is not None:
-                self.bytes -= len(message.body) + OVERHEAD_BYTES
+        if order and self._logs[-1] is log and order[-1].stop == seqs.start and len(order[-1]) < RUN_ITEMS:
+            order[-1] = range(order[-1].start, seqs.stop)
+        elif not log.is_pinned:  # nowhere else: an ephemeral queue is bounded by its own options
+            order.append(seqs)
+            self._logs.append(log)
+        if self.bytes > self.bytes_max:
+            self._make_room()
+
+    def _make_room(self) -> None:
+        """Drop the oldest messages while there are too many, but never the newest."""
+        order = self.order
+        while order:
+            rows, seqs = self._logs[0].rows, order[0]
+            newest = seqs[-1] if len(order) == 1 else 0
+            for seq in seqs:
+                if self.bytes <= self.bytes_max or seq == newest:
+                    order[0] = range(seq, seqs.stop)
+                    return
+                message = rows.pop(seq, None)
+                if message is not None:
+                    self.bytes -= len(message.body) + OVERHEAD_BYTES
+            del order[0], self._logs[0]
 
     def drop(self, log: "PartitionLog", seqs: Iterable[int]) -> None:
         """Forget messages that no channel needs."""
         rows = log.rows
-        sizes = [len(rows.pop(seq)[7]) for seq in seqs if seq in rows]
+        sizes = [len(rows.pop(seq).body) for seq in seqs if seq in rows]
         self.bytes -= sum(sizes) + OVERHEAD_BYTES * len(sizes)
-        self._gone += len(sizes)
-        if self._gone > _GONE_KEPT + len(self.order) // 2:
-            is_there = [seq in of.rows for of, seq in zip(self.logs, self.order, strict=True)]
-            self.order, self.logs = deque(compress(self.order, is_there)), deque(compress(self.logs, is_there))
-            self._gone = 0
+        self.last_run = None
+        if len(self.order) > self._order_max:
+            is_there = [
+                each[-1] > of.trimmed and not of.rows.keys().isdisjoint(each)
+                for of, each in zip(self._logs, self.order, strict=True)
+            ]
+            self.order, self._logs = deque(compress(self.order, is_there)), deque(compress(self._logs, is_there))
+            self._order_max = _GONE_KEPT + 2 * len(self.order)
 
 
 class PartitionLog:
@@ -141,20 +172,18 @@ class PartitionLog:
         self.last_seq += count
         return first
 
-    def add(self, message: QueuedMessage) -> None:
-        """Add a message, not visible yet; in the order of numbers."""
-        size = len(message[7])
-        self._sizes.append(size)
-        self.items += 1
+    def add(self, messages: Sequence[QueuedMessage]) -> None:
+        """Add messages with the next numbers, not visible yet."""
+        rows = self.rows
+        sizes: list[int] = []
+        for message in messages:
+            rows[message.seq] = message
+            sizes.append(len(message.body))
+        size = sum(sizes)
+        self._sizes.extend(sizes)
+        self.items += len(sizes)
         self.bytes += size
-        seq = message[0]
-        self.rows[seq] = message
-        cache = self.cache
-        cache.order.append(seq)
-        cache.logs.append(self)
-        cache.bytes += size + OVERHEAD_BYTES
-        if cache.bytes > cache.bytes_max:
-            cache.make_room()
+        self.cache.added(self, range(messages[0].seq, messages[-1].seq + 1), size)
 
     def take_back(self, seqs: range) -> None:
         """Remove messages that were not committed: their numbers stay unused."""
@@ -242,11 +271,35 @@ class PartitionLog:
         """Return the numbers from ``start`` on whose messages are known to have no options. Channels that follow each
         other ask the same, so the log remembers its last answers."""
         known, rows, end = self._plain, self.rows, min(self.visible + 1, start + most)
+        if known.start <= start and end <= known.stop:
+            return range(start, end)
         first, seq = (known.start, known.stop) if known.start <= start <= known.stop else (start, start)
-        while seq < end and (message := rows.get(seq)) is not None and message[2:6] == _PLAIN:
+        while seq < end and (message := rows.get(seq)) is not None:
+            if message.due_us or message.expires_us or message.only_channel or message.priority:
+                break
             seq += 1
         self._plain = range(first, seq)
         return range(start, min(seq, end))
+
+    def run_of(self, seqs: range, bytes_max: int, dropped_authors: Collection[bytes]) -> LogRun | None:
+        """Return the first messages of a range that were never deferred; one may pass ``bytes_max``. The run ends
+        before a message that is not in memory, or whose author is dropped."""
+        partition, run, seqs = self.id, self.cache.last_run, seqs[:RUN_ITEMS]
+        if run is not None and not dropped_authors and run.summary.size_bytes <= bytes_max:
+            if len(run.messages) == len(seqs) and run.summary.keys[0] == (partition, seqs.start):
+                return run
+        messages: dict[tuple[int, int], QueuedMessage] = {}
+        published_us: list[int] = []
+        size = 0
+        for message in map(self.rows.get, seqs):
+            if message is None or size >= bytes_max or (dropped_authors and message.author in dropped_authors):
+                break
+            messages[partition, message.seq] = message
+            published_us.append(message.published_us)
+            size += len(message.body)
+        run = LogRun(messages, RunSummary(list(messages), size, published_us)) if messages else None
+        self.cache.last_run = run
+        return run
 
     def want(self, seq: int) -> Read:
         """Ask for the page that begins at a number; until it comes, no other page is asked for."""
@@ -260,6 +313,3 @@ class PartitionLog:
     def is_gone(self, seq: int) -> bool:
         """Whether the number was never used, or its message has left the log."""
         return seq <= self.trimmed or (self.gaps.items > 0 and seq in self.gaps)
-
-
-_GONE_KEPT: Final = 4_096

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
+from msgspec import structs
+
 from dep2p.errors import (
     ChannelNotFoundError,
     MessageTooLargeError,
@@ -36,10 +38,6 @@ _SWEEP_ITEMS: Final = 1_024
 _GAP_ITEMS: Final = 4_000
 _GAP_RANGES: Final = 64
 """Messages, and ranges of them, that one batch removes from the middle of a queue's logs, so that no commit stalls."""
-
-
-_new = tuple[object, ...].__new__
-"""A NamedTuple's own constructor costs twice as much."""
 
 
 class QueueRegistryView(ExclusiveRegistry, Protocol):
@@ -170,7 +168,6 @@ class Queue:
         if self.is_loaded:
             return
         self.is_loaded = True
-        self._route()
         for partition in self.partition_ids:
             record = records.get(partition) or PartitionRecord()
             log = self.logs[partition] = PartitionLog(
@@ -182,6 +179,8 @@ class Queue:
             self._lower_barriers(log)  # a crash may have undone messages in front of one
         if len(self.partition_ids) == 1:
             self._only = self.logs[self.partition_ids[0]]
+        else:
+            self._route()
         if records:
             self.recount()
         if self.is_aging:
@@ -284,6 +283,11 @@ class Queue:
             there, there_bytes = self.items, self.size_bytes
         return there + items > options.items_max or (there > 0 and there_bytes + size > options.bytes_max)
 
+    @property
+    def joins_publishes(self) -> bool:
+        """Whether one publish of many messages does the same as a publish of each."""
+        return not (self.is_ephemeral or self.serves or self.pace.limits.publish_per_s)
+
     def publish(
         self,
         messages: Sequence[NewMessage],
@@ -291,22 +295,21 @@ class Queue:
         *,
         wall_us: int,
         publisher: tuple[bytes, int] | None = None,
-        publish: PendingPublish | None = None,
         author: bytes = b"",
+        is_joined: bool = False,
     ) -> PendingPublish:
         """Take all of the messages, or raise: QueueFullError, MessageTooLargeError, ``ValueError`` (a delay).
 
         They are delivered when they are committed. ``publisher``: who publishes, and its number of the first message;
         a publish that was taken before is not taken again, and is done with the same points as the first time:
-        ``on_done`` is called with the first one then. ``publish``: the record to use, which calls its own `on_done`.
+        ``on_done`` is called with the first one then. ``is_joined``: each message is of another caller.
         """
         if publisher is not None:
             known = self.producers.known(publisher, on_done)
             if known is not None:
                 return known
         given, messages = messages, self._admit(messages, wall_us)
-        if publish is None:
-            publish = PendingPublish(on_done)
+        publish = PendingPublish(on_done)
         if not self.channels and not self.options.hold_without_channel:
             self.counts["dropped_no_channel"] += len(messages)
             publish.finish()
@@ -315,17 +318,25 @@ class Queue:
         expires_us = wall_us + round(ttl_s * 1e6) if ttl_s else 0
         only = self._only
         rows = publish.rows
-        for log, group in self._by_partition(messages) if only is None or not messages else ((only, messages),):
-            seq = first = log.last_seq + 1
+        made_for: dict[PartitionLog, list[QueuedMessage]] = {}
+        plain_head = pack_meta(wall_us, 0, expires_us, 0, 0) + author
+        for log, group in (
+            self._by_partition(messages, is_joined) if only is None or not messages else ((only, messages),)
+        ):
+            seq = first = log.reserve(len(group))
             partition = log.id
-            for body, attributes, _key, priority, delay_s, _dedup_id in group:
-                due_us = wall_us + round(delay_s * 1e6) if delay_s else 0
-                meta = pack_meta(wall_us, due_us, expires_us, 0, priority) + author + attributes
-                rows.append(_new(MessageRow, (partition, seq, meta, body)))
-                log.add(_new(QueuedMessage, (seq, wall_us, due_us, expires_us, 0, priority, attributes, body, author)))
+            made = made_for.setdefault(log, [])
+            for each in group:
+                body, attributes, priority, due_us, head = each.body, each.attributes, each.priority, 0, plain_head
+                if priority or each.delay_s:
+                    due_us = wall_us + round(each.delay_s * 1e6) if each.delay_s else 0
+                    head = pack_meta(wall_us, due_us, expires_us, 0, priority) + author
+                rows.append(MessageRow(partition, seq, head + attributes, body))
+                made.append(QueuedMessage(seq, wall_us, due_us, expires_us, 0, priority, attributes, body, author))
                 seq += 1
-            log.last_seq = seq - 1
-            publish.runs.append(_new(Run, (partition, first, seq - first)))
+            publish.runs.append(Run(partition, first, len(group)))
+        for log, made in made_for.items():
+            log.add(made)
         self.counts["published"] += len(messages)
         if messages is not given:
             publish.answers, publish.ids = self.dedup_window.take(given, publish.points(), wall_us)
@@ -348,14 +359,9 @@ class Queue:
             )
         if self.move.number:
             self.require_unfrozen()
-        if len(given) == 1 and self.serves is None and not self.pace.limits.publish_per_s:  # the usual case, at once
-            body, _attributes, _key, priority, delay_s, dedup_id = given[0]
-            if not (priority or delay_s or dedup_id or len(body) > self.options.message_bytes_max):
-                if not self.is_full(1, len(body)):
-                    return given
         messages = given
         for message in given:
-            if message[5]:
+            if message.dedup_id:
                 messages = self.dedup_window.new_of(given, wall_us)
                 break
         if self.serves is not None:
@@ -372,11 +378,11 @@ class Queue:
         size = 0
         bytes_max = self.options.message_bytes_max
         for message in messages:
-            body, _attributes, key, priority, delay_s, _dedup_id = message
+            body, priority, delay_s = message.body, message.priority, message.delay_s
             size += len(body)
             if len(body) <= bytes_max and not delay_s and not priority:
                 continue
-            if key and self.options.order == "strict" and (delay_s or priority):
+            if message.key and self.options.order == "strict" and (delay_s or priority):
                 raise ValueError(
                     f"the queue {self.name!r} keeps the order of keys: what has a key has no delay and no priority"
                 )
@@ -399,14 +405,16 @@ class Queue:
                 "or raise its items_max or bytes_max"
             )
 
-    def _by_partition(self, messages: Sequence[NewMessage]) -> list[tuple[PartitionLog, list[NewMessage]]]:
+    def _by_partition(
+        self, messages: Sequence[NewMessage], is_joined: bool
+    ) -> list[tuple[PartitionLog, list[NewMessage]]]:
         """Divide messages among partitions, in the order given. Those without a key go to one partition, another one
-        with each publish."""
+        for each caller."""
         ids = self.partition_ids
-        self._turn += 1
         found: list[tuple[PartitionLog, list[NewMessage]]] = []
         for message in messages:
             key = message.key
+            self._turn += is_joined or not found
             partition = self._partition_of[logical_partition(key)] if key else ids[self._turn % len(ids)]
             if not found or found[-1][0].id != partition:
                 found.append((self.logs[partition], []))
@@ -675,8 +683,8 @@ class Queue:
         log = self.logs.get(row.partition) or next(iter(self.logs.values()))
         dead = decode_row(MessageRow(row.partition, row.seq, row.meta, row.body))
         seq = log.reserve(1)
-        message = dead._replace(seq=seq, published_us=wall_us, due_us=0, expires_us=0, only_channel=channel.id)
-        log.add(message)
+        message = structs.replace(dead, seq=seq, published_us=wall_us, due_us=0, expires_us=0, only_channel=channel.id)
+        log.add([message])
         publish.rows.append(MessageRow(log.id, seq, encode_meta(message), row.body))
         publish.runs.append(Run(log.id, seq, 1))
         if not is_unwritten:

@@ -59,6 +59,10 @@ class Ranges:
     def add_range(self, low: int, high: int) -> None:
         """Add the numbers from ``low`` to ``high``; some may be there."""
         lows, highs = self._lows, self._highs
+        if highs and highs[-1] == low - 1:  # ranges mostly grow at the end, and shrink at the start
+            self.items += high - highs[-1]
+            highs[-1] = high
+            return
         start, end = bisect_left(highs, low - 1), bisect_right(lows, high + 1)
         if start < end:
             low, high = min(low, lows[start]), max(high, highs[end - 1])
@@ -66,6 +70,10 @@ class Ranges:
 
     def remove_range(self, low: int, high: int) -> None:
         """Remove the numbers from ``low`` to ``high``; some may be absent."""
+        if self._lows and low <= self._lows[0] <= high < self._highs[0]:
+            self.items -= high + 1 - self._lows[0]
+            self._lows[0] = high + 1
+            return
         start, end = bisect_left(self._highs, low), bisect_right(self._lows, high)
         if start < end:
             ends = (self._lows[start], low - 1), (high + 1, self._highs[end - 1])
@@ -86,7 +94,7 @@ class Ranges:
     def inside(self, low: int, high: int) -> list[tuple[int, int]]:
         """Return the parts of a range that are in the set."""
         lows, highs = self._lows, self._highs
-        if not lows or low > high:
+        if not lows or low > high or low > highs[-1]:
             return []
         places = range(bisect_left(highs, low), bisect_right(lows, high))
         return [(max(low, lows[at]), min(high, highs[at])) for at in places]

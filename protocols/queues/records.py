@@ -9,8 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec import Struct
 
-class MessageRow(NamedTuple):
+
+class MessageRow(Struct, frozen=True, gc=False):
     """A message of a partition's log."""
 
     partition: int
@@ -48,8 +50,7 @@ class DeadLetterRow(NamedTuple):
     history: bytes
 
 
-@dataclass(slots=True)
-class Cursor:
+class Cursor(Struct, gc=False):
     """The position of a channel in a partition."""
 
     ack_floor: int = 0
@@ -90,16 +91,15 @@ class Run(NamedTuple):
     items: int
 
 
-@dataclass(slots=True)
-class CursorChange:
+class CursorChange(Struct, gc=False):
     """The changes of one channel in one partition since the last batch."""
 
     cursor: Cursor
-    done_added: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    done_added: list[tuple[int, int]] = []
     """Inclusive ranges above the ack floor; each replaces the stored ones inside it. The store removes ranges and
     states below the ack floor by itself."""
-    states_set: list[StateRow] = field(default_factory=list[StateRow])
-    states_removed: list[int] = field(default_factory=list[int])
+    states_set: list[StateRow] = []
+    states_removed: list[int] = []
     """Seqs that are done above the ack floor, or back at 'never delivered'."""
     is_reset: bool = False
     """Whether the store first forgets all ranges and states of this channel in this partition: a seek."""

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec import structs
 
 from dep2p.identity import Identity
 from dep2p.protocols.queues.options import QueueOptions

@@ -185,7 +185,7 @@ def _queue_seeds() -> list[bytes]:
     result = queue_wire.DeliveryResult(queue_wire.Settle.REQUEUE, 1, 1, 5, "why")
     frames = (
         queue_wire.encode_publish(1, "jobs", bytes(16), 3, [message, message]),
-        queue_wire.encode_published(1, [queue_wire.Point(1, 1)]),
+        queue_wire.encode_published(1, [(1, 1)]),
         queue_wire.encode_ready(1, 2, 3),
         queue_wire.encode_deliver(1, [delivered, delivered]),
         queue_wire.encode_settle(1, 1, [result]),

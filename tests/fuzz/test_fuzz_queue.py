@@ -9,7 +9,7 @@ import trio.testing
 from dep2p.errors import ProtocolError
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.queues.wire import frames as wire
-from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, Point, Settle, Settled, WireMessage
+from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, Settle, Settled, WireMessage
 from dep2p.protocols.wire.cbor import encode_canonical
 from dep2p.protocols.wire.frame import encode_frame
 from tests.fuzz.conftest import FuzzRounds
@@ -42,7 +42,7 @@ def frames(rng: random.Random) -> list[bytes]:
         encode_frame(wire.UNSUBSCRIBE, b"", req_id=rng.randrange(1, 9)),
         encode_frame(wire.ADMIN, b'{"op":"info","queue":"jobs"}', req_id=rng.randrange(1, 9)),
         encode_frame(wire.ADMIN, b'{"op":"peek","queue":"jobs","count":3}', req_id=rng.randrange(1, 9)),
-        wire.encode_published(rng.randrange(1, 9), [Point(1, 1)]),
+        wire.encode_published(rng.randrange(1, 9), [(1, 1)]),
         wire.encode_deliver(rng.randrange(1, 9), [Delivered(1, 1, 1, 1, 1, b"", body)]),
         wire.encode_settled(rng.randrange(1, 9), Settled(1, [(1, 1, 7)], [(1, 2, 3)])),
         wire.encode_refused(wire.REFUSED, rng.randrange(1, 9), 6, "full", 5),

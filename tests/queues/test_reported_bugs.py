@@ -34,7 +34,9 @@ class PersistentMemoryStore(MemoryStore):
 
     def scan(self, partition: int, from_seq: int, *, items_max: int, bytes_max: int) -> list[MessageRow]:
         rows = super().scan(partition, from_seq, items_max=items_max, bytes_max=bytes_max)
-        return [row._replace(meta=b"?") if row.seq == self.damaged_seq else row for row in rows]
+        return [
+            MessageRow(row.partition, row.seq, b"?", row.body) if row.seq == self.damaged_seq else row for row in rows
+        ]
 
     def scan_dead_letters(self, channel: int, after_id: int, *, items_max: int) -> list[DeadLetterRow]:
         rows = super().scan_dead_letters(channel, after_id, items_max=items_max)

@@ -56,8 +56,9 @@ class CommitLoop:
         registry: QueueRegistry,
         rights: Rights | None,
         on_lost: Callable[[Dep2pError], None],
+        collect: Callable[[], None],
     ) -> None:
-        """``on_lost`` is called when another node owns the store."""
+        """``on_lost`` is called when another node owns the store. ``collect`` adds waiting publishes."""
         self.store = store
         self.registry = registry
         self.commits: QueueCommit = QueueCommit(
@@ -65,6 +66,7 @@ class CommitLoop:
         )
         self._rights = rights
         self._on_lost = on_lost
+        self._collect = collect
         self.read_problem: str = ""
         """The reason why messages cannot be read now, human-readable; "" when they can."""
         self.lost: Dep2pError | None = None
@@ -129,6 +131,7 @@ class CommitLoop:
                 task_status.started()
                 await self._keep_time()
         finally:
+            self._collect()
             self.nursery = None
             self.is_closing = True
 
@@ -149,6 +152,7 @@ class CommitLoop:
         """End: another node owns the store. Nothing is written or delivered any more, and all waiters get the error."""
         self.is_closing = True
         self.lost = error
+        self._collect()
         for flush in [*self._flushes, *(each for _calls, flushes in self._waiting_for.values() for each in flushes)]:
             flush.error = error
             flush.done.set()
@@ -236,6 +240,7 @@ class CommitLoop:
     @property
     def has_changes(self) -> bool:
         """See `BatchOwner`."""
+        self._collect()
         return bool(self._durable or self._flushes or self._changes.waiting or self.registry.has_changes)
 
     def take_changes(self, *, with_publishes: bool = True) -> StoreBatch:

@@ -7,7 +7,6 @@ from functools import partial
 from typing import Final, Protocol
 
 import trio
-from msgspec.structs import astuple
 
 from dep2p.concurrency.contained import run_contained
 from dep2p.encoding.shapes import is_map
@@ -37,7 +36,7 @@ from dep2p.protocols.wire.cbor import decode_bounded
 from dep2p.protocols.wire.frame import Frame, encode_frame
 from dep2p.queues.broker.exclusive_consumer import BrokerGroupMember
 from dep2p.queues.broker.local_consumer import LocalConsumer
-from dep2p.queues.types import SubscribeOptions
+from dep2p.queues.types import MessageDelivery, SubscribeOptions
 from dep2p.queues.wire_errors import code_of, payload_bytes_max, text_of
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId
@@ -55,8 +54,6 @@ _ADMIN_MAX: Final = 16
 _RETRY_AFTER_MS: Final = 50
 _IN_FLIGHT_MAX: Final = 65_536
 _IN_FLIGHT_BYTES_MAX: Final = 268_435_456
-_new = tuple[object, ...].__new__
-"""A NamedTuple's own constructor costs twice as much."""
 
 
 class QueueHost(Protocol):
@@ -197,8 +194,8 @@ class ServedQueueLink(Link):
 
     def _publish(self, req_id: int, payload: bytes) -> None:
         batch = wire.decode_publish(payload)
-        size = len(payload)
-        if any(len(body) > self.limits.message_bytes_max for _, body in batch.messages):
+        size, most = len(payload), self.limits.message_bytes_max
+        if size > most and any(len(each.body) > most for each in batch.messages):
             self._refuse(req_id, MessageTooLargeError(f"a body of more than {self.limits.message_bytes_max} bytes"))
             return
         ledger, peer = self._ledger, self.peer
@@ -327,26 +324,38 @@ class ServedQueueLink(Link):
     async def _deliver_all(self, req_id: int, consumer: LocalConsumer) -> None:
         while True:
             deliveries = await consumer.receive(_DELIVER_ITEMS)
-            now = trio.current_time()
-            # Of an exclusive channel, what is of one partition goes together.
-            batches: dict[tuple[int, int], list[Delivered]] = {}
-            sizes: dict[tuple[int, int], int] = {}
-            for each in deliveries:
-                partition, seq, attempts, published_us, deadline_s, attributes, body, epoch = astuple(each)
-                if attributes and (undeliverable := wire.undeliverable_because(attributes)):
-                    self._reject(consumer, (partition, seq), epoch, undeliverable)
-                    continue
-                timeout_ms = int((deadline_s - now) * 1000 + 0.5) if deadline_s > now else 0
-                group = (partition, epoch) if epoch else (0, 0)
-                batch = batches.setdefault(group, [])
-                batch.append(_new(Delivered, (partition, seq, attempts, published_us, timeout_ms, attributes, body)))
-                size = sizes[group] = sizes.get(group, 0) + len(body) + len(attributes)
-                if size >= _DELIVER_BYTES:
-                    await self._send_batch(req_id, epoch, batch)
-                    del batches[group], sizes[group]
-            for (_partition, epoch), batch in batches.items():
-                await self._send_batch(req_id, epoch, batch)
+            by_lock = {(0, 0): deliveries}
+            if isinstance(consumer, BrokerGroupMember):  # a frame has the messages of one partition
+                by_lock = {}
+                for each in deliveries:
+                    by_lock.setdefault((each.partition, each.epoch), []).append(each)
+            for (_partition, epoch), group in by_lock.items():
+                await self._deliver(req_id, consumer, epoch, group)
             self.counters["messages_delivered"] += len(deliveries)
+
+    async def _deliver(
+        self, req_id: int, consumer: LocalConsumer, epoch: int, deliveries: list[MessageDelivery]
+    ) -> None:
+        now = deadline_s = trio.current_time()
+        batch: list[Delivered] = []
+        size = timeout_ms = 0
+        for each in deliveries:
+            attributes, body = each.attributes, each.body
+            if attributes and (undeliverable := wire.undeliverable_because(attributes)):
+                self._reject(consumer, (each.partition, each.seq), epoch, undeliverable)
+                continue
+            if each.deadline_s != deadline_s:
+                deadline_s = each.deadline_s
+                timeout_ms = max(0, round((deadline_s - now) * 1000))
+            batch.append(
+                Delivered(each.partition, each.seq, each.attempts, each.published_us, timeout_ms, attributes, body)
+            )
+            size += len(body) + len(attributes)
+            if size >= _DELIVER_BYTES:
+                await self._send_batch(req_id, epoch, batch)
+                batch, size = [], 0
+        if batch:
+            await self._send_batch(req_id, epoch, batch)
 
     def _reject(self, consumer: LocalConsumer, key: tuple[int, int], epoch: int, reason: str) -> None:
         """Reject a message that no consumer of a member can ever take: delivered again, it would hold up those behind

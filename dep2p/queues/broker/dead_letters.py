@@ -94,11 +94,9 @@ class DeadLetters:
                 damaged.append(row.id)
                 continue
             queue.require_unfrozen()
-            waiter = WaitedPublish(self._pending, 1, len(row.body))
-            self._pending.items += 1
-            self._pending.bytes += len(row.body)
+            waiter = WaitedPublish()
             waiters.append(waiter)
-            queue.replay(found, row, waiter.repeats, self._engine.wall_us())
+            queue.replay(found, row, self._pending.add(1, len(row.body), waiter.finish), self._engine.wall_us())
             self._engine.changed()
             count += 1
             size += len(row.body)

@@ -4,6 +4,8 @@ One engine for a node and all its realms; a namespace is a realm's id, or "" for
 reach.
 """
 
+import contextlib
+import copy
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -27,7 +29,6 @@ from dep2p.errors import (
 )
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.consumer import ConsumerWindow
-from dep2p.protocols.queues.deduplication import PendingPublish
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.names import is_ephemeral
@@ -42,13 +43,14 @@ from dep2p.queues.broker.commit_loop import CommitLoop
 from dep2p.queues.broker.dead_letters import DeadLetters
 from dep2p.queues.broker.exclusive_consumer import BrokerGroupMember
 from dep2p.queues.broker.exclusive_port import LocalPort
+from dep2p.queues.broker.inbox import SharedDeliveries
 from dep2p.queues.broker.inspector import QueueInspector
 from dep2p.queues.broker.interfaces import AttachedConsumer, RealmReach
 from dep2p.queues.broker.local_consumer import LocalConsumer
 from dep2p.queues.broker.operations.moves import MovingShards
 from dep2p.queues.broker.operations.schedules import QueueSchedules
 from dep2p.queues.broker.operations.stats import ChannelFigures
-from dep2p.queues.broker.pending_publish import Pending, WaitedPublish
+from dep2p.queues.broker.pending_publish import OnPublished, Pending, WaitedPublish
 from dep2p.queues.broker.receive import SimpleReceivers
 from dep2p.queues.ordered_consumer import ExclusiveConsumer
 from dep2p.queues.types import SubscribeOptions
@@ -64,8 +66,9 @@ _DEFAULTS: Final = SubscribeOptions()
 _PACE_S: Final = 0.05
 """The shortest wait of a publisher for its queue's rate."""
 _BYTES_MAX: Final = 67_108_864
-
-OnPublished = Callable[[Sequence[tuple[int, int]], Dep2pError | None], None]
+_JOINED_ITEMS: Final = 256
+_JOINED_BODY_BYTES: Final = 16_384
+"""Bounds of a joined publish and of its messages, so that it fits into one commit."""
 
 
 class EngineBounds(Struct, frozen=True, kw_only=True):
@@ -106,10 +109,13 @@ class QueueEngine:
         self._rights = rights
         self._consumers: dict[str, LocalConsumer] = {}
         self._consumer_number = 0
+        self.shared_deliveries: SharedDeliveries = SharedDeliveries()
         self._loading: dict[Queue, trio.Event] = {}
         self._before_load: dict[tuple[str, str], list[tuple[Callable[[], None], OnPublished]]] = {}
         """Publishes that wait for their queue to load, in order: a publisher's numbers must rise."""
-        loop = self._loop = CommitLoop(store, self.registry, rights, self._stop_consumers)
+        self._joined: dict[Queue, WaitedPublish] = {}
+        """Single messages of this step of the scheduler, which their queue takes as one publish."""
+        loop = self._loop = CommitLoop(store, self.registry, rights, self._stop_consumers, self._take_joined)
         self.commits: QueueCommit = loop.commits
         # The loop's own methods: a call more for each message would be felt.
         self.now: Callable[[], float] = loop.now
@@ -363,15 +369,73 @@ class QueueEngine:
         queue = self.registry.queues.get((namespace, name))
         if queue is None or not queue.is_loaded:
             queue = await self.loaded(namespace, name)
-        items = len(messages)
-        size = len(messages[0][0]) if items == 1 else sum([len(message[0]) for message in messages])
-        publish = WaitedPublish(self._pending, items, size)
+        message = messages[0] if len(messages) == 1 and publisher is None and not author else None
+        if message is not None and not message.dedup_id and len(message.body) <= _JOINED_BODY_BYTES:
+            joined = self._joined.get(queue)
+            if joined is None and queue.joins_publishes and not self._loop.room:
+                joined = self._joined[queue] = WaitedPublish()
+            if joined is not None:
+                at = len(joined.messages)
+                joined.messages.append(message)
+                if at == _JOINED_ITEMS - 1:
+                    self._take_joined()
+                elif not at:
+                    await self._take_joined_soon()
+                await joined.done.wait()
+                if joined.points is not None:
+                    return [joined.points[at]] if joined.points else []
+                # The message of another task may be the reason: then each task gets its own answer.
+                error = joined.error
+                if error is not None and not (isinstance(error, StoreError) and error.is_about_batch):
+                    raise copy.copy(error)
+        return await self._publish_alone(queue, messages, timeout_s, publisher, author)
+
+    async def _take_joined_soon(self) -> None:
+        """Give other tasks this step of the scheduler to join. A refusal must not wait for a disk."""
+        if self.commits.is_prompt and not self._loop.is_closing:
+            self.commits.kick()
+        else:
+            await trio.lowlevel.cancel_shielded_checkpoint()
+            self._take_joined()
+
+    def _take_joined(self) -> None:
+        """Give the joined publishes to their queues. The tasks of one that is refused go on alone."""
+        if not self._joined:
+            return
+        waiting, self._joined = self._joined, {}
+        for queue, joined in waiting.items():
+            messages, joined.messages = joined.messages, []
+            size = sum([len(message.body) for message in messages])
+            bounds, pending = self._bounds, self._pending
+            if (
+                not queue.is_deleted
+                and not queue.is_full(len(messages), size)
+                and size <= min(queue.options.bytes_max, bounds.pending_bytes_max)
+                and pending.items + len(messages) <= bounds.pending_items_max
+            ):
+                with contextlib.suppress(Exception):  # the task that has caused it meets it again
+                    self._take(queue, messages, joined.finish, is_joined=True)
+                    continue
+            joined.done.set()
+
+    async def _publish_alone(
+        self,
+        queue: Queue,
+        messages: Sequence[NewMessage],
+        timeout_s: float | None,
+        publisher: tuple[bytes, int] | None,
+        author: bytes,
+    ) -> list[tuple[int, int]]:
+        publish = WaitedPublish()
         deadline: float | None = None
         while True:
+            if queue.is_deleted:
+                queue = await self.loaded(queue.namespace, queue.name)
             try:
-                self._take(queue, messages, size, publish.repeats, publisher, publish, author)
+                self._take(queue, messages, publish.finish, publisher, author)
                 break
             except QueueFullError:
+                items, size = len(messages), sum([len(message.body) for message in messages])
                 if deadline is None:
                     deadline = float("inf") if timeout_s is None else trio.current_time() + timeout_s
                 if trio.current_time() >= deadline or (
@@ -383,36 +447,33 @@ class QueueEngine:
                 wait_s = max(_PACE_S, queue.pace.wait_s(self.wall_us() / 1e6)) if is_paced else float("inf")
                 with trio.move_on_at(min(deadline, trio.current_time() + wait_s)):
                     await self._loop.room.park()
-                if queue.is_deleted:
-                    queue = await self.loaded(namespace, name)
         return await publish.wait()
 
     def _take(
         self,
         queue: Queue,
         messages: Sequence[NewMessage],
-        size: int,
-        on_done: Callable[[PendingPublish], None],
-        publisher: tuple[bytes, int] | None,
-        publish: PendingPublish | None,
-        author: bytes,
+        on_done: OnPublished,
+        publisher: tuple[bytes, int] | None = None,
+        author: bytes = b"",
+        is_joined: bool = False,
     ) -> None:
+        self._take_joined()  # they came first
         if self._loop.is_closing:
             self._loop.require_open()
         bounds, pending = self._bounds, self._pending
+        size = sum([len(message.body) for message in messages])
         if pending.items >= bounds.pending_items_max or (
             pending.bytes and pending.bytes + size > bounds.pending_bytes_max
         ):
             raise QueueFullError("too much is waiting to become durable on this node")
-        pending.items += len(messages)
-        pending.bytes += size
+        done = pending.add(len(messages), size, on_done)
         try:
             queue.publish(
-                messages, on_done, wall_us=self.wall_us(), publisher=publisher, publish=publish, author=author
+                messages, done, wall_us=self.wall_us(), publisher=publisher, author=author, is_joined=is_joined
             )
         except BaseException:
-            pending.items -= len(messages)
-            pending.bytes -= size
+            pending.remove(len(messages), size)
             raise
         if not self.commits.is_kicked:
             self.commits.kick()
@@ -439,24 +500,7 @@ class QueueEngine:
                 nursery.start_soon(self._load_and_publish, namespace, name)
             line.append((partial(self.publish_soon, namespace, name, messages, publisher, on_done, author), on_done))
             return
-        size = sum([len(message.body) for message in messages])
-        pending = self._pending
-        is_notified = False
-
-        def done(publish: PendingPublish) -> None:
-            nonlocal is_notified
-            if is_notified:
-                return
-            is_notified = True
-            pending.items -= len(messages)
-            pending.bytes -= size
-            error = publish.error
-            if error is None:
-                on_done(publish.points(), None)
-            else:
-                on_done((), error if isinstance(error, Dep2pError) else StoreError(str(error)))
-
-        self._take(queue, messages, size, done, publisher, None, author)
+        self._take(queue, messages, on_done, publisher, author)
 
     async def _load_and_publish(self, namespace: str, name: str) -> None:
         try:

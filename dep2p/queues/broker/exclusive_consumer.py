@@ -47,31 +47,13 @@ class BrokerGroupMember(LocalConsumer):
         self.on_lease(lease)
 
     async def receive(self, items_max: int = BATCH_ITEMS) -> list[MessageDelivery]:
-        inbox, held, epochs = self._inbox, self.member.held, self.member.epochs
+        epochs = self.member.epochs
         await trio.lowlevel.checkpoint()
         while True:
-            taken: list[MessageDelivery] = []
-            while inbox and len(taken) < items_max:
-                each = inbox.popleft()
-                partition, message, epoch = each.partition, each.message, each.epoch
-                attempts, deadline = each.attempts, each.deadline
-                seq = message.seq
-                # Otherwise it has lost the partition since, or the message's time was over.
-                if epochs.get(partition) == epoch and (partition, seq) in held:
-                    taken.append(
-                        MessageDelivery(
-                            partition,
-                            seq,
-                            attempts,
-                            message.published_us,
-                            deadline,
-                            message.attributes,
-                            message.body,
-                            epoch,
-                        )
-                    )
-            if taken:
-                return taken
+            while taken := self._inbox.take(items_max):
+                # It may have lost a partition since.
+                if own := [each for each in taken if epochs.get(each.partition) == each.epoch]:
+                    return own
             if self.error is not None:
                 raise self.error.with_traceback(None)
             await self._waiting.wait()

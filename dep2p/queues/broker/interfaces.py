@@ -12,6 +12,7 @@ from dep2p.protocols.queues.registry.changes import QueueChanges
 from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.api.broker import QueueBroker
+from dep2p.queues.broker.inbox import SharedDeliveries
 from dep2p.storage.queue_store import QueueStore
 
 T = TypeVar("T")
@@ -127,6 +128,8 @@ class ReceivingEngine(EngineCore, Protocol):
 
 class ConsumerEngine(EngineCore, Protocol):
     """The engine, as consumers use it."""
+
+    shared_deliveries: SharedDeliveries
 
     def is_held(self) -> bool:
         """Whether no other node can have the store by now."""

@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-from collections import deque
 from collections.abc import Callable, Sequence
 
 import trio
@@ -12,6 +11,7 @@ from dep2p.errors import Dep2pError, NotInFlightError, QueueConsumerClosedError
 from dep2p.protocols.queues import consumer as core
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.wire.frames import DeliveryResult, QueueCode, Settle, Settled
+from dep2p.queues.broker.inbox import DeliveryInbox
 from dep2p.queues.broker.interfaces import ConsumerEngine
 from dep2p.queues.consumer import BATCH_ITEMS, Consumer
 from dep2p.queues.types import MessageDelivery
@@ -49,7 +49,7 @@ class LocalConsumer(Consumer):
         self.error: Dep2pError | None = None
         self._engine = engine
         self._channel = channel
-        self._inbox: deque[core.ChannelDelivery] = deque()
+        self._inbox = DeliveryInbox(engine.shared_deliveries)
         self._waiting = WaitQueue()
         """The tasks in `receive`."""
 
@@ -63,18 +63,13 @@ class LocalConsumer(Consumer):
         """The longest time that a message is held, in seconds."""
         return self.core.msg_timeout_s
 
-    def _on_deliver(self, deliveries: list[core.ChannelDelivery]) -> None:
-        self._inbox.extend(deliveries)
-        if self._waiting:
-            self._waiting.wake()
+    def _on_deliver(self, runs: list[core.HeldRun]) -> None:
+        self._inbox.runs.extend(runs)
+        self._waiting.wake()
 
     def _withdraw_unread(self, now: float) -> list[tuple[int, int]]:
-        inbox = self._inbox
-        if not inbox or inbox[0].deadline > now or self._waiting:
-            return []
-        keys = [(each.partition, each.message.seq) for each in inbox if self.core.holds(each)]
-        inbox.clear()
-        return keys
+        runs = self._inbox.runs
+        return [] if not runs or runs[0].deadline > now or self._waiting else self._inbox.clear()
 
     def heard(self) -> None:
         """Note a sign of life of a consumer on a connection. From the first one on, silence stalls the consumer."""
@@ -89,15 +84,7 @@ class LocalConsumer(Consumer):
         self._engine.changed()
 
     def receive_nowait(self) -> MessageDelivery | None:
-        inbox, held = self._inbox, self.core.held
-        while inbox:
-            each = inbox.popleft()
-            if held.get(each.key) is each.held:
-                message = each.message
-                return MessageDelivery(
-                    *each.key, each.attempts, message[1], each.deadline, message[6], message[7], each.epoch
-                )
-        return None
+        return self._inbox.take_one()
 
     def stop_because(self, reason: str) -> None:
         """End the consumer for a reason: nothing more comes."""
@@ -113,22 +100,12 @@ class LocalConsumer(Consumer):
                 self.on_lost()
 
     async def receive(self, items_max: int = BATCH_ITEMS) -> list[MessageDelivery]:
-        inbox, held = self._inbox, self.core.held
-        if inbox or self.error is not None:  # otherwise it waits anyway
+        runs = self._inbox.runs
+        if runs or self.error is not None:  # otherwise it waits anyway
             await trio.lowlevel.checkpoint()
         while True:
-            taken: list[MessageDelivery] = []
-            while inbox and not taken:
-                taken = [
-                    MessageDelivery(
-                        each.partition, message[0], each.attempts, message[1], each.deadline, message[6], message[7]
-                    )
-                    for each in self._take(items_max)
-                    if held.get(each.key) is each.held  # otherwise its time was over
-                    for message in (each.message,)
-                ]
-            if taken:
-                if inbox and self._waiting:  # another waiter takes the rest
+            if runs and (taken := self._inbox.take(max(1, items_max))):
+                if runs:  # another waiter takes the rest
                     self._waiting.wake()
                 return taken
             if self.error is not None:
@@ -136,14 +113,6 @@ class LocalConsumer(Consumer):
             if self.core.is_stalled and self.core.heard_at is None:
                 self._resume()
             await self._waiting.wait()
-
-    def _take(self, items_max: int) -> list[core.ChannelDelivery]:
-        inbox = self._inbox
-        if len(inbox) > items_max:
-            return [inbox.popleft() for _ in range(max(1, items_max))]
-        taken = list(inbox)
-        inbox.clear()
-        return taken
 
     def settle(self, results: Sequence[DeliveryResult]) -> list[tuple[int, int, int]]:
         return self.apply(results).refused
@@ -167,23 +136,23 @@ class LocalConsumer(Consumer):
         touched: list[tuple[int, int, int]] = []
         now = self._engine.now()
         self._engine.registry.at(self._engine.wall_us())
-        for kind, partition, seq, delay_ms, reason in results:
-            key = (partition, seq)
+        for result in results:
+            kind, key = result.kind, (result.partition, result.seq)
             if kind == _FINISH:
                 finished.append(key)
                 continue
             try:
                 if kind == _REQUEUE:
-                    channel.requeue(consumer, key, delay_ms / 1000, reason, now)
+                    channel.requeue(consumer, key, result.delay_ms / 1000, result.reason, now)
                 elif kind == _TOUCH:
                     deadline = channel.touch(consumer, key, now)
-                    touched.append((partition, seq, max(0, round((deadline - now) * 1000))))
+                    touched.append((*key, max(0, round((deadline - now) * 1000))))
                 elif kind == _RELEASE:
                     channel.release(consumer, key)
                 else:
-                    channel.reject(consumer, key, reason)
+                    channel.reject(consumer, key, result.reason)
             except NotInFlightError:
-                refused.append((partition, seq, QueueCode.NOT_IN_FLIGHT))
+                refused.append((*key, QueueCode.NOT_IN_FLIGHT))
         if finished:
             refused += [(*key, int(QueueCode.NOT_IN_FLIGHT)) for key in channel.finish(consumer, finished)]
         self._engine.changed()
@@ -218,9 +187,9 @@ class LocalConsumer(Consumer):
     async def aclose(self) -> None:
         if self.error is None:
             # Messages that were never received have had no attempt: the last one first, so that their order stays.
-            for delivery in reversed(self._inbox):
+            for key in reversed(self._inbox.clear()):
                 with contextlib.suppress(NotInFlightError):
-                    self._channel.release(self.core, (delivery.partition, delivery.message.seq))
+                    self._channel.release(self.core, key)
             self.stop_because("it was closed")
             self._engine.detach(self._channel, self)
         await trio.lowlevel.checkpoint()

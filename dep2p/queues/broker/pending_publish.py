@@ -1,13 +1,14 @@
-"""A publish that waits to become durable, and the task that waits for it."""
+"""A publish that waits to become durable, and the tasks that wait for it."""
 
 import copy
-from typing import Final, cast
+from collections.abc import Callable, Sequence
 
-import trio
-from outcome import Value
+from dep2p.concurrency.latch import Latch
+from dep2p.errors import Dep2pError, StoreError
+from dep2p.protocols.queues.deduplication import OnDone, PendingPublish
+from dep2p.protocols.queues.message import NewMessage
 
-from dep2p.protocols.queues.deduplication import PendingPublish
-from dep2p.protocols.queues.records import Run
+OnPublished = Callable[[Sequence[tuple[int, int]], Dep2pError | None], None]
 
 
 class Pending:
@@ -19,70 +20,52 @@ class Pending:
         self.items: int = 0
         self.bytes: int = 0
 
+    def add(self, items: int, size_bytes: int, on_published: OnPublished) -> OnDone:
+        """Count a publish until the first call of the result, which passes the outcome on: known, or in doubt."""
+        self.items += items
+        self.bytes += size_bytes
+        waiting = [on_published]
 
-class _Woken:
-    """The outcome that a waiting task gets. All tasks share one, since trio's own outcomes may be used only once
-    each."""
+        def done(publish: PendingPublish) -> None:
+            if not waiting:
+                return
+            self.remove(items, size_bytes)
+            error = publish.error
+            if error is None:
+                waiting.pop()(publish.points(), None)
+            else:
+                waiting.pop()((), error if isinstance(error, Dep2pError) else StoreError(str(error)))
 
-    __slots__ = ()
+        return done
 
-    def unwrap(self) -> None:
-        """Return nothing."""
-
-
-_WOKEN: Final = cast("Value[None]", _Woken())
-
-
-def _notify(publish: PendingPublish) -> None:
-    """Wake the task when the outcome is known, or in doubt; also when the task waits no more."""
-    assert isinstance(publish, WaitedPublish)
-    if publish.is_notified:
-        return
-    publish.is_notified = True
-    pending = publish.pending
-    pending.items -= publish.items
-    pending.bytes -= publish.size
-    task, publish.task = publish.task, None
-    if task is not None:
-        trio.lowlevel.reschedule(task, _WOKEN)
+    def remove(self, items: int, size_bytes: int) -> None:
+        """Count a publish no more."""
+        self.items -= items
+        self.bytes -= size_bytes
 
 
-class WaitedPublish(PendingPublish):
-    """A publish, and the task that waits for it to become durable. It is one object with few calls, since each message
-    makes one.
+class WaitedPublish:
+    """Messages that go to a queue as one publish, and the tasks that wait for its outcome. When a wait is cancelled,
+    the publish goes on."""
 
-    It counts in ``pending`` from when it was taken until its waiter is notified."""
+    __slots__ = ("done", "error", "messages", "points")
 
-    __slots__ = ("is_notified", "items", "pending", "size", "task")
+    def __init__(self) -> None:
+        self.messages: list[NewMessage] = []
+        """One message of each task, while tasks may join."""
+        self.done: Latch = Latch()
+        self.points: Sequence[tuple[int, int]] | None = None
+        """The ids, when the messages are durable."""
+        self.error: Dep2pError | None = None
 
-    def __init__(self, pending: Pending, items: int, size: int) -> None:
-        PendingPublish.__init__(self, _notify)  # super() costs as much again
-        self.pending: Pending = pending
-        self.items: int = items
-        self.size: int = size
-        self.is_notified: bool = False
-        self.task: trio.lowlevel.Task | None = None
-
-    def repeats(self, publish: PendingPublish) -> None:
-        """Follow another publish that stands for this one, which is done or in doubt."""
-        if not self.is_notified:
-            self.answers: list[Run] = publish.answers
-            self.error: Exception | None = publish.error
-            _notify(self)
-
-    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
-        self.task = None
-        return trio.lowlevel.Abort.SUCCEEDED
+    def finish(self, points: Sequence[tuple[int, int]], error: Dep2pError | None) -> None:
+        """Wake the tasks: the outcome is known, or in doubt."""
+        self.points, self.error = points if error is None else None, error
+        self.done.set()
 
     async def wait(self) -> list[tuple[int, int]]:
-        """Wait for the outcome: return the ids, or raise the error. When the wait is cancelled, the publish goes on:
-        its outcome is unknown then."""
-        if not self.is_notified:
-            self.task = trio.lowlevel.current_task()
-            # Not by `suspend`, which makes a function for each wait: every publish passes here.
-            await trio.lowlevel.wait_task_rescheduled(self._abort)
-        else:
-            await trio.lowlevel.checkpoint()
+        """Wait for `finish`: return the ids, or raise the error."""
+        await self.done.wait()
         if self.error is not None:
             raise copy.copy(self.error)
-        return self.points()
+        return list(self.points or ())

@@ -13,7 +13,7 @@ import trio
 from dep2p.errors import NotInFlightError, QueueConsumerClosedError, QueueExistsError, QueueFullError
 from dep2p.protocols.queues import consumer as core
 from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.consumer import HeldMessage
+from dep2p.protocols.queues.consumer import HeldRun
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.names import is_ephemeral, message_id, parse_message_id
 from dep2p.queues.broker.interfaces import EngineCore, ReceivingEngine
@@ -92,8 +92,8 @@ class Receiver:
         """Whether it holds nothing, and no receive waits."""
         return not self.core.held and not self._waiters
 
-    def _on_deliver(self, deliveries: list[core.ChannelDelivery]) -> None:
-        for delivery in deliveries:
+    def _on_deliver(self, runs: list[HeldRun]) -> None:
+        for delivery in core.deliveries_of(runs):
             while self._waiters and not self._waiters[0].has_room:
                 self._waiters.popleft()
             if self._waiters:
@@ -199,7 +199,7 @@ class Receiver:
             held = self.core.held.get(key)
             if held is not None and held.attempts == attempts:
                 received = self._hold(
-                    core.ChannelDelivery(key[0], held.message, attempts, held.deadline, key, held), invisible_s
+                    core.ChannelDelivery(key[0], held.messages[key], attempts, held.deadline), invisible_s
                 )
                 found += [received] if received is not None else []
         return found
@@ -212,14 +212,14 @@ class Receiver:
         left_s = self._hold_for(key, held, invisible_s)
         return ReceivedDelivery(delivery, f"{message_id(*key)}-{delivery.attempts}", left_s)
 
-    def _hold_for(self, key: Key, held: HeldMessage, invisible_s: float) -> float:
+    def _hold_for(self, key: Key, held: HeldRun, invisible_s: float) -> float:
         now = self._engine.now()
         until: float = min(now + invisible_s, held.first + self.channel.queue.options.msg_timeout_max_s)
-        self.core.hold_until(key, held, until)
+        self.core.hold_until(key, until)
         self._engine.changed()
         return max(0.0, until - now)
 
-    def _held(self, handle: str) -> tuple[Key, HeldMessage] | None:
+    def _held(self, handle: str) -> tuple[Key, HeldRun] | None:
         key, attempts = parse_handle(handle)
         partitions = self.channel.queue.partition_ids
         if not key[0] and len(partitions) == 1:  # of a shard, whose number members do not know

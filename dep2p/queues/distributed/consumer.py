@@ -350,7 +350,7 @@ class DistributedConsumer(Consumer):
             if shard is None:
                 refused.append((result.partition, result.seq, int(QueueCode.NOT_IN_FLIGHT)))
             else:
-                found.setdefault(shard, []).append(result._replace(partition=shard.local_partition))
+                found.setdefault(shard, []).append(replace(result, partition=shard.local_partition))
         return found, refused
 
     def settle(self, results: Sequence[DeliveryResult]) -> list[tuple[int, int, int]]:

@@ -33,7 +33,7 @@ from dep2p.protocols.wire.frame import encode_frame
 from dep2p.queues.consumer import BATCH_ITEMS, Consumer
 from dep2p.queues.remote.broker_directory import BrokerRoute
 from dep2p.queues.remote.link import LinkAnswer, QueueLink
-from dep2p.queues.types import MessageDelivery
+from dep2p.queues.types import MessageDelivery, arrived
 
 _BACKOFF: Final = Backoff(first_s=0.05, max_s=5.0)
 _BACKOFF_OF_SET: Final = Backoff(first_s=0.05, max_s=1.0)
@@ -313,10 +313,10 @@ class RemoteConsumer(Consumer):
     def deliver(self, messages: list[Delivered]) -> None:
         """Take messages."""
         now = trio.current_time()
-        for partition, seq, attempts, published_us, timeout_ms, attributes, body in messages:
-            deadline_s = now + timeout_ms / 1000
-            self._held[partition, seq] = deadline_s
-            self._inbox.append(MessageDelivery(partition, seq, attempts, published_us, deadline_s, attributes, body))
+        deliveries = arrived(messages, now)
+        for each in deliveries:
+            self._held[each.partition, each.seq] = each.deadline_s
+        self._inbox.extend(deliveries)
         if self._inbox and self._liveness.delivered(self._inbox[-1].deadline_s, now):
             self._wake.set()
         if len(self._held) > 2 * self.max_in_flight + wire.BATCH_ITEMS_MAX:

@@ -15,7 +15,7 @@ from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, Settle
 from dep2p.queues.ordered_consumer import ExclusiveConsumer
 from dep2p.queues.remote.broker_directory import BrokerRoute
 from dep2p.queues.remote.consumer import RemoteConsumer
-from dep2p.queues.types import MessageDelivery
+from dep2p.queues.types import arrived
 
 _TICKET_MAX: Final = 0xFFFF_FFFF
 
@@ -95,15 +95,7 @@ class RemotePort(RemoteConsumer):
             raise StreamClosedError("the link was lost")
 
     def deliver_fenced(self, epoch: int, messages: list[Delivered]) -> None:
-        now = trio.current_time()
-        self.consumer.arrived(
-            [
-                MessageDelivery(
-                    partition, seq, attempts, published_us, now + timeout_ms / 1000, attributes, body, epoch
-                )
-                for partition, seq, attempts, published_us, timeout_ms, attributes, body in messages
-            ]
-        )
+        self.consumer.arrived(arrived(messages, trio.current_time(), epoch))
 
     def lease(self, lease: fenced.WireLease) -> None:
         self.consumer.lease_arrived(

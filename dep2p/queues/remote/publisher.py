@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from dep2p.concurrency.deadlines import DeadlineTimer
 from dep2p.concurrency.exception_groups import open_nursery_unwrapped
-from dep2p.concurrency.wait_queue import Sleeper
+from dep2p.concurrency.latch import Latch
 from dep2p.errors import (
     Dep2pError,
     MessageTooLargeError,
@@ -26,7 +27,7 @@ from dep2p.errors import (
 from dep2p.limits import Limits
 from dep2p.protocols.queues.ordering.key_queues import key_of
 from dep2p.protocols.queues.wire import frames as wire
-from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES, Point, WireMessage
+from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES, WireMessage
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.queues.remote.broker_directory import BrokerRoute
 from dep2p.queues.remote.link import LinkAnswer, QueueLink
@@ -46,21 +47,17 @@ _BACKOFF_OF_SET: Final = Backoff(first_s=0.05, max_s=1.0)
 _FATAL: Final = (NotMemberError, ProtocolNotSupportedError)
 
 
-class _Part:
+class _Part(Struct, eq=False, gc=False):
     """The messages of one call. That call encodes them, so that a message that cannot be encoded fails there, and not a
     batch of others."""
 
-    __slots__ = ("bytes", "caller", "deadline_s", "encoded", "has_keys", "items", "start")
-
-    def __init__(self, messages: Sequence[WireMessage], size: int, deadline_s: float, has_keys: bool) -> None:
-        self.caller = Sleeper()
-        self.deadline_s = deadline_s
-        self.encoded = wire.encode_publish_items(messages)
-        self.items = len(messages)
-        self.has_keys = has_keys
-        self.bytes = size
-        self.start = 0
-        """The index of its first message in the batch, set when the batch is sent."""
+    encoded: bytes
+    items: int
+    size_bytes: int
+    deadline_s: float
+    has_keys: bool
+    start: int = 0
+    """The index of its first message in the batch, set when the batch is sent."""
 
 
 class _PublishBatch:
@@ -91,8 +88,8 @@ class _PublishBatch:
         self.parts: list[_Part] = []
         self.items = 0
         self.bytes = 0
-        self.done = trio.Event()
-        self.points: list[Point] = []
+        self.done = Latch()
+        self.points: list[tuple[int, int]] = []
         self.error: Dep2pError | None = None
         self.deadline_s = 0.0
         self.refusal: Dep2pError | None = None
@@ -127,10 +124,11 @@ class PeerPublisher:
         """Whether nothing waits."""
         return not self._waiting and not self._in_flight
 
-    async def publish(self, queue: str, messages: Sequence[WireMessage], timeout_s: float) -> list[Point]:
+    async def publish(self, queue: str, messages: Sequence[WireMessage], timeout_s: float) -> list[tuple[int, int]]:
         """Publish messages; return the ids when they are durable there. See `RemoteQueues.publish`."""
         size, has_keys = 0, False
-        for attributes, body in messages:
+        for each in messages:
+            attributes, body = each.attributes, each.body
             if attributes and not has_keys:
                 has_keys = bool(key_of(attributes))
             size += len(attributes) + len(body)
@@ -145,20 +143,21 @@ class PeerPublisher:
             )
         deadline_s = trio.current_time() + timeout_s
         batch: _PublishBatch | None = None
-        part = _Part(messages, size, deadline_s, has_keys)
+        part = _Part(wire.encode_publish_items(messages), len(messages), size, deadline_s, has_keys)
         if self._timer is not None and self._bytes < _PENDING_BYTES_MAX and timeout_s > 0:
             batch = self._add(queue, part, deadline_s)
             self._timer.schedule(deadline_s)
             if len(batch.parts) == _EARLY_CALLS and not batch.has_keys:
                 self._send_early(batch)
-            await part.caller.wait()
-        if batch is None or not batch.done.is_set():
+            await batch.done.wait()
+        if batch is None or not batch.done.is_set:
             with trio.move_on_at(deadline_s):
                 while batch is None and self._bytes >= _PENDING_BYTES_MAX:
                     await self._room.park()
                 batch = batch or self._add(queue, part, deadline_s)
-                await batch.done.wait()
-        if batch is not None and batch.done.is_set():
+                while not batch.done.is_set:
+                    await batch.done.wait()
+        if batch is not None and batch.done.is_set:
             if batch.error is not None:
                 raise batch.error.with_traceback(None)
             return batch.points[part.start : part.start + len(messages)]
@@ -177,24 +176,25 @@ class PeerPublisher:
     def _withdraw(self, batch: _PublishBatch, part: _Part) -> None:
         batch.parts.remove(part)
         batch.items -= part.items
-        batch.bytes -= part.bytes
-        self._bytes -= part.bytes
+        batch.bytes -= part.size_bytes
+        self._bytes -= part.size_bytes
         if not batch.parts:
             self._drop(batch, OverloadedError("withdrawn"))
 
     def _add(self, queue: str, part: _Part, deadline_s: float) -> _PublishBatch:
         batch = self._open.get(queue)
         count = part.items
-        if batch is None or batch.items + count > _BATCH_ITEMS or batch.bytes + part.bytes > _BATCH_BYTES:
+        if batch is None or batch.items + count > _BATCH_ITEMS or batch.bytes + part.size_bytes > _BATCH_BYTES:
             batch = self._open[queue] = _PublishBatch(queue)
             self._waiting.append(batch)
+            self._wake.set()
         batch.parts.append(part)
         batch.has_keys = batch.has_keys or part.has_keys
         batch.items += count
-        batch.bytes += part.bytes
-        batch.deadline_s = max(batch.deadline_s, deadline_s)
-        self._bytes += part.bytes
-        self._wake.set()
+        batch.bytes += part.size_bytes
+        if deadline_s > batch.deadline_s:
+            batch.deadline_s = deadline_s
+        self._bytes += part.size_bytes
         return batch
 
     async def run(self) -> None:
@@ -209,12 +209,15 @@ class PeerPublisher:
             self._wake_callers(float("inf"))  # each keeps its own time from now on
 
     def _wake_callers(self, now: float) -> float | None:
-        """Wake the callers whose time is over; return the next deadline."""
-        parts = [part for batch in (*self._waiting, *self._in_flight) for part in batch.parts]
-        for part in parts:
-            if part.deadline_s <= now:
-                part.caller.wake()
-        return min([part.deadline_s for part in parts if part.deadline_s > now], default=None)
+        """Wake the callers of each batch in which the time of one is over; return the next deadline. Each of them
+        keeps its own time from then on."""
+        deadlines: list[float] = []
+        for batch in (*self._waiting, *self._in_flight):
+            later = [part.deadline_s for part in batch.parts if part.deadline_s > now]
+            if len(later) < len(batch.parts):
+                batch.done.wake()
+            deadlines += later
+        return min(deadlines, default=None)
 
     async def _send_all(self) -> None:
         failures = 0
@@ -341,8 +344,6 @@ class PeerPublisher:
         batch.error = error
         self._bytes -= batch.bytes
         batch.done.set()
-        for part in batch.parts:
-            part.caller.wake()
         self._room.unpark_all()
 
     def fail(self, error: Exception) -> None:

@@ -121,7 +121,7 @@ class QueueQuotas:
                 f"(queue_messages_per_peer_per_s): publish again after {int(wait_s * 1000) + 1} ms"
             )
         if queue is not None and queue.made_by:
-            self.admit_bytes(realm_id, name, sum([len(body) for _, body in messages]), peer)
+            self.admit_bytes(realm_id, name, sum([len(each.body) for each in messages]), peer)
 
     def admit_bytes(self, realm_id: RealmId, name: str, size: int, peer: PeerId | None = None) -> None:
         """Admit so many more bytes in a queue, from ``peer``; None: from a schedule or a move."""

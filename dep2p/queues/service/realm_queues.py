@@ -1,7 +1,7 @@
 """The queues of the members of a realm: this node's own and another's, each also with partitions on several nodes."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol, cast
 
@@ -65,9 +65,9 @@ class MemberQueueService(Protocol):
         goes."""
         ...
 
-    async def publish(
+    def publish(
         self, peer: PeerId, name: str, messages: Sequence[WireMessage], timeout_s: float | None
-    ) -> list[tuple[int, int]]:
+    ) -> Awaitable[list[tuple[int, int]]]:
         """Publish to a member's queue."""
         ...
 

@@ -421,9 +421,9 @@ class QueueService:
             self._broker_directory.to(peer).failover_group.add(others)
         return RemoteQueues(self, peer)
 
-    async def publish(
+    def publish(
         self, peer: PeerId, name: str, messages: Sequence[WireMessage], timeout_s: float | None
-    ) -> list[tuple[int, int]]:
+    ) -> Awaitable[list[tuple[int, int]]]:
         """Publish to a member's queue."""
         require_host(self._gate.rights, peer, name)
         publisher = self._publishers.get(peer)
@@ -434,7 +434,7 @@ class QueueService:
             self._publishers[peer] = publisher
             self._nursery.start_soon(self._run_publisher, peer, publisher)
         timeout_s = self._limits.request_timeout_s if timeout_s is None else timeout_s
-        return [*await publisher.publish(name, messages, timeout_s)]
+        return publisher.publish(name, messages, timeout_s)
 
     async def _run_publisher(self, peer: PeerId, publisher: PeerPublisher) -> None:
         with trio.CancelScope() as scope:

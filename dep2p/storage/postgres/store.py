@@ -524,7 +524,7 @@ class PostgresStore:
         with cursor.copy("copy messages(partition, seq, meta, body) from stdin (format binary)") as copy:
             copy.set_types(["int8", "int8", "bytea", "bytea"])
             for row in appends:
-                copy.write_row(row)
+                copy.write_row((row.partition, row.seq, row.meta, row.body))
                 total = sums.setdefault(row.partition, [0, 0, 0])
                 total[0] = row.seq
                 total[1] += 1

@@ -409,7 +409,7 @@ def _steps(batch: StoreBatch, trims: Mapping[int, int]) -> list[object]:
         else:
             add("define", key, value)
     for row in batch.appends:
-        words.extend(("append", *row))
+        words.extend(("append", row.partition, row.seq, row.meta, row.body))
     for (channel, partition), change in batch.cursors.items():
         _move(add, channel, partition, change)
     for dead in batch.dead_added:

@@ -100,7 +100,7 @@ def segments_of(partition: int, messages: Iterable[Kept]) -> Iterator[Segment]:
 
 
 def _segment(partition: int, first: int, size: int, index: list[int], parts: list[bytes]) -> Segment:
-    row_id, items = partition << SEQ_BITS | first, len(parts)
+    row_id, items = partition << SEQ_BITS | first, len(index) // _FIELDS
     total = _sum(row_id, items, size)
     packed = _ENTRIES[items].pack(*index)
     return Segment(row_id, items, size, total, b"".join([_HEAD.pack(zlib.crc32(packed, total)), packed, *parts]))
@@ -119,11 +119,30 @@ class Bodies:
 
     def pack(self, partition: int, messages: Sequence[MessageRow]) -> Iterator[Segment]:
         """Yield rows for new messages of a partition."""
-        return segments_of(partition, self._keep(messages))
+        for start in range(0, len(messages), SEGMENT_ITEMS):
+            rows = messages[start : start + SEGMENT_ITEMS]
+            whole = self._pack_plainly(partition, rows)
+            yield from segments_of(partition, self._keep(rows)) if whole is None else (whole,)
+
+    def _pack_plainly(self, partition: int, rows: Sequence[MessageRow]) -> Segment | None:
+        """Do as `segments_of`, column by column, when the messages are one segment without compression."""
+        metas, bodies = [row.meta for row in rows], [row.body for row in rows]
+        sizes = list(map(len, bodies))
+        size = sum(sizes)
+        if rows[-1].seq - rows[0].seq >= len(rows) or size > _SEGMENT_BYTES or 0 < self._least <= max(sizes):
+            return None
+        index = [0] * (_FIELDS * len(rows))
+        index[0::_FIELDS] = map(len, metas)
+        index[1::_FIELDS] = index[2::_FIELDS] = sizes
+        index[4::_FIELDS] = map(zlib.crc32, bodies, map(zlib.crc32, metas))
+        parts = metas + bodies
+        parts[0::2], parts[1::2] = metas, bodies
+        return _segment(partition, rows[0].seq, size, index, parts)
 
     def _keep(self, messages: Sequence[MessageRow]) -> Iterator[Kept]:
         crc32, least = zlib.crc32, self._least
-        for _partition, seq, meta, body in messages:
+        for row in messages:
+            seq, meta, body = row.seq, row.meta, row.body
             size = kept_bytes = len(body)
             flags = 0
             if least and size >= least:
@@ -170,7 +189,7 @@ class Bodies:
                 body = self._decompressor.decompress(body, max_output_size=_BODY_BYTES_MAX)
             except zstandard.ZstdError:
                 return MessageRow(partition, seq, DAMAGED_META, b"")
-        return _new(MessageRow, (partition, seq, meta, body))
+        return MessageRow(partition, seq, meta, body)
 
 
 def index_of(row: Sequence[object]) -> tuple[int, ...] | None:
@@ -232,7 +251,3 @@ def old_message(row_id: int, form: object, meta: object, body: object) -> Kept:
             size = 0
     flags = number & _COMPRESSED
     return row_id & SEQ_MASK, len(kept_meta), len(kept_body), size, flags, crc, kept_meta + kept_body
-
-
-_new = tuple[object, ...].__new__
-"""A NamedTuple's own constructor costs twice as much."""

@@ -10,6 +10,8 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
@@ -97,6 +99,8 @@ class SqliteStore:
         self.location: str = str(path)
         self._marked: dict[tuple[int, int], int] = {}
         """By channel and partition, a number above which it has no ranges and states; 0: it has none, as most."""
+        self._channels: dict[int, dict[int, None]] | None = None
+        """The channels with a cursor, by partition; None until a partition is loaded. The table has no such index."""
         self.sync: Sync = sync
         self._is_unsynced = False
         self._synced_s = 0.0
@@ -168,7 +172,7 @@ class SqliteStore:
 
     def close(self) -> None:
         """Fold the log into the file, and close it. Idempotent."""
-        db, self._db = self._db, None
+        db, self._db, self._channels = self._db, None, None
         if db is not None:
             spared = spared_log(self.path, self._reserve.page_bytes, self._reserve_bytes)
             with spared if self._reserve_bytes else contextlib.nullcontext(), contextlib.suppress(sqlite3.Error):
@@ -210,8 +214,7 @@ class SqliteStore:
             record.messages = max(0, record.messages - count)
             record.bytes = max(0, record.bytes - size)
             record.gaps = joined(self._done(db, GAPS_CHANNEL, partition))
-            cursors = "select channel, floor, handed_out, sum from cursors where partition = ?"
-            for channel, ack_floor, delivered_up_to, total in db.execute(cursors, (partition,)).fetchall():
+            for channel, ack_floor, delivered_up_to, total in self._cursors(db, partition):
                 self._check_sum(total, (channel, partition, ack_floor, delivered_up_to))
                 record.cursors[channel] = Cursor(ack_floor, delivered_up_to)
                 record.done[channel] = joined(self._done(db, channel, partition))
@@ -221,6 +224,19 @@ class SqliteStore:
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
         return record
+
+    def _cursors(self, db: sqlite3.Connection, partition: int) -> list[tuple[int, int, int, object]]:
+        if self._channels is None:
+            channels: dict[int, dict[int, None]] = {}
+            for of, channel in db.execute("select partition, channel from cursors"):
+                channels.setdefault(of, {})[channel] = None
+            self._channels = channels
+        query = "select channel, floor, handed_out, sum from cursors where channel = ? and partition = ?"
+        known = self._channels.get(partition, {})
+        rows = [row for channel in known for row in db.execute(query, (channel, partition))]
+        if len(rows) != len(known):
+            raise damaged(self.path, f"a cursor of partition {partition} is not in its place")
+        return rows
 
     def _done(self, db: sqlite3.Connection, channel: int, partition: int) -> Iterable[tuple[int, int]]:
         for low, high, total in db.execute(
@@ -247,7 +263,7 @@ class SqliteStore:
         size = 0
         try:
             for row in self._messages(self._open_db, partition, from_seq):
-                size += len(row[3])
+                size += len(row.body)
                 if found and size > bytes_max:
                     break
                 found.append(row)
@@ -348,10 +364,13 @@ class SqliteStore:
             self._last[partition] = self._trimmed[partition] = self._trims[partition] = SEQ_MASK
         self._set_trims(trims)
         for key, change in batch.cursors.items():
+            if self._channels is not None:
+                self._channels.setdefault(key[1], {})[key[0]] = None
             if self._marked[key] <= change.cursor.ack_floor:
                 self._marked[key] = 0
         if batch.channels_removed or batch.partitions_removed:
             self._marked.clear()
+            self._channels = None
         if batch.trims or batch.gaps or batch.partitions_removed or batch.channels_removed:
             self._space_s = time.monotonic() + _SPACE_S
         self._commits += 1
@@ -520,17 +539,13 @@ class SqliteStore:
 
     def _append(self, db: sqlite3.Connection, appends: list[MessageRow]) -> None:
         by_partition: dict[int, list[MessageRow]] = {}
-        for row in appends:
-            others = by_partition.get(row[0])
-            if others is None:
-                by_partition[row[0]] = [row]
-            else:
-                others.append(row)
+        for partition, run in groupby(appends, attrgetter("partition")):
+            by_partition.setdefault(partition, []).extend(run)
         segments: list[Segment] = []
         for partition, rows in by_partition.items():
             made = list(self._bodies.pack(partition, rows))
             size = sum([each.body_bytes for each in made])
-            self._number(db, partition, rows[-1][1], self._trimmed.get(partition, 0), len(rows), size)
+            self._number(db, partition, rows[-1].seq, self._trimmed.get(partition, 0), len(rows), size)
             segments += made
         # With each statement the interpreter's lock changes hands, and the event loop wants it, too.
         if len(segments) == 1:

@@ -12,6 +12,34 @@ BOUNDS_US: Final = tuple(round(250 * 2 ** (step / STEPS)) for step in range(34 *
 _SLOT_US: Final = 60_000_000
 _SLOTS: Final = 10
 """Minutes that percentiles cover, as nsqd's ``--e2e-processing-latency-window-time``."""
+_BRISK_PER_S: Final = 1_000
+_BRISK_WINDOW_S: Final = 0.1
+_BRISK_RUN_ITEMS: Final = 64
+
+
+class RunLength:
+    """The messages that one consumer gets before it is the turn of the next.
+
+    Consumers get equal parts of the ready messages. While they finish more than 1,000 a second each, waking one costs
+    more than its work on a small part, so a part has 64 messages at least.
+    """
+
+    __slots__ = ("_finished", "_least", "_since")
+
+    def __init__(self) -> None:
+        self._least = 1
+        self._finished = 0
+        self._since = float("-inf")
+
+    def observe(self, finished: int, consumers: int, now: float) -> None:
+        """Take the channel's count of finished messages."""
+        if now - self._since >= _BRISK_WINDOW_S:
+            is_brisk = finished - self._finished > _BRISK_PER_S * consumers * (now - self._since)
+            self._least, self._finished, self._since = _BRISK_RUN_ITEMS if is_brisk else 1, finished, now
+
+    def of(self, ready: int, hungry: int) -> int:
+        """Return the length for so many ready messages, and consumers with room."""
+        return max(self._least, ready // hungry)
 
 
 class ChannelMeter:
@@ -33,6 +61,11 @@ class ChannelMeter:
             if len(self._slots) > _SLOTS:
                 self._earlier = Counter(self._earlier) + Counter(self._slots.pop(min(self._slots)))
         due_us = sorted(due_us)
+        if due_us and due_us[0] == due_us[-1] <= wall_us:  # of one publish
+            bucket = bisect_left(BOUNDS_US, wall_us - due_us[0])
+            counts[bucket] = counts.get(bucket, 0) + len(due_us)
+            self.sum_us += (wall_us - due_us[0]) * len(due_us)
+            return
         past = bisect_right(due_us, wall_us)
         self.sum_us += wall_us * past - sum(due_us[:past])
         end = len(due_us)

@@ -209,7 +209,7 @@ def shard_name(queue: str, partition: int, controller: str) -> str:
 
 def queue_of_shard(name: str) -> str:
     """Return the name of the distributed queue of a shard; any other name as it is. Rights name the former."""
-    return name.rsplit(".", 2)[0] if _SHARD.fullmatch(name) else name
+    return name.rsplit(".", 2)[0] if "." in name and _SHARD.fullmatch(name) else name
 
 
 def is_shard_of(name: str, controller: str) -> bool:

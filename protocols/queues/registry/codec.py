@@ -1,6 +1,7 @@
 """The stored form of queues without their messages: small values by key, read at once when a node starts. Pure."""
 
 from collections.abc import Mapping
+from itertools import islice
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -25,6 +26,9 @@ from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.records import Run
 from dep2p.protocols.wire.cbor import decode_bounded, encode_canonical
 
+_OPTIONS_KEY: Final = encode_canonical("options")
+_EMPTY_MAP: Final = encode_canonical({})
+_OPTIONS_TRIED: Final = 16
 _T = TypeVar("_T")
 _OPTIONS: Final = options_as_dict(QueueOptions())
 """The known options, and by their defaults the type of each."""
@@ -115,8 +119,13 @@ def decode_producer(raw: bytes, key: str) -> tuple[int, dict[int, list[Run]]]:
 def decode_queue(raw: bytes, key: str, known_options: dict[bytes, QueueOptions]) -> QueueDefinition:
     """Decode a queue. ``known_options``: options decoded before, by their bytes. Nearly all queues have the same, so
     that thousands of queues do not slow the start. Raises ProtocolError and ``ValueError``."""
-    stored = _convert(raw, key, _StoredQueue)
-    as_written = encode_canonical(stored.options)
+    # Options are most of a definition. No text holds these bytes: the head of a map after a letter is not UTF-8.
+    as_written = next((each for each in islice(known_options, _OPTIONS_TRIED) if _OPTIONS_KEY + each in raw), b"")
+    if as_written:
+        stored = _convert(raw.replace(_OPTIONS_KEY + as_written, _OPTIONS_KEY + _EMPTY_MAP, 1), key, _StoredQueue)
+    else:
+        stored = _convert(raw, key, _StoredQueue)
+        as_written = encode_canonical(stored.options)
     options = known_options.get(as_written)
     if options is None:
         known = {

@@ -13,7 +13,7 @@ from dep2p.errors import ProtocolError, QueueExistsError, QueueNotFoundError
 from dep2p.protocols.queues.aging.dedup_window import IdChunk
 from dep2p.protocols.queues.aging.retention import retains, with_retention
 from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.consumer import ChannelConsumer, ChannelDelivery
+from dep2p.protocols.queues.consumer import ChannelConsumer, HeldRun
 from dep2p.protocols.queues.deduplication import PendingPublish, PublishedQueue
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.message import damaged as damaged_message
@@ -55,7 +55,7 @@ class _Taken:
         self.publishers: dict[str, None] = {}
         """The keys of the definitions that remember these publishes: of producers, and of dedup ids."""
         self.publishes: list[PendingPublish] = []
-        self.deliveries: list[tuple[ChannelConsumer, list[ChannelDelivery]]] = []
+        self.deliveries: list[tuple[ChannelConsumer, list[HeldRun]]] = []
         self.calls: list[Callable[[], None]] = []
         self.ids: dict[Queue, IdChunk] = {}
 
@@ -83,7 +83,7 @@ class QueueRegistry:
         self.dropped_authors: dict[bytes, None] = {}
         self.starved: dict[Channel, None] = {}
         """Channels that wait until others have got their pages."""
-        self.out: list[tuple[ChannelConsumer, list[ChannelDelivery]]] = []
+        self.out: list[tuple[ChannelConsumer, list[HeldRun]]] = []
         """Deliveries that are committed and held."""
         self._reading: dict[PartitionLog, None] = {}
         self.trimmable: dict[Queue, None] = {}
@@ -506,10 +506,10 @@ class QueueRegistry:
                 continue
             if len(made) == 1:
                 appends.append(made[0])
-                size += len(made[0][3])
+                size += len(made[0].body)
             else:
                 appends += made
-                size += sum([len(row[3]) for row in made])
+                size += sum([len(row.body) for row in made])
             groups.append(len(made))
             publishes.append(publish)
             if publish.replaces is not None:
@@ -517,7 +517,7 @@ class QueueRegistry:
         del self._publishes[:count]
         for channel, partition in self.changed:
             change = channel.take_change(partition)
-            if change is not None and not channel.queue.is_ephemeral and not is_ephemeral(channel.name):
+            if change is not None and not channel.queue.is_ephemeral and not channel.is_ephemeral:
                 batch.cursors[(channel.id, partition)] = change
         self.changed.clear()
         for consumer in self.staged:
@@ -579,7 +579,7 @@ class QueueRegistry:
             remembered = queue.producers.remembered(name, written)
             if remembered is not None:
                 key = queue.producers.key(name)
-                batch.definitions[key] = encode_canonical(remembered)
+                batch.definitions[key] = remembered
                 taken.publishers[key] = None
 
     def committed(self, batch: StoreBatch, *, hold: bool = False) -> None:
@@ -589,7 +589,7 @@ class QueueRegistry:
         for of, chunk in taken.ids.items():
             of.dedup_window.committed(chunk)
             self.aging[of] = None
-        last = {row[0]: row[1] for row in batch.appends}  # each partition's rise
+        last = {of: first + items - 1 for publish in taken.publishes for of, first, items in publish.runs}
         shown: dict[Queue, None] = {}
         for partition, seq in last.items():
             queue = self._queue_of.get(partition)
@@ -621,12 +621,11 @@ class QueueRegistry:
     def deliver(self) -> None:
         """Give held deliveries to their consumers, now that they are committed."""
         out, self.out = self.out, []
-        for consumer, deliveries in out:
-            held = consumer.held
+        for consumer, runs in out:
             # Otherwise its time was over (it may be on its way to the same consumer again), or its consumer went.
-            still_held = [each for each in deliveries if held.get(each.key) is each.held]
-            for delivery in still_held:
-                delivery.held.is_out = True
+            still_held = list(filter(consumer.holds, runs))
+            for run in still_held:
+                run.is_out = True
             if still_held:
                 consumer.on_deliver(still_held)
 

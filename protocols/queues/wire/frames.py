@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from dep2p.errors import ProtocolError
 from dep2p.protocols.wire.frame import Frame, encode_frame
 
@@ -49,8 +51,6 @@ _SETTLE_ITEM = struct.Struct(">BIQIB")
 _REFUSED_ITEM = struct.Struct(">IQH")
 _TOUCHED_ITEM = struct.Struct(">IQI")
 _REFUSED = struct.Struct(">HI")
-_new = tuple[object, ...].__new__
-"""A NamedTuple's own constructor costs twice as much."""
 
 
 class Settle(IntEnum):
@@ -88,14 +88,7 @@ class QueueCode(IntEnum):
     """Another node is the broker of these queues now: see `not_owner_text`."""
 
 
-class Point(NamedTuple):
-    """The place of a message: its id."""
-
-    partition: int
-    seq: int
-
-
-class WireMessage(NamedTuple):
+class WireMessage(Struct, frozen=True, gc=False):
     """A message on its way to a queue. ``attributes`` is opaque here."""
 
     attributes: bytes
@@ -112,7 +105,7 @@ class PublishRequest(NamedTuple):
     messages: list[WireMessage]
 
 
-class Delivered(NamedTuple):
+class Delivered(Struct, frozen=True, gc=False):
     """A message on its way to a consumer."""
 
     partition: int
@@ -125,7 +118,7 @@ class Delivered(NamedTuple):
     body: bytes
 
 
-class DeliveryResult(NamedTuple):
+class DeliveryResult(Struct, frozen=True, gc=False):
     """The result of one delivered message."""
 
     kind: int
@@ -172,11 +165,12 @@ class PublishBatch(NamedTuple):
 def encode_publish_items(messages: Sequence[WireMessage]) -> bytes:
     """Encode messages for a PUBLISH. Raises ``struct.error`` or ``TypeError`` for one that no frame holds."""
     if len(messages) == 1:
-        attributes, body = messages[0]
+        attributes, body = messages[0].attributes, messages[0].body
         return _PUBLISH_ITEM.pack(len(attributes), len(body)) + attributes + body
     parts: list[bytes] = []
     pack = _PUBLISH_ITEM.pack
-    for attributes, body in messages:
+    for each in messages:
+        attributes, body = each.attributes, each.body
         parts += (pack(len(attributes), len(body)), attributes, body)
     return b"".join(parts)
 
@@ -218,7 +212,7 @@ def decode_publish(payload: bytes) -> PublishRequest:
         start = position + 6
         middle = start + attributes
         position = middle + body
-        append(_new(WireMessage, (payload[start:middle], payload[middle:position])))
+        append(WireMessage(payload[start:middle], payload[middle:position]))
         if attributes > ATTRIBUTES_BYTES_MAX:
             raise ProtocolError(f"PUBLISH: {attributes} bytes of attributes: at most {ATTRIBUTES_BYTES_MAX}")
     _ended(payload, position, "PUBLISH")
@@ -234,12 +228,12 @@ def encode_published(req_id: int, points: Sequence[tuple[int, int]]) -> bytes:
     return encode_frame(PUBLISHED, _COUNT.pack(len(points)) + body, req_id=req_id)
 
 
-def decode_published(payload: bytes) -> list[Point]:
+def decode_published(payload: bytes) -> list[tuple[int, int]]:
     """Decode the payload of a PUBLISHED frame."""
     count, position = _counted(payload, 0, "PUBLISHED", 0)
     if len(payload) != position + count * _POINT.size:
         raise ProtocolError("PUBLISHED of a wrong length")
-    return [_new(Point, each) for each in _POINT.iter_unpack(payload[position:])]
+    return list(_POINT.iter_unpack(payload[position:]))
 
 
 def encode_ready(req_id: int, items: int, size_bytes: int) -> bytes:
@@ -264,20 +258,11 @@ def deliver_payload(messages: Sequence[Delivered]) -> bytes:
     """Encode the payload of a DELIVER frame."""
     parts = [_COUNT.pack(len(messages))]
     pack = _DELIVERED.pack
-    for partition, seq, attempts, published_us, timeout_ms, attributes, body in messages:
-        parts += (
-            pack(
-                partition,
-                seq,
-                attempts if attempts < 65_535 else 65_535,
-                published_us,
-                timeout_ms,
-                len(attributes),
-                len(body),
-            ),
-            attributes,
-            body,
-        )
+    for each in messages:
+        attributes, body = each.attributes, each.body
+        attempts = each.attempts if each.attempts < 65_535 else 65_535
+        head = pack(each.partition, each.seq, attempts, each.published_us, each.timeout_ms, len(attributes), len(body))
+        parts += (head, attributes, body)
     return b"".join(parts)
 
 
@@ -292,12 +277,12 @@ def decode_deliver(payload: bytes) -> list[Delivered]:
     for _ in range(count):
         if position > limit:
             raise ProtocolError("DELIVER is cut off")
-        partition, seq, attempts, published_us, timeout_ms, attributes, body = unpack(payload, position)
+        partition, seq, attempts, published_us, timeout_ms, attributes_bytes, body_bytes = unpack(payload, position)
         start = position + size
-        middle = start + attributes
-        position = middle + body
-        fields = partition, seq, attempts, published_us, timeout_ms, payload[start:middle], payload[middle:position]
-        append(_new(Delivered, fields))
+        middle = start + attributes_bytes
+        position = middle + body_bytes
+        attributes, body = payload[start:middle], payload[middle:position]
+        append(Delivered(partition, seq, attempts, published_us, timeout_ms, attributes, body))
     _ended(payload, position, "DELIVER")
     return messages
 
@@ -318,9 +303,9 @@ def settle_payload(ticket: int, results: Sequence[DeliveryResult]) -> bytes:
     """Encode the payload of a SETTLE frame."""
     parts = [_COUNT.pack(ticket), _COUNT.pack(len(results))]
     pack = _SETTLE_ITEM.pack
-    for kind, partition, seq, delay_ms, reason in results:
-        text = _cut(reason, REASON_BYTES_MAX) if reason else b""
-        parts.append(pack(kind, partition, seq, delay_ms, len(text)) + text)
+    for each in results:
+        text = _cut(each.reason, REASON_BYTES_MAX) if each.reason else b""
+        parts.append(pack(each.kind, each.partition, each.seq, each.delay_ms, len(text)) + text)
     return b"".join(parts)
 
 
@@ -343,7 +328,7 @@ def decode_settle(payload: bytes) -> tuple[int, list[DeliveryResult]]:
             position += length
         if not 1 <= kind <= 5:
             raise ProtocolError(f"SETTLE of an unknown kind {kind}")
-        results.append(_new(DeliveryResult, (kind, partition, seq, delay_ms, reason)))
+        results.append(DeliveryResult(kind, partition, seq, delay_ms, reason))
     _ended(payload, position, "SETTLE")
     return ticket, results
 

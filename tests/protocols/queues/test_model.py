@@ -137,7 +137,7 @@ class QueueMachine(RuleBasedStateMachine):
             held: list[bytes] = []
             for of, taker in self.takers:
                 if of == name:
-                    held += [each.message.body for each in taker.core.held.values()]
+                    held += [each.message.body for each in [run.one(key) for key, run in taker.core.held.items()]]
             assert len(held) == len(set(held))
             assert not set(held) & set(self.finished[name])
             assert set(held) <= set(self.published)
@@ -146,7 +146,7 @@ class QueueMachine(RuleBasedStateMachine):
     def attempts_stay_within_their_bound(self) -> None:
         for _name, taker in self.takers:
             assert len(taker.core.held) <= 5
-            for each in taker.core.held.values():
+            for each in [run.one(key) for key, run in taker.core.held.items()]:
                 assert 1 <= each.attempts <= _ATTEMPTS_MAX
 
     def teardown(self) -> None:

@@ -9,7 +9,7 @@ SIZE = 100
 
 def _add(log: PartitionLog, count: int) -> None:
     for _ in range(count):
-        log.add(QueuedMessage(log.reserve(1), 1, 0, 0, 0, 0, b"", bytes(SIZE)))
+        log.add([QueuedMessage(log.reserve(1), 1, 0, 0, 0, 0, b"", bytes(SIZE))])
 
 
 def test_a_queue_that_is_consumed_for_ever_keeps_no_trace_of_what_has_left() -> None:
@@ -19,7 +19,7 @@ def test_a_queue_that_is_consumed_for_ever_keeps_no_trace_of_what_has_left() -> 
     for _ in range(2_000):
         _add(log, 64)
         log.trim(log.last_seq - 10)
-        most = max(most, len(cache.order))
+        most = max(most, sum(map(len, cache.order)))
     assert most < 15_000
     assert list(log.rows) == list(range(log.last_seq - 9, log.last_seq + 1))
     assert cache.bytes == 10 * (SIZE + OVERHEAD_BYTES)

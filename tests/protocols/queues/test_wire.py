@@ -5,7 +5,7 @@ import pytest
 from dep2p.errors import ProtocolError
 from dep2p.protocols.queues.wire import exclusive as fenced
 from dep2p.protocols.queues.wire import frames as wire
-from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, Point, Settle, Settled, WireMessage
+from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, Settle, Settled, WireMessage
 from dep2p.protocols.wire.frame import FrameDecoder
 
 
@@ -22,7 +22,7 @@ def test_publish_and_published() -> None:
     frame = wire.encode_publish(7, "jobs", bytes(16), 41, MESSAGES)
     batch = wire.decode_publish(payload_of(frame, wire.PUBLISH, 7))
     assert batch == ("jobs", bytes(16), 41, MESSAGES)
-    points = [Point(1, 1), Point(2, 1 << 39), Point(1, 2)]
+    points = [(1, 1), (2, 1 << 39), (1, 2)]
     assert wire.decode_published(payload_of(wire.encode_published(7, points), wire.PUBLISHED, 7)) == points
 
 
@@ -62,7 +62,7 @@ def test_ready_and_refused() -> None:
 
 FRAMES = [
     (wire.encode_publish(7, "jobs", bytes(16), 41, MESSAGES), wire.decode_publish),
-    (wire.encode_published(7, [Point(1, 1)]), wire.decode_published),
+    (wire.encode_published(7, [(1, 1)]), wire.decode_published),
     (wire.encode_deliver(5, [Delivered(3, 9, 1, 5, 6, b"\xa0", b"body")]), wire.decode_deliver),
     (wire.encode_settle(5, 77, [DeliveryResult(Settle.REQUEUE, 1, 3, 5_000, "why")]), wire.decode_settle),
     (wire.encode_settled(5, Settled(1, [(1, 2, 7)], [(1, 3, 60_000)])), wire.decode_settled),

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 from dep2p.errors import StoreError, StoreUnknownError
 from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.consumer import ChannelConsumer, ChannelDelivery, ConsumerWindow
+from dep2p.protocols.queues.consumer import ChannelConsumer, ChannelDelivery, ConsumerWindow, deliveries_of
 from dep2p.protocols.queues.deduplication import PendingPublish
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
@@ -146,7 +146,7 @@ class Taker:
         self.core = ChannelConsumer(
             consumer_id,
             ConsumerWindow(max_in_flight, int(bytes_max), msg_timeout_s),
-            on_deliver=self.got.extend,
+            on_deliver=lambda runs: self.got.extend(deliveries_of(runs)),
             on_closed=self._closed,
         )
         channel.attach(self.core)

@@ -20,7 +20,7 @@ from dep2p.errors import (
 )
 from dep2p.limits import Limits
 from dep2p.protocols.queues.admin import operation_of
-from dep2p.protocols.queues.consumer import ChannelDelivery
+from dep2p.protocols.queues.consumer import HeldRun
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.admin import parse_request
 from dep2p.queues.api.queues import Queues
@@ -326,7 +326,7 @@ async def test_a_receive_may_be_ended_before_it_knows_of_what_it_got(
         await engine.publish("", "jobs", [NewMessage(b"x")])
         deliver = receiver.core.on_deliver
 
-        def deliver_and_end(deliveries: list[ChannelDelivery]) -> None:
+        def deliver_and_end(deliveries: list[HeldRun]) -> None:
             deliver(deliveries)
             receiver.end("a")
 

@@ -11,7 +11,7 @@ import zstandard
 
 from dep2p.protocols.queues.records import Cursor, CursorChange, MessageRow, PartitionRecord, StoreBatch
 from dep2p.storage.sqlite.schema import SCHEMA_1, SCHEMA_2, SCHEMA_3, SCHEMA_VERSION
-from dep2p.storage.sqlite.segments import SEGMENT_ITEMS
+from dep2p.storage.sqlite.segments import SEGMENT_ITEMS, Bodies
 from dep2p.storage.sqlite.store import SqliteStore
 
 ALL = {"items_max": 99_999, "bytes_max": 1 << 30}
@@ -229,3 +229,8 @@ def test_a_very_large_queue_is_removed_in_bounded_steps_also_over_a_restart(is_k
     assert store.scan(1, 1, **ALL) == [_row(1, 1)]
     assert len(store.scan(2, 1, **ALL)) == 11
     store.close()
+
+
+def test_a_segment_is_the_same_by_columns_and_by_messages() -> None:
+    rows = [MessageRow(1, seq, b"m" * seq, bytes(range(seq))) for seq in range(1, 100)]
+    assert list(Bodies(0).pack(1, rows)) == list(Bodies(1).pack(1, rows))  # these bodies do not compress

@@ -5,6 +5,8 @@ A channel knows only the deferred messages that it has read, so these operations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from dep2p.errors import (
     ChannelNotFoundError,
     NotOwnerError,
@@ -88,7 +90,7 @@ class DeferredMessages:
         for partition, seq in dict.fromkeys(map(self._point, request.ids)):
             if (log := queue.logs.get(partition)) is not None:
                 page = await self._inspector.page(log, seq, 1, 1)
-                found += [(log, each._replace(body=b"")) for each in page if each.seq == seq]
+                found += [(log, replace(each, body=b"")) for each in page if each.seq == seq]
         queue.require_unfrozen()
         count = 0 if queue.is_deleted else sum([self._change(log, message, delay_s) for log, message in found])
         if not count:

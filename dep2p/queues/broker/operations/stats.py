@@ -83,7 +83,7 @@ class ChannelFigures:
 
     async def _oldest(self, queue: Queue, channel: Channel) -> int:
         """Look at the messages in flight, at those that are next in line, and at the first unread ones."""
-        held = [each.message for consumer in channel.consumers.values() for each in consumer.held.values()]
+        held = [run.messages[key] for consumer in channel.consumers.values() for key, run in consumer.held.items()]
         times = [message.due_us or message.published_us for message in held]
         for partition, seq in channel.next_in_line():
             times += await self._due_times(channel, queue.logs[partition], seq)

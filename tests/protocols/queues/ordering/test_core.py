@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dep2p.errors import LockLostError, ProtocolError, StoreError
-from dep2p.protocols.queues.consumer import ChannelDelivery, ConsumerWindow
+from dep2p.protocols.queues.consumer import ChannelDelivery, ConsumerWindow, deliveries_of
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel, ExclusiveChannelConsumer
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.names import logical_partition
@@ -292,7 +292,7 @@ class Member:
             f"{name[:1]!r} {world.now}",
             name,
             ConsumerWindow(max_in_flight, 1 << 30, 60.0),
-            on_deliver=self.got.extend,
+            on_deliver=lambda runs: self.got.extend(deliveries_of(runs)),
             on_closed=lambda _reason: None,
             on_lease=self._on_lease,
         )
@@ -467,7 +467,7 @@ def test_who_comes_back_within_its_lease_may_settle_what_it_has_and_gets_the_res
         "again",
         A,
         ConsumerWindow(10, 1 << 30, 60.0),
-        on_deliver=after.got.extend,
+        on_deliver=lambda runs: after.got.extend(deliveries_of(runs)),
         on_closed=lambda _reason: None,
         on_lease=lambda _lease: None,
     )

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from dep2p.errors import NotInFlightError, QueueFullError
-from dep2p.protocols.queues.consumer import ChannelDelivery, ConsumerWindow
+from dep2p.protocols.queues.consumer import ChannelDelivery, ConsumerWindow, HeldRun, deliveries_of
 from dep2p.protocols.queues.deduplication import PendingPublish
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel, ExclusiveChannelConsumer
 from dep2p.protocols.queues.message import NewMessage
@@ -267,7 +267,8 @@ class Broker:
     def attach(self, link: Link) -> None:
         consumer = link.consumer
 
-        def on_deliver(deliveries: list[ChannelDelivery]) -> None:
+        def on_deliver(runs: list[HeldRun]) -> None:
+            deliveries = deliveries_of(runs)
             link.send(1, lambda: consumer.deliver(deliveries))
 
         def on_lease(lease: Lease) -> None:
