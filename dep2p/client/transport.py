@@ -112,7 +112,7 @@ class Transport:
         self,
         method: str,
         path: str,
-        body: Mapping[str, object] | None = None,
+        body: Mapping[str, object] | bytes | None = None,
         *,
         params: Mapping[str, str] | None = None,
         timeout_s: float = _ANSWER_TIMEOUT_S,
@@ -131,7 +131,7 @@ class Transport:
                     raise
                 raise self._unreachable(error) from error
             if exchange.status >= 400 and exchange.status not in accept_statuses:
-                raise _problem(exchange.status, content, body)
+                raise _problem(exchange.status, content, None if isinstance(body, bytes) else body)
             return exchange.status, content
 
         if not self.watch.bounds.call_s:
@@ -216,13 +216,14 @@ class Transport:
 
     @asynccontextmanager
     async def _exchange(
-        self, method: str, path: str, body: Mapping[str, object] | None, params: Mapping[str, str] | None
+        self, method: str, path: str, body: Mapping[str, object] | bytes | None, params: Mapping[str, str] | None
     ) -> AsyncGenerator[HttpExchange, None]:
         """Make a call up to the head of its answer."""
-        content = b"" if body is None else _json(body)
+        content = b"" if body is None else body if isinstance(body, bytes) else _json(body)
+        kind = "application/octet-stream" if isinstance(body, bytes) else "application/json"
         headers = list(self._headers)
         if body is not None or method == "POST":
-            headers += [("content-type", "application/json"), ("content-length", str(len(content)))]
+            headers += [("content-type", kind), ("content-length", str(len(content)))]
         target = f"{path}?{urlencode(params)}" if params else path
         exchange: HttpExchange | None = None
         try:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from dep2p.client.queues.calls import ANSWER_TIMEOUT_S, BrokerCalls, is_malformed, queue_path
 from dep2p.client.reconnection.outages import NOT_NOW, Outages
+from dep2p.control_api.encoding import encode_item
 from dep2p.control_api.errors import DaemonUnreachableError, code_of
 from dep2p.control_api.queues import BatchMessage, NewQueueBatch, PublishedBatch, QueuedMany
 from dep2p.errors import Dep2pError, QueueFullError, QueueIsDistributedError
@@ -20,7 +21,8 @@ from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES
 from dep2p.protocols.timing.backoff import Backoff
 
 _BATCH_ITEMS: Final = 1_024
-_BATCH_BYTES: Final = 262_144
+_BATCH_BYTES: Final = 786_432
+"""Below the 1 MiB that a member takes at once, with room for sealing."""
 _ROOM: Final = Backoff(first_s=0.01, max_s=0.5)
 """Delays between two tries at a full queue."""
 _WAIT_REPORTED_S: Final = 1.0
@@ -169,7 +171,7 @@ class StreamPublish:
         return self._publisher is not None or (isinstance(error, DaemonUnreachableError) and not error.was_sent)
 
     async def _post(self, bodies: list[bytes], until_s: float) -> tuple[str, ...]:
-        messages = tuple(replace(self._template, body=b64encode(body).decode("ascii")) for body in bodies)
+        messages = (replace(self._template, body=b64encode(bodies[0]).decode("ascii")),)
         wait_s = 0.0
         if self._publisher is not None:
             batch = NewQueueBatch(messages=messages, publisher=self._publisher, number=self._done.messages + 1)
@@ -177,4 +179,8 @@ class StreamPublish:
             wait_s = max(0.0, until_s - anyio.current_time())
             batch = NewQueueBatch(messages=messages, timeout_s=None if wait_s == math.inf else wait_s)
         timeout_s = wait_s + ANSWER_TIMEOUT_S
-        return (await self._calls.ask(PublishedBatch, "POST", self._path, reply_fields(batch), timeout_s=timeout_s)).ids
+        # As items: base64 and JSON cost more than all else that happens to a message.
+        items = b"".join(map(encode_item, [encode(reply_fields(batch)), *bodies[1:]]))
+        transport = self._calls.transport
+        status, answer = await transport.raw("POST", self._path, items, params=self._calls.params, timeout_s=timeout_s)
+        return transport.reply(status, answer, PublishedBatch).ids

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from dep2p.client import Client
+from dep2p.control_api.encoding import encode_item
 from dep2p.identity import Identity
 from tests.daemon.api.harness import Served
 
@@ -271,3 +272,19 @@ def test_a_loop_over_a_count_of_messages_ends_and_its_messages_can_be_settled(qu
             return [message.body for message in taken]
 
     assert sorted(trio.run(run)) == [b"0", b"1", b"2", b"3", b"4"]  # the fourth was the first consumer's for a moment
+
+
+def test_further_bodies_of_a_publish_come_as_items(queues: Served) -> None:
+    call = {"messages": [{"body": "YQ==", "key": "k"}], "publisher": "0f" * 16, "number": 1}
+    first = encode_item(json.dumps(call).encode())
+
+    def post(content: bytes) -> Any:
+        headers = {"content-type": "application/octet-stream"}
+        return queues.http.post("/v1/queues/jobs/publishes", content=content, headers=headers).json()
+
+    for wrong in (b"", encode_item(b"[]"), first + encode_item(b"") * 4_096):
+        assert post(wrong)["code"] == "D1005"
+    assert post(first + encode_item(b"cut")[:-1])["code"] == "D6003"
+    assert post(first + encode_item(b"b"))["ids"] == post(first + encode_item(b"b"))["ids"]
+    stored = queues.http.get("/v1/queues/jobs/messages").json()["messages"]
+    assert [(each["key"], each["body"]) for each in stored] == [("k", "YQ=="), ("k", "Yg==")]

@@ -1,7 +1,7 @@
 """The structs and query parameters of each route. A route that is missing here is described without them."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
@@ -185,7 +185,7 @@ ROUTE_TYPES: Final[dict[str, RouteTypes]] = {
         uploads=(ITEMS,),
     ),
     f"POST {_QUEUE}/batches": _queue(queues.NewQueueMessages, queues.PublishedMessages, 201),
-    f"POST {_QUEUE}/publishes": _queue(queues.NewQueueBatch, queues.PublishedBatch, 201),
+    f"POST {_QUEUE}/publishes": replace(_queue(queues.NewQueueBatch, queues.PublishedBatch, 201), uploads=(ITEMS,)),
     f"POST {_QUEUE}/destinations": _queue(queues.FindDestinations, queues.QueueDestinations),
     f"GET {_QUEUE}/messages": _get(admin.MessageList, {**_BROKER, "channel": str, "count": _Positive}),
     f"GET {_QUEUE}/export": _feed(_BROKER, admin.MessageInfo),

@@ -12,6 +12,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dep2p.control_api.encoding import ItemSplitter, ItemTooLargeError, decode_headers, decode_payload, encode_line
 from dep2p.control_api.queues import (
+    BATCH_ITEMS_MAX,
     DELAY_MAX_S,
     IN_FLIGHT_MAX,
     PRIORITY_MAX,
@@ -31,7 +32,7 @@ from dep2p.control_api.queues import (
 )
 from dep2p.control_api.structs import FieldError
 from dep2p.daemon.api.context import Control
-from dep2p.daemon.api.fields import Fields, field_problem, query_fields, read_json
+from dep2p.daemon.api.fields import Fields, field_problem, parse_json, query_fields, read_body, read_json
 from dep2p.daemon.api.resources.queue_consumers import Consuming
 from dep2p.daemon.api.routing import path_text, route
 from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
@@ -430,10 +431,27 @@ async def invisible(control: Control, request: Request) -> ASGIApp:
 # Publishing
 
 
+def _has_items(request: Request) -> bool:
+    return request.headers.get("content-type", "").partition(";")[0].strip().lower() == _ITEMS
+
+
+async def _with_bodies(control: Control, request: Request) -> tuple[Queues, Fields, list[bytes]]:
+    """Do as `_whole`, also for a body of items: the first is the JSON, and the others are returned."""
+    if not _has_items(request):
+        return *await _whole(control, request), []
+    query, bounds = query_fields(request), control.bounds
+    queues = _queues(control, query)
+    query.finish()
+    body = await read_body(request, bounds.json_bytes_max, bounds.body_timeout_s)
+    first, *bodies = _items(ItemSplitter(bounds.json_bytes_max), body, last=True) or [b""]
+    if (size := max(map(len, bodies), default=0)) > bounds.message_bytes_max:
+        raise MessageTooLargeError(f"the body has {size} bytes; the most is {bounds.message_bytes_max}")
+    return queues, parse_json(first), bodies
+
+
 async def publish(control: Control, request: Request) -> ASGIApp:
     """Publish one message in JSON, or any number as a body of items, streamed and held back."""
-    kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    if kind == _ITEMS:
+    if _has_items(request):
         return await _publish_many(control, request)
     queues, fields = await _whole(control, request)
     message = fields.struct(NewQueueMessage, "a message")
@@ -467,8 +485,10 @@ async def publish_batch(control: Control, request: Request) -> ASGIApp:
 
 async def publish_own(control: Control, request: Request) -> ASGIApp:
     """Publish messages with attributes of their own, all or none; under a publisher's number once."""
-    queues, fields = await _whole(control, request)
+    queues, fields, bodies = await _with_bodies(control, request)
     batch = fields.struct(NewQueueBatch, "messages")
+    if len(batch.messages) + len(bodies) > BATCH_ITEMS_MAX:
+        raise Problem("D1005", f"a batch has at most {BATCH_ITEMS_MAX} messages", field="messages")
     if (batch.publisher is None) != (batch.number is None):
         raise Problem("D1005", "publisher and number go together", field="number")
     if batch.publisher is None and batch.destination:
@@ -481,6 +501,7 @@ async def publish_own(control: Control, request: Request) -> ASGIApp:
         if options != before:  # most batches have the same for all
             attributes, before = _attributes(each), options
         messages.append(WireMessage(attributes, _decoded_body(each.body, each.encoding, bytes_max)))
+    messages += [WireMessage(attributes, body) for body in bodies]
     queue = path_text(request, "queue")
     with control.lifecycle.work():
         if batch.publisher is None or batch.number is None:
@@ -494,7 +515,7 @@ async def publish_own(control: Control, request: Request) -> ASGIApp:
     ids = [message_id(*point) for point in points]
     off = [
         each
-        for each, message in zip(ids, batch.messages, strict=True)
+        for each, message in zip(ids, batch.messages + batch.messages[-1:] * len(bodies), strict=True)
         if message.key and queues.is_off_partition(queue, message.key, each)
     ]
     return json_response(reply_fields(PublishedBatch(ids=tuple(ids), off_partition=tuple(off))), 201)
