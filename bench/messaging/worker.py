@@ -37,6 +37,10 @@ def load_side(name: str) -> Side:
         from bench.sides.node_delivery import ReliableSide
 
         return ReliableSide()
+    if name == "dep2p/durable/direct":
+        from bench.sides.node_delivery import DirectDurableSide
+
+        return DirectDurableSide()
     if name == "dep2p/durable":
         from bench.sides.node_delivery import DurableSide
 

@@ -53,10 +53,38 @@ async def _side_by_side(send: Send) -> AsyncGenerator[Send, None]:
             yield feed.send
 
 
+class DirectClient(ReliableClient):
+    """Its callers take their messages from a list. A channel costs two steps of the scheduler for each message."""
+
+    @asynccontextmanager
+    async def open_notify(self) -> AsyncGenerator[Send, None]:
+        """As that of `ReliableClient`."""
+        work: list[bytes] = []
+
+        async def caller() -> None:
+            while work:
+                await self.node.send(self.peer, _NOTIFY, work.pop(), reliable=True)
+
+        async def send_all() -> None:
+            async with trio.open_nursery() as nursery:
+                for _ in range(IN_FLIGHT):
+                    nursery.start_soon(caller)
+
+        async def send(data: bytes) -> None:
+            work.append(data)
+            if len(work) == IN_FLIGHT * IN_FLIGHT:
+                await send_all()
+
+        yield send
+        await send_all()
+        await self.node.delivery().flush()
+
+
 class ReliableSide(NodeSide):
     """The outbox in memory."""
 
     is_durable = False
+    client: type[ReliableClient] = ReliableClient
 
     @asynccontextmanager
     async def serve(self, secret: str) -> AsyncGenerator[NodeServer, None]:
@@ -72,7 +100,7 @@ class ReliableSide(NodeSide):
             self._directory() as directory,
             Node.open(realm_of(secret), listen=_LISTEN if listen else (), limits=limits, data_dir=directory) as node,
         ):
-            yield ReliableClient(node, await dial(node, address))
+            yield self.client(node, await dial(node, address))
 
     @asynccontextmanager
     async def _directory(self) -> AsyncGenerator[Path | None, None]:
@@ -91,3 +119,9 @@ class DurableSide(ReliableSide):
     """The outbox on disk: a message is accepted when it is there."""
 
     is_durable = True
+
+
+class DirectDurableSide(DurableSide):
+    """The same without a channel in front of the callers."""
+
+    client = DirectClient

@@ -4,10 +4,11 @@ sender."""
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 
 import trio
+from msgspec import Struct
 
+from dep2p.concurrency.latch import Latch
 from dep2p.errors import StoreError
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.storage.delivery_store import (
@@ -28,15 +29,14 @@ class _PendingCommit:
 
     def __init__(self) -> None:
         self.batch = DeliveryBatch()
-        self.additions: list[_Addition] = []
+        self.additions: list[Addition] = []
         """One entry for each row of ``batch.added``."""
         self.removed: list[Callable[[], None]] = []
-        self.done = trio.Event()
+        self.done = Latch()
         self.error: Exception | None = None
 
 
-@dataclass(slots=True, eq=False)
-class _Addition:
+class Addition(Struct, eq=False):
     """A row of the outbox on its way to disk."""
 
     commit: _PendingCommit
@@ -44,6 +44,18 @@ class _Addition:
     accept: Callable[[], None]
     refuse: Callable[[], None]
     error: Exception | None = None
+
+    async def wait(self) -> None:
+        """Return when the row is on disk. Raises StoreError. When the caller is cancelled, the write goes on."""
+        await self.commit.done.wait()
+        while not self.commit.done.is_set:
+            await self.commit.done.wait()
+        self.require_written()
+
+    def require_written(self) -> None:
+        """Raises StoreError when the row was refused."""
+        if self.error is not None:
+            raise type(self.error)(str(self.error))
 
 
 class _Changes:
@@ -70,6 +82,7 @@ class _Changes:
         """Take the success of a batch: it is on disk."""
         for notify in [*(addition.accept for addition in self._taken.additions), *self._taken.removed]:
             notify()
+        self._taken.additions = []  # they point back at their commit: a cycle for the garbage collector
         self._taken.done.set()
 
     def uncertain(self, batch: DeliveryBatch, error: Exception) -> None:
@@ -143,26 +156,18 @@ class Journal:
         """Load the stored state of a realm. Raises StoreError."""
         return await self._commits.read(lambda: self.store.load(realm))
 
-    async def add(
+    def add(
         self, row: OutboxRow, window: SendWindowRow, accept: Callable[[], None], refuse: Callable[[], None]
-    ) -> None:
-        """Return when the row is on disk; ``accept`` is called then, in the order of the calls, else ``refuse``.
-
-        Raises StoreError when it is not accepted. When the caller is cancelled, it may be accepted all the same.
-        """
+    ) -> Addition:
+        """Write a row with the next commit. ``accept`` is called when it is on disk, in the order of the calls; else
+        ``refuse``."""
         pending = self._changes.pending
-        addition = _Addition(pending, accept, refuse)
+        addition = Addition(pending, accept, refuse)
         pending.batch.added.append(row)
         pending.batch.windows[(row.realm, row.peer)] = window
         pending.additions.append(addition)
         self._commits.kick()
-        await pending.done.wait()
-        while addition.commit is not pending:
-            pending = addition.commit
-            await pending.done.wait()
-        error = addition.error
-        if error is not None:
-            raise type(error)(str(error))
+        return addition
 
     def remove(
         self,
@@ -181,6 +186,11 @@ class Journal:
             pending.batch.lost.append((realm, lost))
         if removed is not None:
             pending.removed.append(removed)
+        self._commits.kick()
+
+    def remove_all(self, realm: str, peer: str, numbers: Iterable[int]) -> None:
+        """Do as `remove`, for the messages of one acknowledgement."""
+        self._changes.pending.batch.removed += [(realm, peer, number) for number in numbers]
         self._commits.kick()
 
     def forget_lost(self, realm: str, messages: Iterable[LostMessage]) -> None:

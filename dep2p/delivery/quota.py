@@ -1,9 +1,11 @@
 """The quota of an outbox, in items and bytes, and the tasks that wait for a part of it."""
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
-from dep2p.concurrency.wait_queue import WaitQueue
+import trio
+
+from dep2p.concurrency.wait_queue import WaitQueue, suspend
 from dep2p.errors import DeliveryQueueFullError
 from dep2p.protocols.delivery.sender import Outgoing
 
@@ -15,6 +17,17 @@ _NEVER: Final = float("inf")
 def size_of(message: Outgoing) -> int:
     """Return the bytes that a message takes of the quota."""
     return len(message.head) + len(message.body) + OVERHEAD_BYTES
+
+
+class QuotaClaim(Protocol):
+    """A message that takes its quota while its task sleeps on: the task would only wait again, for the disk."""
+
+    task: trio.lowlevel.Task | None
+    """The task, while it waits."""
+
+    def try_start(self) -> bool:
+        """Take the quota, if that is possible now. After True the claim wakes its task itself."""
+        ...
 
 
 class OutboxQuota:
@@ -29,12 +42,17 @@ class OutboxQuota:
         self.armed_at = _NEVER
         self._admit_at = _NEVER
         self.waiting: WaitQueue = WaitQueue()
+        self._claims: dict[trio.lowlevel.Task, QuotaClaim] = {}
         self.held: WaitQueue = WaitQueue()
         """Tasks that wait for something other than quota. They hold up no task behind them."""
 
     def is_full(self, size: int) -> bool:
         """Whether ``size`` bytes more are too much, or a caller waits in line already."""
-        return self.items >= self.items_max or self.bytes + size > self.bytes_max or bool(self.waiting)
+        return self.items >= self.items_max or self.bytes + size > self.bytes_max or bool(self.waiting.tasks)
+
+    def fits(self, size: int) -> bool:
+        """Whether there is quota for a message of ``size`` bytes."""
+        return self.items < self.items_max and self.bytes + size <= self.bytes_max
 
     def acquire(self, message: Outgoing) -> None:
         """Take quota for a message that was accepted."""
@@ -55,6 +73,9 @@ class OutboxQuota:
         """Wake waiting tasks, as many as there is quota for."""
         self._admit_at = _NEVER
         self.held.wake_all()
+        tasks, claims = self.waiting.tasks, self._claims
+        while tasks and (claim := claims.get(tasks[0])) is not None and claim.try_start():
+            del claims[tasks.popleft()]
         if self.bytes < self.bytes_max:
             self.waiting.wake(self.items_max - self.items)
 
@@ -77,16 +98,30 @@ class OutboxQuota:
         self.held.wake_all()
         self.waiting.wake_all()
 
-    async def wait(self, size: int, check: Callable[[], bool], *, wait: bool) -> bool:
+    async def wait_with(self, claim: QuotaClaim) -> None:
+        """Wait in line until the claim wakes the task; or until its turn has come, and it could not start."""
+        task = claim.task = trio.lowlevel.current_task()
+        self._claims[task] = claim
+        self.waiting.tasks.append(task)
+
+        def leave() -> None:
+            claim.task = None
+            if self._claims.pop(task, None) is not None:
+                self.waiting.tasks.remove(task)
+
+        await suspend(leave)
+        claim.task = None
+        self._claims.pop(task, None)
+
+    async def wait(self, size: int, check: Callable[[], bool], *, wait: bool, in_line: bool = False) -> bool:
         """Wait in line until ``size`` bytes fit and ``check`` agrees; ``check`` may raise. Returns whether other tasks
-        have run.
+        have run. ``in_line``: the turn of the task has come already.
 
         Raises DeliveryQueueFullError when ``wait`` is False.
         """
-        in_line = False
         while True:
             may = check()
-            fits = may and self.items < self.items_max and self.bytes + size <= self.bytes_max
+            fits = may and self.fits(size)
             if fits and (in_line or not self.waiting):
                 return in_line
             if not wait:

@@ -1,5 +1,6 @@
 """The receiving end of reliable delivery: one link of one sender, its handler task, and its acknowledgements."""
 
+import contextlib
 import logging
 from collections import deque
 from itertools import repeat
@@ -31,6 +32,8 @@ _ACK_REQUEST: Final = int(FrameType.ACK_REQUEST)
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 _ACK_ITEMS: Final = 32
 """Results after which the sender gets a report while the next messages are handled, so that it sends on meanwhile."""
+_DURABLE_ACK_ITEMS: Final = 128
+"""The same where a report costs a commit at each end: as much as a hundred messages."""
 _SIGN_OF_LIFE_S: Final = 2.0
 """Seconds between signs of life to the sender while a handler runs: its messages are here. Less than half its ack
 timeout."""
@@ -114,6 +117,7 @@ class ReceiveLink:
         self._is_over = False
         self._is_idle = False
         self._is_durable = context.journal.is_durable
+        self._ack_items = _DURABLE_ACK_ITEMS if self._is_durable else _ACK_ITEMS
         self._notifies = context.notify_entries
 
     # Frames
@@ -276,14 +280,14 @@ class ReceiveLink:
 
         Returns the number of messages of the next step: when it is over, there may be many results again.
         """
-        if len(self._handled) + len(self._rejected) >= _ACK_ITEMS:
+        if len(self._handled) + len(self._rejected) >= self._ack_items:
             self._report()
         if len(self._handled) + len(self._rejected) >= _UNREPORTED_MAX:
             self._collected = trio.Event()
             await self._collected.wait()
         elif self._inbox:
             await trio.lowlevel.checkpoint()
-        return max(1, _ACK_ITEMS - len(self._handled) - len(self._rejected))
+        return max(1, min(_ACK_ITEMS, self._ack_items - len(self._handled) - len(self._rejected)))
 
     async def _sleep(self) -> None:
         """Wait until frames have come."""
@@ -502,7 +506,8 @@ class ReceiveLink:
         if self.link.error is None:
             self._reported_received, self._reported_s = self._received, trio.current_time()
             for frame in split_ack(self._received, handled, rejected):
-                self.link.out.put((frame,), len(frame))
+                with contextlib.suppress(StreamClosedError):  # the link ends, and the sender asks again
+                    self.link.out.put_urgent(frame)
 
     # A sign of life while handlers run
 

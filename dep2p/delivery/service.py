@@ -11,6 +11,7 @@ import trio
 from dep2p.arguments import as_bytes, check_number, check_text
 from dep2p.delivery.context import DeliveryContext, DeliveryGate
 from dep2p.delivery.journal import Journal
+from dep2p.delivery.outbox_write import OutboxWrite
 from dep2p.delivery.quota import OVERHEAD_BYTES, size_of
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiver import DeliveryInbound, TopicReceiver
@@ -31,7 +32,6 @@ from dep2p.protocols.fairness.shares import SHARE_OF_FREE
 from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
 from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
-from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
 from dep2p.token_bucket import TokenBucket
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng
@@ -339,6 +339,16 @@ class ReliableDelivery:
         if sending is None:
             sending = self._new_sending(receipt.peer)
         has_waited = False
+        write = OutboxWrite(self.context, sending, receipt, size, self._created) if self._is_durable else None
+        if write is not None and wait and quota.is_full(size) and self._may_accept(sending):
+            if sending.core.unsent:
+                sending.write_now()
+            await quota.wait_with(write)
+            addition, write.addition = write.addition, None  # each points at the other
+            if addition is not None:
+                addition.require_written()
+                return
+            has_waited = True
         if (
             self.context.nursery is None
             or self.context.is_draining
@@ -347,12 +357,11 @@ class ReliableDelivery:
             or self._is_over_share(sending)
         ):
             sending.write_now()
-            has_waited = await quota.wait(size, lambda: self._may_accept(sending), wait=wait)
-        quota.acquire(receipt)
-        if self._is_durable:
-            receipt.number = sending.core.reserve()
-            await self._write(receipt, sending)
+            has_waited = await quota.wait(size, lambda: self._may_accept(sending), wait=wait, in_line=has_waited)
+        if write is not None:
+            await write.start().wait()
             return
+        quota.acquire(receipt)
         sending.core.add_now(receipt)
         self._created(receipt)
         sending.added()
@@ -360,35 +369,6 @@ class ReliableDelivery:
             self._since_yield = 0
         else:
             await trio.lowlevel.checkpoint()
-
-    async def _write(self, receipt: Receipt, sending: PeerSender) -> None:
-        row = OutboxRow(
-            self.realm_id,
-            receipt.peer,
-            receipt.number,
-            time.time_ns() // 1000,
-            receipt.name,
-            receipt.topic,
-            receipt.head,
-            receipt.flags,
-            receipt.body,
-            round(receipt.ttl_s * 1_000),
-        )
-
-        core = sending.core
-
-        def accepted() -> None:
-            self._created(receipt)
-            sending.add(receipt)
-            if self.context.nursery is None:
-                receipt.left()
-
-        def refused() -> None:
-            core.release(receipt.number)
-            self._quota.release(receipt)
-            self._quota.admit()
-
-        await self._journal.add(row, SendWindowRow(core.epoch, core.next_number), accepted, refused)
 
     def _created(self, receipt: Receipt) -> None:
         self.counts["messages_accepted"] += 1
@@ -432,8 +412,7 @@ class ReliableDelivery:
                 receipt.ended()
         self._quota.release_all(len(receipts), size)
         if self._is_durable:
-            for receipt in receipts:
-                self._journal.remove(self.realm_id, receipt.peer, receipt.number)
+            self._journal.remove_all(self.realm_id, receipts[0].peer, [receipt.number for receipt in receipts])
         if self._watchers:
             for receipt in receipts:
                 self._notify_watchers(receipt, DeliveryState.ACKNOWLEDGED)

@@ -9,20 +9,23 @@ import itertools
 import os
 import sqlite3
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, NamedTuple, Protocol
+
+from msgspec import DecodeError, Struct, msgpack, structs
 
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.wire import as_ranges
 
-SCHEMA_VERSION: Final = 4
+SCHEMA_VERSION: Final = 5
 _RANGE: Final = struct.Struct(">II")
 
 
-class OutboxRow(NamedTuple):
+class OutboxRow(Struct, frozen=True, gc=False):
     """A message that was accepted and has not ended."""
 
     realm: str
@@ -41,7 +44,7 @@ class OutboxRow(NamedTuple):
     """Milliseconds from acceptance until it expires; 0: the node's setting."""
 
 
-class SendWindowRow(NamedTuple):
+class SendWindowRow(Struct, frozen=True, gc=False):
     """The numbering of one receiver."""
 
     epoch: bytes
@@ -156,7 +159,7 @@ _SCHEMA: Final = """
 create table if not exists outbox(
     realm text not null, peer text not null, number integer not null, created_us integer not null,
     name text not null, topic text not null, head blob not null, flags integer not null, body blob not null,
-    ttl_ms integer not null default 0,
+    ttl_ms integer not null default 0, following integer not null default 0, followers blob not null default x'',
     primary key (realm, peer, number)) without rowid;
 create table if not exists lost(
     realm text not null, peer text not null, number integer not null, created_us integer not null,
@@ -174,12 +177,54 @@ create table if not exists inboxes(
 """
 
 
+_COLUMNS: Final = "realm, peer, number, created_us, name, topic, head, flags, body, ttl_ms, following, followers"
 _ROWS_AT_ONCE: Final = (64, 16, 4, 1)
 _INSERT: Final = {
-    count: "insert into outbox(realm, peer, number, created_us, name, topic, head, flags, body, ttl_ms) values "
-    + ",".join(["(?,?,?,?,?,?,?,?,?,?)"] * count)
+    count: f"insert into outbox({_COLUMNS}) values " + ",".join(["(?,?,?,?,?,?,?,?,?,?,?,?)"] * count)
     for count in _ROWS_AT_ONCE
 }
+_RUN_ITEMS: Final = 64
+_RUN_BYTES: Final = 8_192
+"""Bounds of the messages that share a row of the table: the end of one of them writes the others again."""
+_TOUCHED: Final = (
+    f"realm = :realm and peer = :peer and number between :low - {_RUN_ITEMS} and :high and number + following >= :low"
+)
+_IN_PART: Final = f"select {_COLUMNS} from outbox where {_TOUCHED} and (number < :low or number + following > :high)"
+_DELETE: Final = f"delete from outbox where {_TOUCHED}"
+_FOLLOWERS: Final = msgpack.Decoder(list[tuple[int, bytes]])
+"""Time and body of the messages that have the next numbers, and all else as the row's first message."""
+
+
+def _runs(added: list[OutboxRow]) -> Iterator[tuple[object, ...]]:
+    """Yield the table's rows for messages: docs/decisions/0092-outbox-in-runs.md."""
+    for _fields, alike in itertools.groupby(
+        added, attrgetter("realm", "peer", "name", "topic", "head", "flags", "ttl_ms")
+    ):
+        first, *rows = alike
+        followers: list[tuple[int, bytes]] = []
+        size = len(first.body)
+        for row in rows:
+            size += len(row.body)
+            if (
+                row.number - first.number == len(followers) + 1 < _RUN_ITEMS
+                and size <= _RUN_BYTES
+                and type(row.body) is bytes
+            ):
+                followers.append((row.created_us, row.body))
+            else:
+                yield *structs.astuple(first), len(followers), msgpack.encode(followers)
+                first, followers, size = row, [], len(row.body)
+        yield *structs.astuple(first), len(followers), msgpack.encode(followers)
+
+
+def _messages(rows: sqlite3.Cursor) -> Iterator[OutboxRow]:
+    """Yield the messages of the table's rows. Raises ``DecodeError``."""
+    for *fields, following, followers in rows:
+        yield (first := OutboxRow(*fields))
+        for number, (created_us, body) in enumerate(
+            _FOLLOWERS.decode(followers) if following else (), first.number + 1
+        ):
+            yield structs.replace(first, number=number, created_us=created_us, body=body)
 
 
 def _pack(ranges: list[tuple[int, int]]) -> bytes:
@@ -221,7 +266,7 @@ class SqliteDeliveryStore:
         db.execute("pragma locking_mode=exclusive")
         db.execute("pragma journal_mode=wal")
         db.execute("pragma synchronous=full")
-        db.execute("pragma wal_autocheckpoint=4000")
+        db.execute("pragma wal_autocheckpoint=512")  # an fsync costs more while the log still grows
         db.execute("begin immediate")  # takes the lock, for as long as the file is open
         version = db.execute("pragma user_version").fetchone()[0]
         if version > SCHEMA_VERSION:
@@ -239,6 +284,9 @@ class SqliteDeliveryStore:
             db.execute("alter table outbox add column ttl_ms integer not null default 0")
         if "may_have_been_taken" not in {row[1] for row in db.execute("pragma table_info(lost)")}:  # of schema 3
             db.execute("alter table lost add column may_have_been_taken integer not null default 1")
+        if "following" not in {row[1] for row in db.execute("pragma table_info(outbox)")}:  # of schema 4
+            db.execute("alter table outbox add column following integer not null default 0")
+            db.execute("alter table outbox add column followers blob not null default x''")
         if version != SCHEMA_VERSION:  # a start writes nothing else, and so works on a full disk
             db.execute(f"pragma user_version={SCHEMA_VERSION}")
         db.execute("commit")
@@ -260,12 +308,8 @@ class SqliteDeliveryStore:
         """Return the state of a realm."""
         found = StoredDelivery()
         try:
-            for row in self._db.execute(
-                "select realm, peer, number, created_us, name, topic, head, flags, body, ttl_ms from outbox "
-                "where realm = ? order by peer, number",
-                (realm,),
-            ):
-                found.rows.append(OutboxRow(*row))
+            query = f"select {_COLUMNS} from outbox where realm = ? order by peer, number"
+            found.rows += _messages(self._db.execute(query, (realm,)))
             for peer, epoch, next_number in self._db.execute(
                 "select peer, epoch, next_number from lanes where realm = ?", (realm,)
             ):
@@ -281,7 +325,7 @@ class SqliteDeliveryStore:
             ):
                 lost = LostMessage(*row)
                 found.lost.append(replace(lost, may_have_been_taken=bool(lost.may_have_been_taken)))
-        except (sqlite3.Error, struct.error) as error:
+        except (sqlite3.Error, struct.error, DecodeError) as error:
             raise (
                 self._explain(error)
                 if isinstance(error, sqlite3.Error)
@@ -335,11 +379,13 @@ class SqliteDeliveryStore:
         by_window: dict[tuple[str, str], list[int]] = {}
         for realm, peer, number in removed:
             by_window.setdefault((realm, peer), []).append(number)
-        for window, numbers in by_window.items():
+        for (realm, peer), numbers in by_window.items():
             for low, high in as_ranges(numbers):
-                self._db.execute(
-                    "delete from outbox where realm=? and peer=? and number between ? and ?", (*window, low, high)
-                )
+                values = {"realm": realm, "peer": peer, "low": low, "high": high}
+                rows = _messages(self._db.execute(_IN_PART, values))
+                remaining = [row for row in rows if not low <= row.number <= high]
+                self._db.execute(_DELETE, values)
+                self._add(remaining)
 
     def _write_lost(self, batch: DeliveryBatch) -> None:
         if batch.forgotten:
@@ -355,10 +401,10 @@ class SqliteDeliveryStore:
             )
 
     def _add(self, added: list[OutboxRow]) -> None:
-        at = 0
-        while at < len(added):
-            count = next(count for count in _ROWS_AT_ONCE if count <= len(added) - at)
-            self._db.execute(_INSERT[count], [*itertools.chain.from_iterable(added[at : at + count])])
+        rows, at = list(_runs(added)), 0
+        while at < len(rows):
+            count = next(count for count in _ROWS_AT_ONCE if count <= len(rows) - at)
+            self._db.execute(_INSERT[count], [*itertools.chain.from_iterable(rows[at : at + count])])
             at += count
 
     def limit_pages(self, pages: int) -> int:

@@ -114,7 +114,7 @@ def test_the_outbox_is_read_as_before(folder: Path) -> None:
     store = SqliteDeliveryStore(folder / "outbox.sqlite")
     found = store.load(str(realm.realm_id))
     assert {row.ttl_ms for row in found.rows} == {0} and not found.lost, "the old file had neither"
-    rows = [row[:-1] for row in found.rows]
+    rows = [structs.astuple(row)[:-1] for row in found.rows]
     assert as_json([rows, found.windows, found.inboxes]) == EXPECTED["outbox"]
     store.close()
 

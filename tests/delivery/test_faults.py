@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec import structs
 from trio.testing import MockClock
 
 from dep2p import Node, Realm
@@ -220,9 +221,11 @@ def test_a_message_that_ended_before_its_number_began_anew_does_not_take_the_new
     row = OutboxRow("r", "p", 1, 0, "news", "", b"", 0, b"old")
     window = SendWindowRow(b"12345678", 2)
     store.commit(DeliveryBatch(added=[row], windows={("r", "p"): window}))
-    new = row._replace(body=b"new")
+    new = structs.replace(row, body=b"new")
     store.commit(
-        DeliveryBatch(added=[new], removed=[("r", "p", 1)], windows={("r", "p"): window._replace(epoch=b"x" * 8)})
+        DeliveryBatch(
+            added=[new], removed=[("r", "p", 1)], windows={("r", "p"): structs.replace(window, epoch=b"x" * 8)}
+        )
     )
     assert store.load("r").rows == [new]
     store.close()

@@ -39,7 +39,7 @@ async def test_a_row_that_the_store_cannot_write_fails_alone(tmp_path: Path) -> 
             try:
                 await journal.add(
                     row, window, lambda: calls.append(f"accept {number}"), lambda: calls.append(f"refuse {number}")
-                )
+                ).wait()
                 outcomes[number] = "ok"
             except StoreError as error:
                 outcomes[number] = str(error)
@@ -60,7 +60,7 @@ def _row(number: int) -> OutboxRow:
 
 
 async def _add(journal: Journal, number: int) -> None:
-    await journal.add(_row(number), SendWindowRow(b"epoch678", number + 1), lambda: None, lambda: None)
+    await journal.add(_row(number), SendWindowRow(b"epoch678", number + 1), lambda: None, lambda: None).wait()
 
 
 async def test_what_was_handled_and_cannot_be_written_stops_no_message(tmp_path: Path) -> None:

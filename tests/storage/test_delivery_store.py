@@ -1,8 +1,10 @@
 """The outbox on disk: many rows in one statement are the same rows."""
 
+import random
 from pathlib import Path
 
 import pytest
+from msgspec.structs import astuple, replace
 
 from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SendWindowRow, SqliteDeliveryStore
 
@@ -27,7 +29,7 @@ def test_as_many_rows_as_are_added_are_there(tmp_path: Path, count: int) -> None
     rows = [row(ANN if n % 3 else BOB, n) for n in range(1, count + 1)]
     store.commit(DeliveryBatch(added=rows, windows={(REALM, ANN): SendWindowRow(b"epoch678", count + 1)}))
     store.close()
-    assert sorted(kept(tmp_path / "outbox.db")) == sorted(rows)
+    assert kept(tmp_path / "outbox.db") == sorted(rows, key=astuple)
 
 
 def test_only_what_was_removed_is_gone(tmp_path: Path) -> None:
@@ -43,7 +45,28 @@ def test_only_what_was_removed_is_gone(tmp_path: Path) -> None:
 def test_a_number_that_is_removed_and_added_in_one_step_is_there(tmp_path: Path) -> None:
     store = SqliteDeliveryStore(tmp_path / "outbox.db")
     store.commit(DeliveryBatch(added=[row(ANN, 1)]))
-    anew = row(ANN, 1)._replace(body=b"anew")
+    anew = replace(row(ANN, 1), body=b"anew")
     store.commit(DeliveryBatch(removed=[(REALM, ANN, 1)], added=[anew]))
     store.close()
     assert kept(tmp_path / "outbox.db") == [anew]
+
+
+def test_messages_that_share_a_row_end_in_any_order_and_keep_their_own_fields(tmp_path: Path) -> None:
+    rng, store = random.Random(1), SqliteDeliveryStore(tmp_path / "outbox.db")
+    odd: list[dict[str, object]] = [
+        {"name": "x"},
+        {"topic": "t"},
+        {"head": b""},
+        {"flags": 0},
+        {"ttl_ms": 5},
+        {"body": bytes(9_000)},
+    ]
+    rows = [replace(row(ANN, n), **odd[n // 70 - 1]) if not n % 70 else row(ANN, n) for n in range(1, 480) if n != 150]
+    store.commit(DeliveryBatch(added=rows))
+    while rows:
+        assert store.load(REALM).rows == rows
+        gone = {each.number + step for each in rng.choices(rows, k=3) for step in range(rng.choice([1, 1, 20]))}
+        store.commit(DeliveryBatch(removed=[(REALM, ANN, number) for number in gone]))
+        rows = [each for each in rows if each.number not in gone]
+    assert not store.load(REALM).rows
+    store.close()
