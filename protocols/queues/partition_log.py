@@ -281,7 +281,7 @@ class PartitionLog:
         self._plain = range(first, seq)
         return range(start, min(seq, end))
 
-    def run_of(self, seqs: range, bytes_max: int, dropped_authors: Collection[bytes]) -> LogRun | None:
+    def run_of(self, seqs: range, bytes_max: int, dropped_authors: Collection[object]) -> LogRun | None:
         """Return the first messages of a range that were never deferred; one may pass ``bytes_max``. The run ends
         before a message that is not in memory, or whose author is dropped."""
         partition, run, seqs = self.id, self.cache.last_run, seqs[:RUN_ITEMS]

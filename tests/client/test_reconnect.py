@@ -1,5 +1,6 @@
 """What a program of a restarting daemon sees: each kind of feed, calls, sessions, streams, on both event loops."""
 
+import json
 import logging
 from base64 import b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -482,13 +483,13 @@ def test_an_upload_is_never_made_again(run: Run, ends: str) -> None:
 def test_a_batch_of_a_stream_goes_again_under_its_number(run: Run) -> None:
     async def large() -> AsyncIterator[bytes]:
         for _ in range(3):
-            yield bytes(200_000)
+            yield bytes(500_000)
 
     async def body(daemon: ScriptedDaemon, client: Client) -> None:
         daemon.answer = lambda _call: Answer(cut=True) if len(daemon.calls) == 2 else Answer(fields={"ids": ["0" * 16]})
         assert (await client.queues.publish_from("jobs", large())).messages == 3
-        assert [call.json["number"] for call in daemon.calls] == [1, 2, 2, 3]
-        assert len({call.json["publisher"] for call in daemon.calls}) == 1
+        assert [json.loads(call.body[4:])["number"] for call in daemon.calls] == [1, 2, 2, 3]
+        assert len({json.loads(call.body[4:])["publisher"] for call in daemon.calls}) == 1
 
     run(body)
 
