@@ -110,7 +110,7 @@ class Streams:
         self._reopen_at.pop(event.peer, None)
         self._retries.pop(event.peer, None)
         if core.tracing:
-            core.out.effects.append(AddPeer(event.peer, event.protocol))
+            core.out.effects.append(AddPeer(event.peer, event.protocol, state.stats.ips))
         self._subscriptions.hello(state)
         for topic in list(state.topics.values()):
             if was_writable and event.peer in topic.mesh:

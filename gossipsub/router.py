@@ -234,7 +234,9 @@ class Router:
         """
         core = self._core
         core.trace(on=on, rpcs=rpcs, implied=implied)
-        state: list[Trace] = [AddPeer(peer, each.protocol) for peer, each in core.peers.items() if each.writable]
+        state: list[Trace] = [
+            AddPeer(peer, each.protocol, each.stats.ips) for peer, each in core.peers.items() if each.writable
+        ]
         for topic in core.topics.values():
             if topic.joined:
                 state.append(JoinTopic(topic.name))

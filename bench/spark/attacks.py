@@ -38,20 +38,20 @@ HEALTHY: Final = {
 }
 
 
-def judge(name: str, nodes: int, seed: int, *, sybils_per_node: float = 4.0) -> Counter[str]:
+def judge(name: str, nodes: int, seed: int, *, sybils_per_node: float = 4.0, kept: Path | None = None) -> Counter[str]:
     """Count, of one run: ``named`` (the attack, or any in a healthy run), ``sybils``, those ``found``, ``innocent``."""
     scenario = HEALTHY.get(name) or Scenario(attack=name, sybils_per_node=sybils_per_node)
     scenario = dataclasses.replace(scenario, nodes=nodes, seed=seed)
     with tempfile.TemporaryDirectory(prefix="dep2p-attacks-") as scratch:
         simulation = Simulation(scenario)
         honest = simulation.world.peers[:nodes]
-        simulate(scenario, trace_dir=Path(scratch))
+        traces = (kept or Path(scratch)) / f"{name}-{nodes}-{scenario.sybils}-{seed}"
+        if not any(traces.rglob("[!.]*.zst")):
+            simulate(scenario, trace_dir=traces)
         # The victim keeps its trace: no other node sees an attack on it.
         hidden = {honest[number] for number in range(0, nodes, 3) if number != simulation.target and seed % 2 == 0}
-        for path in trace_files([Path(scratch)]):
-            if path.name.partition("-")[0] in hidden:
-                path.unlink()
-        suspects = analyze(scratch).tables["suspects"]
+        files = [path for path in trace_files([traces]) if path.name.partition("-")[0] not in hidden]
+        suspects = analyze(*files).tables["suspects"]
     peers, acts = set(suspects["peer"]), set(suspects["act"])
     named = ACTS[name] in acts if name in ACTS else bool(acts)
     return Counter(
@@ -66,13 +66,14 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--seeds", type=int, default=2)
     parser.add_argument("--first-seed", type=int, default=1)
     parser.add_argument("--sybils", type=float, default=4.0, help="for each honest node")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the traces here, and use those that are")
     given = parser.parse_args(arguments)
     attacked, healthy = Counter[str](), Counter[str]()
     for name in (*ACTS, *HEALTHY):
         counts = Counter[str]()
         for nodes in map(int, given.nodes.split(",")):
             for seed in range(given.first_seed, given.first_seed + given.seeds):
-                counts.update(judge(name, nodes, seed, sybils_per_node=given.sybils))
+                counts.update(judge(name, nodes, seed, sybils_per_node=given.sybils, kept=given.keep))
         (attacked if name in ACTS else healthy).update(counts)
         print(f"{name:<22}", *(f"{key} {count:<5}" for key, count in counts.items()), flush=True)
     for what, right, wrong, there in (

@@ -228,11 +228,12 @@ def _rpc(number: int, body: Item, node: str, seq: int, t: int) -> schema.TraceEv
     control_bytes += sum(map(len, iwant)) + sum(map(len, idontwant)) + sum(len(topic.encode()) for topic in grafts)
     control_bytes += sum(len(topic.encode()) + _PEER_BYTES * peers for topic, peers in prunes)
     kind = (schema.RecvRpcEvent, schema.SendRpcEvent, schema.DropRpcEvent)[number - 6]
+    keeps_ids = kind is schema.RecvRpcEvent and sum(len(ids) for _, ids in ihave) <= schema.IHAVE_IDS_MAX
     return kind(
         *(V, node, seq, t, peer, 0, control_bytes, None),
         messages=messages or None,
         subscriptions=subscriptions or None,
-        ihave=[schema.IHaveRef(topic, len(ids)) for topic, ids in ihave] or None,
+        ihave=[schema.IHaveRef(topic, len(ids), ids if keeps_ids else None) for topic, ids in ihave] or None,
         iwant=iwant or None,
         idontwant=idontwant or None,
         grafts=grafts or None,

@@ -78,10 +78,11 @@ class DeliverLocalEvent(TraceEvent, tag="deliver_local"):
 
 
 class AddPeerEvent(TraceEvent, tag="add_peer"):
-    """The outbound pub/sub stream to the peer is open."""
+    """The outbound pub/sub stream to the peer is open. ``address``: its IPv4 address or IPv6 /64; not loopback."""
 
     peer: str
     protocol: str | None = None
+    address: str | None = None
     attrs: dict[str, str] | None = None
 
 
@@ -105,6 +106,10 @@ class OneMessage(msgspec.Struct, array_like=True, gc=False):
     """A list of one message, in JSON. Most RPCs hold one, and a list would be an object more for the collector."""
 
     only: MessageRef
+
+
+IHAVE_IDS_MAX: Final = 128
+"""Writers keep the ids of the IHAVEs in a received RPC up to so many: they show what a peer does not announce."""
 
 
 class IHaveRef(msgspec.Struct, omit_defaults=True, gc=False):

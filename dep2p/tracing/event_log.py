@@ -225,7 +225,7 @@ class TraceLog:
             for peer in effect.peers:
                 put(schema.SendRpcEvent(V, node, 0, t, peer, *parts))
         elif isinstance(effect, RecvRpc):
-            put(schema.RecvRpcEvent(V, node, 0, t, effect.received_from, *self._parts(effect.rpc)))
+            put(schema.RecvRpcEvent(V, node, 0, t, effect.received_from, *self._parts(effect.rpc, is_received=True)))
         elif isinstance(effect, SendRpc):
             parts = self._parts(effect.rpc)
             for peer in effect.send_to:
@@ -261,11 +261,13 @@ class TraceLog:
             return SendRpc(effect.send_to, left)
         return RecvRpc(effect.received_from, left) if isinstance(effect, RecvRpc) else DropRpc(effect.send_to, left)
 
-    def _parts(self, rpc: Rpc) -> RpcParts:
+    def _parts(self, rpc: Rpc, *, is_received: bool = False) -> RpcParts:
         messages = rpc.messages
         if not _has_messages_only(rpc):
             self._weigh(len(messages) + len(rpc.iwant) + len(rpc.idontwant) + len(rpc.graft) + len(rpc.prune))
-            return rpc_parts(rpc)
+            if is_received:
+                self._weigh(min(schema.IHAVE_IDS_MAX, sum([len(item.ids) for item in rpc.ihave])))
+            return rpc_parts(rpc, is_received=is_received)
         if len(messages) == 1:
             (message,) = messages
             size = len(message.data)

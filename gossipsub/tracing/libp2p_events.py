@@ -44,10 +44,11 @@ class DeliverMessage(msgspec.Struct, gc=False):
 
 
 class AddPeer(msgspec.Struct, gc=False):
-    """Our outbound stream to the peer is open."""
+    """Our outbound stream to the peer is open. ``addresses``: those that its score counts, the widest last."""
 
     peer: PeerId
     protocol: str
+    addresses: tuple[str, ...] = ()
 
 
 class RemovePeer(msgspec.Struct, gc=False):

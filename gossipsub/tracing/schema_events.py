@@ -47,7 +47,7 @@ def trace_events(trace: Trace, node: PeerId, seq: int, t_us: int) -> list[schema
             parts = rpc_parts(rpc)
             return [schema.SendRpcEvent(V, node, seq + n, t_us, peer, *parts) for n, peer in enumerate(peers)]
         case RecvRpc(peer, rpc):
-            return [schema.RecvRpcEvent(V, node, seq, t_us, peer, *rpc_parts(rpc))]
+            return [schema.RecvRpcEvent(V, node, seq, t_us, peer, *rpc_parts(rpc, is_received=True))]
         case DuplicateMessage(message, peer):
             return [schema.DuplicateEvent(V, node, seq, t_us, message.id, message.topic, peer, len(message.data))]
         case DeliverMessage(message, sender):
@@ -63,8 +63,8 @@ def _rare(trace: Trace, node: PeerId, seq: int, t_us: int) -> schema.TraceEvent:
             return schema.PublishEvent(V, node, seq, t_us, message.id, message.topic, len(message.data))
         case RejectedMessage(message, peer, reason):
             return schema.RejectEvent(V, node, seq, t_us, message.id, message.topic, peer, reason, len(message.data))
-        case AddPeer(peer, protocol):
-            return schema.AddPeerEvent(V, node, seq, t_us, peer, protocol)
+        case AddPeer(peer, protocol, addresses):
+            return schema.AddPeerEvent(V, node, seq, t_us, peer, protocol, addresses[-1] if addresses else None)
         case RemovePeer(peer):
             return schema.RemovePeerEvent(V, node, seq, t_us, peer)
         case DropRpc(peer, rpc):
@@ -81,15 +81,17 @@ def _rare(trace: Trace, node: PeerId, seq: int, t_us: int) -> schema.TraceEvent:
             raise TypeError(f"not a rare trace effect: {trace!r}")
 
 
-def rpc_parts(rpc: Rpc) -> RpcParts:
-    """Return the fields of an RPC event after its peer; ids of IHAVE are counted, not kept."""
+def rpc_parts(rpc: Rpc, *, is_received: bool = False) -> RpcParts:
+    """Return the fields of an RPC event after its peer."""
+    keeps_ids = is_received and sum([len(item.ids) for item in rpc.ihave]) <= schema.IHAVE_IDS_MAX
     return (
         sum([len(message.data) for message in rpc.messages]),
         control_bytes(rpc),
         None,
         [_reference(message) for message in rpc.messages] or None,
         [schema.SubscriptionRef(item.topic, item.subscribe) for item in rpc.subscriptions] or None,
-        [schema.IHaveRef(item.topic, len(item.ids)) for item in rpc.ihave] or None,
+        [schema.IHaveRef(item.topic, len(item.ids), list(item.ids) if keeps_ids else None) for item in rpc.ihave]
+        or None,
         list(rpc.iwant) or None,
         list(rpc.idontwant) or None,
         list(rpc.graft) or None,

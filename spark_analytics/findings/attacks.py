@@ -25,6 +25,8 @@ ROUTER_LIMITS: Final[dict[str, float]] = {
     "gossip_factor": 0.25,
 }
 """Defaults of the router's parameters, which go-libp2p shares. A test compares them with the router's."""
+COLOCATED_MAX: Final = 10
+"""Peers of a node at one address above which the router's default scores penalise them."""
 _BLAMELESS: Final = ("validation ignored", "validation throttled", "validation queue full")
 _MESSAGES_MIN: Final = 12
 """Messages that a peer must have withheld."""
@@ -58,6 +60,7 @@ def suspects(found: Analysis) -> pd.DataFrame:
     if not found.selection and not found.cut_tables:
         rows += [*_broken_promises(found), *_withholding(found)]
         rows += _censorship(found, {row[0] for row in rows})
+        rows += _censored_gossip(found, {row[0] for row in rows})
         rows += _surrounding(found)
     table = pd.DataFrame(rows, columns=["peer", "act", "count", "evidence"])
     table = table.sort_values(["count", "peer"], ascending=[False, True]).drop_duplicates(["peer", "act"])
@@ -90,7 +93,28 @@ def of_attacks(found: Analysis) -> list[Finding]:
         )
         for node, share in held[held > 2 / 3].sort_values(ascending=False).items()
     ]
-    return result + capped(eclipsed, "nodes")
+    return result + capped(eclipsed, "nodes") + capped(list(_shared_addresses(found)), "addresses")
+
+
+def _shared_addresses(found: Analysis) -> Iterator[Finding]:
+    """Name addresses with more peers of one node than its router likes. They are no suspects: a NAT looks the same."""
+    rows, links, named = (found.tables[name] for name in ("addresses", "mesh_sessions", "suspects"))
+    most = rows.groupby(["address", "node"]).size().groupby("address").max()
+    crowded = rows[rows["address"].isin(most.index[most > COLOCATED_MAX])].drop_duplicates(["address", "peer"])
+    if not len(crowded):
+        return
+    held = (links["end"] - links["begin"]).clip(lower=1).groupby(links["peer"]).sum()
+    shares = crowded["peer"].map(held).fillna(0) / max(1, held.sum())
+    each = crowded.assign(share=shares, named=crowded["peer"].isin(named["peer"])).groupby("address")
+    totals = each.agg(peers=("peer", "size"), named=("named", "sum"), share=("share", "sum"))
+    known = rows["peer"].nunique()
+    for address, peers, attackers, share in totals.sort_values("peers", ascending=False, kind="stable").itertuples():
+        text = (
+            f"{peers:,} of {known:,} peers came from {address} (one machine, NAT or relay), "
+            f"{attackers:,} of them named for an act; {share:.0%} of all mesh links"
+        )
+        evidence = {"n": peers, "suspects": attackers, "mesh_share": share}
+        yield Finding("look", "shared-address", text, address, evidence=evidence)
 
 
 def _floods(found: Analysis) -> Iterator[_Suspect]:
@@ -225,15 +249,60 @@ def _censorship(found: Analysis, named: set[str]) -> Iterator[_Suspect]:
             active = (t + found.bucket_us > rows["first_t"].min()) & (t <= rows["last_t"].max())
             served = steps["publisher"].isin(rows["publisher"])
             others = steps.loc[active & served, "messages"].sum()
-            missed = (max(0, others - rows["messages"].sum()) + 1) / (others + 2)  # Laplace's rule of succession
+            missed = _missed_share(others, rows["messages"].sum())
             due = steps[active & ~served & (meshes >= 2)].groupby("publisher")["messages"].sum()
-            if len(due) == 1 and due.iloc[0] >= 4 and missed < 0.2 and missed ** due.iloc[0] < _CHANCE_MAX:
+            if len(due) == 1 and _is_no_chance(missed, due.iloc[0]):
                 words = (
                     f"none of {due.iloc[0]:,} messages of {short(due.index[0])}, {rows['messages'].sum():,} of others"
                 )
                 by_publisher.setdefault(due.index[0], []).append((peer, "censorship", due.iloc[0], words))
     crowd = max(3, 0.1 * forwarded["peer"].nunique()) if tables["idontwant"]["sent"].sum() else 1
     yield from (each for censors in by_publisher.values() if len(censors) >= crowd for each in censors)
+
+
+def _censored_gossip(found: Analysis, named: set[str]) -> Iterator[_Suspect]:
+    """Find peers that announced nearly all messages, and neither announced nor forwarded any of one publisher.
+
+    This names censors outside the meshes. A step counts when a node that gossiped with the peer missed no message of
+    it, so that the peer could get them all. The messages of one step count once: they share their IHAVEs.
+    """
+    tables, link = found.tables, ["node", "peer"]
+    heard = tables["gossip"][tables["gossip"]["k"] == KIND_CODES["recv_rpc"]]
+    # An IHAVE whose ids the trace lacks may have named any message.
+    unknown = {*named, *heard.loc[heard["listed"] < heard["ihave"], "peer"]}
+    announced = tables["announced"][~tables["announced"]["peer"].isin(unknown)]
+    if not len(announced):
+        return
+    steady = heard[heard[link].merge(tables["disconnects"], "left", on=link)["times"].isna().to_numpy()]
+    links_of, coverage = steady.groupby("peer").indices, tables["node_coverage"]
+    whole = coverage[coverage["reached"] == coverage["eligible"]].groupby("node")["bucket"].agg(list)
+    shown = pd.concat([announced, tables["forwarded"]]).groupby(["topic", "peer"])["publisher"].agg(set)
+    for topic, of_topic in announced.groupby("topic"):
+        steps = tables["publishers"][(tables["publishers"]["topic"] == topic) & (tables["publishers"]["reached"] > 0)]
+        t = steps["bucket"].to_numpy() * found.bucket_us
+        for peer, rows in of_topic.groupby("peer"):
+            witnessed = np.zeros(len(steps), dtype=bool)
+            for one in steady.iloc[links_of.get(peer, [])].itertuples():
+                during = (t + found.bucket_us > one.first_t) & (t <= one.last_t)
+                witnessed |= during & np.isin(steps["bucket"], whole.get(one.node, []))
+            active = (t + found.bucket_us > rows["first_t"].min()) & (t <= rows["last_t"].max())
+            served = steps["publisher"].isin(shown[topic, peer])
+            missed = _missed_share(steps.loc[active & served, "messages"].sum(), rows["messages"].sum())
+            due = steps[active & ~served & witnessed]
+            if due["publisher"].nunique() == 1 and _is_no_chance(missed, len(due)):
+                count, victim = due["messages"].sum(), short(due["publisher"].iloc[0])
+                words = f"announced none of {count:,} messages of {victim}, {rows['messages'].sum():,} of others"
+                yield peer, "censorship", count, words
+
+
+def _missed_share(due: int, passed: int) -> float:
+    """Estimate the share of messages that a peer leaves out, by Laplace's rule of succession."""
+    return (max(0, due - passed) + 1) / (due + 2)
+
+
+def _is_no_chance(missed: float, times: int) -> bool:
+    """Whether a peer that leaves out the share ``missed`` would hardly do that so many ``times`` in a row."""
+    return times >= 4 and missed < 0.2 and missed**times < _CHANCE_MAX
 
 
 def _surrounding(found: Analysis) -> Iterator[_Suspect]:

@@ -38,6 +38,7 @@ class Layout:
     - ``fields``: of all parts, as they are in the files. ``order``: the columns that are made of them.
     - ``nested``: part → the fields only it has, which go into a struct ``of_<part>``. Of ``counted`` ones only the
       length of the list is kept, of ``hashed`` ones the keys; ``summed``: field → what is summed over its structs.
+      ``gathered``: a further column → (field, the list in its structs), whose keys it holds.
     - ``codes``: the number of each kind; ``parts``: the part of each kind, by its number; ``textless``: kinds whose
       text of ``msg`` is not kept. ``required``: by field, the numbers of the kinds that need it.
     """
@@ -48,6 +49,7 @@ class Layout:
     counted: frozenset[str]
     hashed: frozenset[str]
     summed: Mapping[str, str]
+    gathered: Mapping[str, tuple[str, str]]
     codes: Mapping[str, int]
     parts: Sequence[str]
     textless: Sequence[str]
@@ -57,7 +59,9 @@ class Layout:
         """Return the type of ``of_<part>``."""
         types = {**dict.fromkeys(self.counted, pa.int32()), **dict.fromkeys(self.summed, pa.int64())}
         types |= dict.fromkeys(self.hashed, pa.list_(pa.int64()))
-        return pa.struct([(field.name, types.get(field.name, field.type)) for field in self.nested[part]])
+        own = {field.name: types.get(field.name, field.type) for field in self.nested[part]}
+        further = {name: pa.list_(pa.int64()) for name, (field, _) in self.gathered.items() if field in own}
+        return pa.struct((own | further).items())
 
     def schema(self, *, encoded: bool = False) -> pa.Schema:
         """Return the schema of silver, without ``part``. ``encoded``: texts that repeat are dictionaries."""
@@ -328,6 +332,11 @@ class Blocks:
                 mask = value.is_null() if value.null_count else None
                 value = pa.ListArray.from_arrays(value.offsets, keys_of(value.values), mask=mask)
             values.append(value if screen is None else screen.in_range(field.name, value))
+        values += [
+            _gathered(table[field].combine_chunks(), inner)
+            for field, inner in self._layout.gathered.values()
+            if field in table.column_names
+        ]
         return pa.StructArray.from_arrays(values, fields=list(self._layout.struct(part)))
 
     def _bad(self, path: str, run: int, **columns: list[str]) -> tuple[str, pa.RecordBatch]:
@@ -386,6 +395,12 @@ def _sums(lists: pa.ListArray, name: str) -> pa.Array:
     sums = np.zeros(len(lists), dtype=np.int64)
     np.add.at(sums, pc.list_parent_indices(lists).to_numpy(), counts)
     return pa.array(sums, mask=pc.is_null(lists).to_numpy(zero_copy_only=False))
+
+
+def _gathered(lists: pa.ListArray, name: str) -> pa.Array:
+    """Return the keys of the texts that the structs of each list have in a field; null where there is no list."""
+    inner = lists.values.field(name)
+    return pa.ListArray.from_arrays(inner.offsets.take(lists.offsets), keys_of(inner.values), mask=lists.is_null())
 
 
 def _fitting_fields(event: Mapping[str, object], types: Mapping[str, pa.DataType]) -> dict[str, object]:

@@ -33,7 +33,7 @@ def _events(place: int, node: str) -> list[schema.TraceEvent]:
     events: list[schema.TraceEvent] = [
         schema.NodeStartEvent(V, node, 0, t, "sample"),
         schema.JoinEvent(V, node, 0, t + 10, "news"),
-        *(schema.AddPeerEvent(V, node, 0, t + 5, peer) for peer in around),
+        *(schema.AddPeerEvent(V, node, 0, t + 5, peer, address=f"192.0.2.{_NODES.index(peer)}") for peer in around),
         *(schema.GraftEvent(V, node, 0, t + 20, peer, "news") for peer in around),
         schema.ScoresEvent(V, node, 0, t + 5_000_000, [schema.PeerScore(peer, 1.5) for peer in around]),
         schema.DepthsEvent(V, node, 0, t + 5_000_000, [schema.Depth("queue:jobs/mail", 3, 300)]),

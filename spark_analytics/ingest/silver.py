@@ -34,7 +34,11 @@ COMMON: Final = (
 )
 """Columns of silver that all parts have."""
 NESTED: Final[dict[str, tuple[str, ...]]] = {
-    "rpcs": (*("message_bytes", "control_bytes", "messages", "ihave", "iwant", "idontwant", "grafts", "prunes"),),
+    "rpcs": (
+        *("message_bytes", "control_bytes", "messages", "ihave", "iwant", "idontwant", "grafts", "prunes"),
+        "announced",
+    ),
+    "mesh": ("address",),
     "app": (
         *("name", "side", "outcome", "duration_us", "reply_size", "attempt", "state", "position", "session", "epoch"),
         *("count", "namespace", "queue", "channel", "consumer", "partition", "key", "bytes_in", "bytes_out"),
@@ -54,15 +58,16 @@ def layout() -> Layout:
     }
 
     def fields(names: Sequence[str]) -> list[pa.Field]:
-        return [pa.field(name, _arrow_type(types[name])) for name in names]
+        return [pa.field(name, _arrow_type(types[name])) for name in names if name in types]
 
     return Layout(
-        fields=fields([name for name in COMMON if name in types]),
+        fields=fields(COMMON),
         order=COMMON,
         nested={part: fields(names) for part, names in NESTED.items()},
         counted=frozenset({"messages", "grafts", "prunes"}),
         hashed=frozenset({"iwant", "idontwant"}),
         summed={"ihave": "count"},
+        gathered={"announced": ("ihave", "msgs")},
         codes=KIND_CODES,
         parts=[part for kind in KINDS for part, kinds in PARTS.items() if kind in kinds],
         # the id is most of such an event: the publish has it
@@ -73,8 +78,11 @@ def layout() -> Layout:
     )
 
 
-_COUNTED: Final = {"messages": "ARRAY<STRUCT<size: BIGINT>>", "ihave": "ARRAY<STRUCT<count: BIGINT>>"}
-"""Lists of which silver keeps counts only: read with the summed fields alone, since each field of each item costs."""
+_COUNTED: Final = {
+    "messages": "ARRAY<STRUCT<size: BIGINT>>",
+    "ihave": "ARRAY<STRUCT<count: BIGINT, msgs: ARRAY<STRING>>>",
+}
+"""Lists of which silver keeps counts or keys only: read with those fields alone, since each field of each item costs."""
 
 
 def _arrow_type(sql: str) -> pa.DataType:
@@ -112,7 +120,7 @@ def silver_ddl() -> str:
         **columns(),
         "k": "TINYINT",
         **dict.fromkeys(("node_id", "peer_id", "topic_id", "msg_id", "run", "source_id", "ihave"), "BIGINT"),
-        **dict.fromkeys(("iwant", "idontwant"), "ARRAY<BIGINT>"),
+        **dict.fromkeys(("iwant", "idontwant", "announced"), "ARRAY<BIGINT>"),
         **dict.fromkeys(("messages", "grafts", "prunes"), "INT"),
         **dict.fromkeys(("source", CORRUPT, "part"), "STRING"),
     }

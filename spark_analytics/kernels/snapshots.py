@@ -27,7 +27,7 @@ _DEPTH_MAX = 1 << 48
 
 
 def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
-    """Aggregate the part ``node``. Scores are in thousandths, so that their sums are exact."""
+    """Aggregate the part ``node``, and addresses. Scores are in thousandths, so that their sums are exact."""
     rows = scope.read(split, "node", "reason count peers scores depths rtts sample")
     scores, rtts, depths = (scope.selected(_items(rows, name)) for name in ("scores", "rtts", "depths"))
     scores = scores.filter(np.abs(numbers(scores, "score")) <= _SCORE_MAX)
@@ -37,7 +37,10 @@ def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
     rtts = with_columns(rtts, rtt_us=bucket_of(numbers(rtts, "rtt_us")))
     depths = _up_to(_up_to(depths, "items", _DEPTH_MAX), "bytes", _DEPTH_MAX)
     starts = of_kinds(rows, "node_start")
+    # A connection from before a selected time lasts into it.
+    added = scope.read(split, "mesh", "address").drop_null()
     return {
+        "addresses": grouped(added, "address node_id peer_id"),
         "score_levels": grouped(scores, "bucket level", readings=COUNT),
         "link_scores": grouped(scores, "peer node_id", readings=COUNT, milli=("sum", "milli"), lowest=("min", "score")),
         "round_trips": grouped(rtts, "peer rtt_us", readings=COUNT),

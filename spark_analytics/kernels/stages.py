@@ -19,6 +19,7 @@ class SilverSplit:
 
     def __init__(self, files: Mapping[str, object], schema: pa.Schema) -> None:
         self._schema = schema
+        self._empty = pa.Table.from_batches([], schema).flatten()
         self._files = {
             part: pq.ParquetFile(
                 pa.OSFile(file) if isinstance(file, str) else pa.BufferReader(file),
@@ -33,11 +34,15 @@ class SilverSplit:
         ``times_us``: skip the row groups whose raw times, by Parquet's footer, all lie outside this span.
         """
         paths = {name: name if name in self._schema.names else f"of_{part}.{name}" for name in names.split()}
+        rows = self._empty
         if groups := _row_groups(self._files[part], times_us) if part in self._files else []:
             rows = self._files[part].read_row_groups(groups, list(paths.values()), use_threads=False).flatten()
-        else:
-            rows = pa.Table.from_batches([], self._schema).flatten()
-        columns = {name: rows[path] for name, path in paths.items()}
+        # Silver that a follower wrote before an upgrade lacks the newer columns.
+        there = set(rows.column_names)
+        columns = {
+            name: rows[path] if path in there else pa.nulls(len(rows), self._empty[path].type)
+            for name, path in paths.items()
+        }
         for name, column in columns.items():
             if column.null_count and (name.endswith("_id") or name == "seq"):
                 columns[name] = column.fill_null(0)

@@ -77,7 +77,7 @@ def with_reason(rows: pa.Table) -> pa.Table:
 def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
     """Count RPCs by link, with the peaks of a second, and shuffle the ids in IWANT and IDONTWANT by message."""
     counted = "messages message_bytes control_bytes ihave grafts prunes iwant idontwant"
-    rows = scope.selected(scope.read(split, "rpcs", f"{counted} reason source_id"))
+    rows = scope.selected(scope.read(split, "rpcs", f"{counted} reason source_id announced"))
     found: Tables = {}
     for name in ("iwant", "idontwant"):
         sent = rows.filter(is_kind(rows, "send_rpc") & rows[name].is_valid().to_numpy())
@@ -86,7 +86,13 @@ def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
         found[f"{name}_rows"] = shuffled(with_columns(asked, msg_id=ids.flatten().fill_null(0)), "msg_id")
         rows = with_columns(rows, **{name: pc.list_value_length(rows[name])})
     gossips = numbers(rows, "ihave") > 0
-    rows = with_columns(rows, gossips=gossips, second=numbers(rows, "t") // 1_000_000)
+    heard = rows.filter(gossips & is_kind(rows, "recv_rpc") & ~among(rows, "peer_id", scope.traced))
+    ids = heard["announced"].combine_chunks()
+    named = pa.table({"peer_id": heard["peer_id"].take(pc.list_parent_indices(ids)), "msg_id": ids.flatten()})
+    found["ihave_rows"] = shuffled(grouped(named.drop_null(), "peer_id msg_id"), "msg_id")
+    rows = with_columns(
+        rows, listed=pc.list_value_length(rows["announced"]), gossips=gossips, second=numbers(rows, "t") // 1_000_000
+    )
     is_control = np.logical_or.reduce([numbers(rows, name) > 0 for name in ("ihave", "iwant", "grafts", "prunes")])
     rated = "gossips ihave iwant grafts prunes"
     # By file, too: a peak must not depend on which files share a split.
@@ -97,7 +103,12 @@ def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
     return found | {
         "rpcs": grouped(rows, "node_id peer_id k", rpcs=COUNT, **sums(counted)),
         "gossip": grouped(
-            rows.filter(gossips), "node_id peer_id k", rpcs=COUNT, first_t=("min", "t"), last_t=("max", "t")
+            rows.filter(gossips),
+            "node_id peer_id k",
+            rpcs=COUNT,
+            **sums("ihave listed"),
+            first_t=("min", "t"),
+            last_t=("max", "t"),
         ),
         "control": grouped(
             seconds,
@@ -126,7 +137,7 @@ def reduce_messages(rows: Tables, scope: PassScope) -> Tables:
         "idontwant": grouped(
             declined, "", sent=COUNT, answered=("sum", late_copies > 0), late_copies=("sum", late_copies)
         ),
-        "forwarded": _forwarded(copies, scope),
+        **_passed_on(copies, rows["ihave_rows"], scope),
     }
 
 
@@ -145,17 +156,22 @@ def _after(sent: pa.Table, copies: pa.Table) -> tuple[pa.Table, pa.Table, np.nda
     return first, copies.take(rows), place[rows]
 
 
-def _forwarded(copies: pa.Table, scope: PassScope) -> pa.Table:
-    """(peer_id, topic_id, publisher_id): the messages that each peer without a trace of its own passed on."""
+def _passed_on(copies: pa.Table, announced: pa.Table, scope: PassScope) -> Tables:
+    """(peer_id, topic_id, publisher_id): the messages that each peer without a trace forwarded, and announced."""
     theirs = scope.selected(copies.filter(~among(copies, "peer_id", np.append(scope.traced, 0))))
-    each = grouped(of_kinds(theirs, "deliver", "duplicate"), "peer_id topic_id msg_id", copies=COUNT)
-    authors = grouped(of_kinds(copies, "publish"), "msg_id", publisher_id=("min", "node_id"), t=("min", "t"))
-    known = each.join(authors, "msg_id", join_type="inner", use_threads=False)
-    return grouped(
-        known,
-        "peer_id topic_id publisher_id",
-        messages=COUNT,
-        **sums("copies"),
-        first_t=("min", "t"),
-        last_t=("max", "t"),
+    published = of_kinds(copies, "publish")
+    authors = grouped(
+        published, "msg_id", topic_id=("min", "topic_id"), publisher_id=("min", "node_id"), t=("min", "t")
     )
+
+    def by_publisher(rows: pa.Table, **more: tuple[str, object]) -> pa.Table:
+        each = grouped(rows, "peer_id msg_id", copies=COUNT)
+        known = each.join(authors, "msg_id", join_type="inner", use_threads=False)
+        return grouped(
+            known, "peer_id topic_id publisher_id", messages=COUNT, **more, first_t=("min", "t"), last_t=("max", "t")
+        )
+
+    return {
+        "forwarded": by_publisher(of_kinds(theirs, "deliver", "duplicate"), **sums("copies")),
+        "announced": by_publisher(announced),
+    }

@@ -5,10 +5,11 @@ from typing import Any
 
 import pytest
 
-from bench.spark.attacks import ACTS, HEALTHY, judge
+from bench.spark.attacks import HEALTHY, judge
 from dep2p.gossipsub.params import GossipParams
+from dep2p.gossipsub.scoring.params import ScoreParams
 from dep2p.spark_analytics.api import analyze
-from dep2p.spark_analytics.findings.attacks import ROUTER_LIMITS
+from dep2p.spark_analytics.findings.attacks import COLOCATED_MAX, ROUTER_LIMITS
 from dep2p.testing import Scenario, simulate
 from dep2p.testing.simulator.attacks import ATTACKS
 from dep2p.traces import schema
@@ -19,8 +20,7 @@ from tests.spark.app_trace import START_US, write_node
 def test_each_attack_of_the_simulator_is_named(attack: str) -> None:
     counts = judge(attack, 18, 2, sybils_per_node=1)
     assert counts["named"] and not counts["innocent"]
-    if ACTS[attack] != "censorship":  # a censor outside the meshes has nothing to hold back
-        assert counts["found"] >= 0.9 * counts["sybils"]
+    assert counts["found"] >= 0.9 * counts["sybils"]
 
 
 @pytest.mark.parametrize("name", HEALTHY)
@@ -39,6 +39,7 @@ def test_twenty_healthy_nodes_have_no_finding(tmp_path: Path) -> None:
 
 def test_the_limits_are_those_of_the_router() -> None:
     assert {name: getattr(GossipParams(), name) for name in ROUTER_LIMITS} == ROUTER_LIMITS
+    assert ScoreParams().colocation_threshold == COLOCATED_MAX
 
 
 def test_floods_are_named_above_the_limits_and_not_at_them(tmp_path: Path) -> None:
@@ -54,3 +55,34 @@ def test_floods_are_named_above_the_limits_and_not_at_them(tmp_path: Path) -> No
             events += [schema.RecvRpcEvent(1, "node", 0, START_US + n, peer, **parts) for n in range(times)]
     write_node(tmp_path, "node", events)
     assert {(item.kind, item.subject) for item in analyze(tmp_path).findings} == {(act, act) for act in allowed}
+
+
+@pytest.mark.parametrize("excuse", [None, "ids are not traced", "the link broke", "its neighbour lacks them"])
+def test_a_peer_that_announces_all_publishers_but_one_is_a_censor(tmp_path: Path, excuse: str | None) -> None:
+    nodes: dict[str, list[schema.TraceEvent]] = {node: [schema.JoinEvent(1, node, 0, START_US, "t")] for node in "abn"}
+    for number in range(60):
+        t, msg, author = START_US + (number + 1) * 1_000_000, b"%d" % number, "a" if number % 6 else "b"
+        nodes[author].append(schema.PublishEvent(1, author, 0, t, msg, "t"))
+        for node in nodes.keys() - {author}:
+            if (author, node, excuse) != ("b", "n", "its neighbour lacks them"):
+                nodes[node].append(schema.DeliverEvent(1, node, 0, t + 9, msg, "t", author))
+        if author == "a" or excuse == "ids are not traced":
+            ihave = schema.IHaveRef("t", 1, [msg] if author == "a" else None)
+            nodes["n"].append(schema.RecvRpcEvent(1, "n", 0, t + 99, "censor", ihave=[ihave]))
+    if excuse == "the link broke":
+        nodes["n"].append(schema.RemovePeerEvent(1, "n", 0, START_US + 9_000_000, "censor"))
+    for node, events in nodes.items():
+        write_node(tmp_path, node, events)
+    named = analyze(tmp_path).tables["suspects"][["peer", "act"]].to_numpy().tolist()
+    assert named == ([] if excuse else [["censor", "censorship"]])
+
+
+def test_an_address_with_too_many_peers_is_named_with_its_share_of_the_mesh(tmp_path: Path) -> None:
+    events: list[schema.TraceEvent] = []
+    for address, count in (("192.0.2.1", COLOCATED_MAX + 1), ("192.0.2.2", COLOCATED_MAX), (None, 23)):
+        for peer in (f"{address} {number}" for number in range(count)):
+            events.append(schema.AddPeerEvent(1, "node", 0, START_US, peer, address=address))
+            events.append(schema.GraftEvent(1, "node", 0, START_US, peer, "t"))
+    write_node(tmp_path, "node", events)
+    (shared,) = [item for item in analyze(tmp_path).findings if item.kind == "shared-address"]
+    assert (shared.subject, shared.evidence) == ("192.0.2.1", {"n": 11, "suspects": 0, "mesh_share": 0.25})

@@ -100,6 +100,7 @@ def _corrupt(line: bytes) -> dict[str, Any]:
 
 def _row(event: dict[str, Any]) -> dict[str, Any]:
     value = {name: _typed(event.get(name), sql) for name, sql in columns().items()}
+    value["announced"] = value["ihave"] and [msg for item in value["ihave"] for msg in (item or {}).get("msgs") or []]
     kind = value["kind"]
     k = KIND_CODES.get(kind, -1)
     part = "bad" if value["node"] is None or value["t"] is None else _PART_OF.get(kind, "bad")
@@ -119,7 +120,7 @@ def _nested(name: str, value: Any) -> Any:
         return len(value or [])
     if name == "ihave":
         return None if value is None else sum((item or {}).get("count") or 0 for item in value)
-    if name in ("iwant", "idontwant"):
+    if name in ("iwant", "idontwant", "announced"):
         return None if value is None else [_key(item) for item in value]
     return value
 
@@ -226,6 +227,7 @@ _HOSTILE = [
     b'{"node":"a","t":5,"kind":"send_rpc","peer":"b","iwant":["x",null,"y"],"messages":[{"msg":"m"}],"grafts":null}',
     b'{"node":"a","t":5,"kind":"send_rpc","peer":"b","iwant":"x","ihave":[{"topic":"t","count":4},{"count":"z"}]}',
     b'{"node":"a","t":5,"kind":"send_rpc","peer":"b","ihave":[null,{"count":2}],"messages":[1,[],{}]}',
+    b'{"node":"a","t":5,"kind":"recv_rpc","peer":"b","ihave":[{"msgs":["x",null]},null,{},{"msgs":["y"]}]}',
     b'{"node":"a","t":5,"kind":"queue","queue":"q","key":"\xc3\xa9","partition":-0,"count":1}',
     b'{"node":"a","t":5,"kind":"telepathy","topic":"t","attrs":{"a":[1,{}]}}',
 ]
