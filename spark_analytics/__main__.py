@@ -9,6 +9,7 @@ import json
 import os
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 from dep2p.outside_text import printable
@@ -25,13 +26,14 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("places", nargs="+", help="trace directories, or URLs that Spark reads (s3a://…)")
     made.add_argument("--json", action="store_true")
     for field in dataclasses.fields(AnalysisRequest)[1:]:
-        flag = "--" + field.name.replace("_", "-")
+        option = field.metadata["option"]
+        add = partial(made.add_argument, *option.flags(field.name), help=option.text)
         if field.default is False:
-            made.add_argument(flag, action="store_true")
+            add(action="store_true")
         elif field.default == ():
-            made.add_argument(flag, action="append", default=[])
+            add(action="append", metavar=option.metavar)
         else:
-            made.add_argument(flag, type=str if field.default is None else type(field.default), default=field.default)
+            add(type=str if isinstance(field.default, str | None) else type(field.default), metavar=option.metavar)
     made.set_defaults(
         master=os.environ.get("MASTER"), engine="spark" if "PYSPARK_GATEWAY_PORT" in os.environ else "auto"
     )
@@ -51,7 +53,7 @@ def main(arguments: list[str]) -> int:
         _say(f"report: {result.report}")
 
     try:
-        request = AnalysisRequest(**given)
+        request = AnalysisRequest.parsed(**given)
         request.check(launch(request, _say, show).figures)
     except JobError as error:
         _say(f"error: {error}")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine, FileStream
-from dep2p.spark_analytics.ingest.check import FileError, file_errors
+from dep2p.spark_analytics.ingest.check import listing_errors
 from dep2p.spark_analytics.ingest.silver import is_local
 from dep2p.spark_analytics.job import JobResult, ReportOptions, check_places, report
 from dep2p.spark_analytics.metrics.analysis import RunningSurvey
@@ -89,7 +89,6 @@ def follow(
         following.trigger_s,
     )
     options = replace(options, survey=RunningSurvey(), refresh_s=None if following.once else following.report_every_s)
-    checked: dict[Path, list[FileError]] = {}
     reported, ended = 0, False
     result: JobResult | None = None
     next_s = time.monotonic() + following.report_every_s if following.once else 0.0
@@ -105,10 +104,9 @@ def follow(
                 reported = done
                 options.say(f"{done} batches read")
                 files = trace_files(Path(place) for place in places if is_local(place))
-                checked = {path: checked[path] if path in checked else file_errors([path]) for path in files}
                 silver = committed_places(out)
                 try:
-                    result = report(engine, silver, out, options, [one for some in checked.values() for one in some])
+                    result = report(engine, silver, out, options, listing_errors(files))
                     on_report(result)
                 except (InputError, SelectionError) as error:
                     if ended:

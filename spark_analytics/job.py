@@ -12,7 +12,7 @@ from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.findings.attacks import suspects
 from dep2p.spark_analytics.findings.findings import findings
 from dep2p.spark_analytics.findings.model import Finding
-from dep2p.spark_analytics.ingest.check import FileError, file_errors, unfinished_files
+from dep2p.spark_analytics.ingest.check import FileError, listing_errors, unfinished_files
 from dep2p.spark_analytics.ingest.compact import foreign_in
 from dep2p.spark_analytics.ingest.silver import is_local
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, analyse
@@ -95,7 +95,7 @@ def check_places(places: Sequence[str]) -> list[FileError]:
     if not files and len(local) == len(places):
         names = ", ".join(map(str, local)) or "no directory"
         raise InputError(f"no trace files (*.ndjson.zst) in {names}" + "".join(f"; {one.text}" for one in growing[:1]))
-    found = file_errors(files)
+    found = listing_errors(files)
     if files and len(local) == len(places) and len([item for item in found if item.kind == "empty-file"]) == len(files):
         raise InputError(f"all {len(files)} trace files are empty, the first is {files[0]}")
     return found + growing
@@ -155,14 +155,15 @@ def report_of(
     """Turn silver into a report in memory. Raises `InputError` without events, or without the wanted message."""
     try:
         found = analyse(engine, silver, options.analysis, options.say, options.survey)
-    except NothingToAnalyse:
-        first = f": {faults[0].text}" if faults else ""
+    except NothingToAnalyse as error:
+        first = "".join(f": {fault.text}" for fault in [*faults, *error.faults][:1])
         raise InputError(f"the trace files hold no event that can be read{first}") from None
     if options.analysis.message is not None and not len(found.tables["story"]):
         raise InputError(f"no message {options.analysis.message} in the trace; `dep2p trace cat -k publish` lists ids")
     found.tables["suspects"] = suspects(found)
     figures = summary(found)
-    figures["input"]["files_left_out"] += sum(fault.is_lost for fault in faults)
+    faults = [*faults, *found.file_errors]
+    figures["input"]["files_left_out"] += len({fault.path for fault in faults if fault.is_lost})
     listed = findings(found, figures) + of_files(faults)
     figures["findings"] = {level: sum(item.level == level for item in listed) for level in ("bad", "look", "note")}
     return TraceReport(found, figures, listed, options.title)
@@ -173,7 +174,7 @@ def of_files(items: Sequence[FileError]) -> list[Finding]:
     result: list[Finding] = []
     for kind in dict.fromkeys(item.kind for item in items):
         of_kind = [item for item in items if item.kind == kind]
-        result += [Finding("note", kind, item.text, str(item.path)) for item in of_kind[:_ERRORS]]
+        result += [Finding("note", kind, item.text, item.path) for item in of_kind[:_ERRORS]]
         if len(of_kind) > _ERRORS:
             result.append(Finding("note", kind, f"… and {len(of_kind) - _ERRORS:,} more such files"))
     return result

@@ -1,14 +1,17 @@
 """The options of an analysis, and its errors. The command line and ``spark-submit`` share them. Loads no library."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, Self, TypeVar
 
 from dep2p.spark_analytics.compare import FailRule, failures
 from dep2p.spark_analytics.metrics.selection import TraceSelection, parse_time
 
-ENGINES: Final = ("auto", "local", "spark")
+_Value = TypeVar("_Value")
+ROWS_MAX: Final = 2_000_000
+"""Groups of one result. Peers choose their ids and the names of topics, so an attacker can make any number of them."""
 
 
 class JobError(Exception):
@@ -28,35 +31,70 @@ class InputError(JobError):
         super().__init__(text, "D7001")
 
 
+class EngineName(StrEnum):
+    """Engines of an analysis."""
+
+    AUTO = "auto"
+    LOCAL = "local"
+    SPARK = "spark"
+
+
+class RequestOption(NamedTuple):
+    """How a field of a request shows on a command line: its help, the name of its value, a short flag, a minimum."""
+
+    text: str
+    metavar: str | None
+    short: str | None
+    lowest: int | None
+
+    def flags(self, name: str) -> list[str]:
+        """Return the flags of the field with this name."""
+        return ["--" + name.replace("_", "-"), *filter(None, [self.short])]
+
+
+def _option(
+    default: _Value, text: str, metavar: str | None = None, *, short: str | None = None, lowest: int | None = None
+) -> _Value:
+    return field(default=default, metadata={"option": RequestOption(text, metavar, short, lowest)})
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnalysisRequest:
     """The options of ``dep2p trace analyze`` under their names there. Raises `JobError` when they contradict."""
 
     places: Sequence[str]
-    out: Path = Path("report")
-    engine: str = "auto"
-    master: str | None = None
-    remote: str | None = None
-    memory: str | None = None
-    conf: Sequence[str] = ()
-    verbose: bool = False
-    silver: str | None = None
-    settle: float = 3.0
-    message: str | None = None
-    no_clocks: bool = False
-    topic: Sequence[str] = ()
-    node: Sequence[str] = ()
-    peer: Sequence[str] = ()
-    since: str | None = None
-    until: str | None = None
-    title: str | None = None
-    csv: bool = False
-    fail_on: Sequence[str] = ()
-    follow: bool = False
-    once: bool = False
-    every: float = 30.0
-    files_per_batch: int = 200
-    rows_max: int = 2_000_000
+    out: Path = _option(Path("report"), "Where the report goes.", "DIR", short="-o")  # noqa: RUF009  a field
+    topic: Sequence[str] = _option((), "Only this topic (again for more).", "NAME")
+    node: Sequence[str] = _option((), "Only events at this node; a part of its id will do.", "ID")
+    peer: Sequence[str] = _option((), "Only events that name this peer.", "ID")
+    since: str | None = _option(None, "From 2026-01-31T12:00 (UTC), second 90, or -60 before the end.", "TIME")
+    until: str | None = _option(None, "Up to this time.", "TIME")
+    fail_on: Sequence[str] = _option((), "Exit 1 when it holds: 'latency_p99_ms>200' (again for more).", "RULE")
+    csv: bool = _option(False, "Write the tables as CSV, too.")
+    engine: EngineName = _option(  # noqa: RUF009  a field
+        EngineName.AUTO, "local needs no JVM; auto takes it up to 256 MB of files, then spark."
+    )
+    master: str | None = _option(None, "Spark's master: local[2], spark://host:7077, …")
+    remote: str | None = _option(None, "A Spark Connect server (sc://…) instead.", "URL")
+    memory: str | None = _option(None, "Heap of the JVM started here (4g).", "SIZE")
+    settle: float = _option(3.0, "Seconds a node must stay subscribed to count for a message.", lowest=0)
+    message: str | None = _option(None, "The message (base64) whose tree is drawn.", "ID")
+    title: str | None = _option(None, "The title of the report.")
+    silver: str | None = _option(None, "Keep the compacted tables here (on a cluster: shared).", "PLACE")
+    conf: Sequence[str] = _option((), "A setting of Spark's (again for more): jars, executors.", "KEY=VALUE")
+    no_clocks: bool = _option(False, "Do not correct clocks.")
+    follow: bool = _option(False, "Go on while the directories grow; Ctrl-C ends, a restart goes on.", short="-f")
+    once: bool = _option(False, "With --follow: take what is new, then end.")
+    every: float = _option(30.0, "With --follow: seconds between reports.", lowest=1)
+    files_per_batch: int = _option(200, "With --follow: files that are committed together.", lowest=1)
+    rows_max: int = _option(ROWS_MAX, "Rows of a table that the report holds in memory; it names longer ones.")
+    verbose: bool = _option(False, "Show Spark's own log.")
+
+    @classmethod
+    def parsed(cls, **given: object) -> Self:
+        """Make a request of the values that a parser of these fields found; None stands for the default."""
+        make: Callable[..., Self] = cls
+        return make(**{name: value for name, value in given.items() if value is not None})
 
     def __post_init__(self) -> None:
         settings = self.spark_settings()
@@ -79,7 +117,7 @@ class AnalysisRequest:
                 "--conf spark.executor.memory=4g",
             ),
             ("spark.master" in settings, "--conf spark.master would say what --master says", "--master URL"),
-            (self.engine not in ENGINES, f"no engine {self.engine}", "--engine " + "|".join(ENGINES)),
+            (self.engine not in list(EngineName), f"no engine {self.engine}", "--engine " + "|".join(EngineName)),
             (
                 self.engine == "local" and self.needs_spark(),
                 f"{self.needs_spark()} needs Spark, not --engine local",

@@ -55,7 +55,8 @@ import os; os._exit(0)
 
 async def spark(run: Run) -> list[Result]:
     """The results; DEP2P_BENCH_EVENTS says another number of events, DEP2P_BENCH_FLAT_EVENTS other sizes
-    (``1000000,50000000``) for ``spark/flat``. Raises WorkerError.
+    (``1000000,50000000``) for ``spark/flat``, DEP2P_BENCH_TRACES a directory that keeps the traces for the next
+    run. Raises WorkerError.
     """
     missing = [name for name in ("pyspark", "duckdb") if find_spec(name) is None]
     if missing:
@@ -70,6 +71,7 @@ async def spark(run: Run) -> list[Result]:
 def _measure(run: Run, scratch: Path, events: int, sizes: Sequence[int]) -> list[Result]:
     from dep2p.spark_analytics.engines.local import LocalEngine
     from dep2p.spark_analytics.engines.spark import SparkEngine
+    from dep2p.spark_analytics.job import is_small
     from dep2p.spark_analytics.runtime.session import SparkOptions, close_session, open_session
 
     os.environ["POLARS_MAX_THREADS"] = "2"
@@ -78,50 +80,56 @@ def _measure(run: Run, scratch: Path, events: int, sizes: Sequence[int]) -> list
     # Spark compiles well what is to run often, as `dep2p trace analyze --follow` does; the short run compiles quickly.
     session = open_session(SparkOptions(master="local[2]", memory=memory, quick=not full))
     trace = _Trace.made(SparkEngine(session), scratch / "trace", events)
-    for _ in range(2 if full else 1):
-        trace.ours()
-    trace.theirs()
+    found = trace.ours()
+    agree(found, expected := trace.theirs())
     warm = _rounds(run, trace.ours, trace.theirs, 3 if full else 1)
-    agree(trace.ours(), trace.theirs())
     results = [_result("spark/warm", PEER, *warm, events=trace.events)]
     local = replace(trace, engine=LocalEngine())
-    agree(local.ours(), trace.theirs())
+    agree(local.ours(), expected)
+    expected.close()
     here = [_timed(run, "dep2p, local", local.ours) for _ in warm[0]]
-    results.append(_result("spark/warm/local", PEER, here, warm[1], events=trace.events))
+    counts = {"events": trace.events, "is_default": int(is_small([str(trace.raw)]))}
+    results.append(_result("spark/warm/local", PEER, here, warm[1], **counts))
     if find_spec("polars") is None:
         _say("spark/warm/polars is left out: polars is not installed (make spark)")
     else:
-        agree(trace.ours(), registered(trace.by_polars()), "Polars")
+        agree(found, registered(trace.by_polars()), "Polars")
         others = [_timed(run, "polars", trace.by_polars) for _ in warm[0]]
-        results.append(_result("spark/warm/polars", "Polars, the same tables", warm[0], others, events=trace.events))
+        for name, samples in (("spark/warm/polars", warm[0]), ("spark/warm/local/polars", here)):
+            results.append(_result(name, "Polars, the same tables", samples, others, events=trace.events))
     if sizes:
         flat = [_flat(trace, warm[0][-1], warm[1][-1])]
         for size in sizes:
             other = _Trace.made(SparkEngine(session), scratch / "other", size)
-            other.ours()
-            other.theirs()
-            (ours,), (theirs,) = _rounds(run, other.ours, other.theirs, 1)
             agree(other.ours(), other.theirs())
+            (ours,), (theirs,) = _rounds(run, other.ours, other.theirs, 1)
             flat.append(_flat(other, ours, theirs))
             shutil.rmtree(scratch / "other")
         results += with_marginal(flat)
     close_session(session)
 
     reported = [*("-m", "dep2p.spark_analytics", str(trace.raw), "--out", str(scratch / "report"))]
-    cold_local = [_run([*reported, "--engine", "local"])[1] for _ in range(2 if full else 1)]
+    command = ["-m", "dep2p", "trace", "analyze", *reported[2:], "--engine", "local"]
+    cold_local: list[Sample] = []
     reported += ["--master", "local[2]", "--memory", memory]
     read = ["-m", "bench.spark.peers", "duckdb-raw", str(trace.raw), str(trace.bucket_us), str(trace.fine_us)]
     cold: tuple[list[Sample], list[Sample]] = ([], [])
     for _ in range(2 if full else 1):
-        for side, samples, arguments in (("dep2p", cold[0], reported), ("peer", cold[1], read)):
+        for side, samples, arguments in (
+            ("dep2p, local", cold_local, command),
+            ("dep2p", cold[0], reported),
+            ("peer", cold[1], read),
+        ):
             machine_s = machine_cpu_s()
             samples.append(_run(arguments)[1])
             seconds, cpu_s = samples[-1].value / 1000, (samples[-1].cpu_us or 0.0) / 1e6
             run.load.add(seconds, machine_cpu_s() - machine_s, cpu_s)
             _say(f"{side}, cold: {seconds:.2f} s, {cpu_s:.2f} s of CPU time")
     results.append(_result("spark/cold", PEER + ", from raw", *cold, events=trace.events))
-    results.append(_result("spark/cold/local", PEER + ", from raw", cold_local, cold[1], events=trace.events))
-    return results + _sessions(scratch, 5 if full else 1, archive=full)
+    results.append(_result("spark/cold/local", PEER + ", from raw", cold_local, cold[1], **counts))
+    # A session does not depend on the size, so a run of a chosen size measures it only once.
+    in_depth = full and "DEP2P_BENCH_EVENTS" not in os.environ
+    return results + _sessions(scratch, 5 if in_depth else 1, archive=in_depth)
 
 
 def _sessions(scratch: Path, rounds: int, *, archive: bool) -> list[Result]:
@@ -161,18 +169,18 @@ class _Trace:
     @staticmethod
     def made(engine: Any, place: Path, events: int) -> "_Trace":
         """Write and compact a trace; the first report of ours is made, too."""
-        from bench.spark.synthetic_trace import write_trace
+        from bench.spark.synthetic_trace import kept_trace
         from dep2p.spark_analytics.metrics.analysis import analyse
 
         begun = time.perf_counter()
-        written = write_trace(place / "raw", events)
-        _say(f"{written:,} events written in {time.perf_counter() - begun:.0f} s")
+        raw, written = kept_trace(Path(os.environ.get("DEP2P_BENCH_TRACES", place)).resolve(), events)
+        _say(f"{written:,} events ready in {time.perf_counter() - begun:.0f} s")
         begun, used = time.perf_counter(), family_cpu_s()
-        engine.compact([str(place / "raw")], str(place / "silver"))
+        engine.compact([str(raw)], str(place / "silver"))
         _say(f"silver in {time.perf_counter() - begun:.1f} s, {family_cpu_s() - used:.1f} s of CPU time")
         found = analyse(engine, str(place / "silver"))
         fine = min(5_000_000, max(1_000_000, (found.last_t - found.first_t) // 720))
-        return _Trace(engine, place / "raw", str(place / "silver"), written, found.bucket_us, fine)
+        return _Trace(engine, raw, str(place / "silver"), written, found.bucket_us, fine)
 
     def ours(self) -> Any:
         """The report by our engine, its tables in memory."""

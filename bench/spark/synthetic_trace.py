@@ -62,6 +62,14 @@ def write_trace(directory: Path, events: int, seed: int = 1) -> int:
         return files.finish(lines)
 
 
+def kept_trace(directory: Path, events: int) -> tuple[Path, int]:
+    """Return the place below ``directory`` and the events of a trace of this size; write it unless it is there."""
+    raw, count = directory / str(events) / "raw", directory / str(events) / "events"
+    if not count.exists():
+        count.write_text(str(write_trace(raw, events)))
+    return raw, int(count.read_text())
+
+
 def _spread(rng: Any, messages: int, edges: Any, delay: Any, publisher: Any) -> tuple[Any, Any]:
     """When each node has each message, and when each edge brought it, in µs after the publish; inf for never."""
     sources, targets = edges[:, 0], edges[:, 1]

@@ -8,7 +8,6 @@ Everything is on loopback. ``DIR`` gets the traces and the report, and must be n
 """
 
 import argparse
-import json
 import os
 import random
 import signal
@@ -21,8 +20,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+import msgspec
 import trio
 
 from dep2p.client import Client, Lagged
@@ -345,37 +345,55 @@ async def _bounded(work: Callable[[], Awaitable[object]]) -> None:
 # What the report says -------------------------------------------------------------------------------------------------
 
 
-def wrong(scene: Scene, findings: list[dict[str, Any]]) -> list[str]:
+class ReportedEvidence(msgspec.Struct):
+    """The part of a finding's evidence that this check reads."""
+
+    silent_s: float = 0.0
+    peers: tuple[str, ...] = ()
+
+
+class ReportedFinding(msgspec.Struct):
+    """An item of ``findings.json``."""
+
+    level: str
+    kind: str
+    text: str
+    subject: str
+    at_us: int | None
+    evidence: ReportedEvidence
+
+
+def wrong(scene: Scene, findings: list[ReportedFinding]) -> list[str]:
     """Findings that are wrong, and faults without a finding; empty when all is right."""
     found: list[str] = []
-    silent = [item for item in findings if item["kind"] == "silent"]
-    killed = [item for item in findings if item["kind"] == "killed"]
-    found += [f"said of a node that went on: {item['text']}" for item in silent if item["subject"] != scene.stopped]
-    found += [f"said of a node that went on: {item['text']}" for item in killed if item["subject"] != scene.killed]
-    mine = [item for item in silent if item["subject"] == scene.stopped]
+    silent = [item for item in findings if item.kind == "silent"]
+    killed = [item for item in findings if item.kind == "killed"]
+    found += [f"said of a node that went on: {item.text}" for item in silent if item.subject != scene.stopped]
+    found += [f"said of a node that went on: {item.text}" for item in killed if item.subject != scene.killed]
+    mine = [item for item in silent if item.subject == scene.stopped]
     if len(mine) != 1:
         found.append(f"the stopped node {scene.stopped} has {len(mine)} findings of silence instead of one")
     for item in mine:
-        begun_s = (scene.stop_us - item["at_us"]) / 1e6
-        ended_s = item["at_us"] / 1e6 + item["evidence"]["silent_s"] - scene.continue_us / 1e6
+        begun_s = (scene.stop_us - (item.at_us or 0)) / 1e6
+        ended_s = (item.at_us or 0) / 1e6 + item.evidence.silent_s - scene.continue_us / 1e6
         if not -0.1 <= begun_s <= _SLACK_S or not -0.1 <= ended_s <= _LATE_S:
             found.append(f"silence began {begun_s:.1f} s before SIGSTOP, ended {ended_s:.1f} s after SIGCONT")
-    mine = [item for item in killed if item["subject"] == scene.killed]
+    mine = [item for item in killed if item.subject == scene.killed]
     if len(mine) != 1:
         found.append(f"the killed node {scene.killed} has {len(mine)} findings of its end instead of one")
     for item in mine:
-        before_s = (scene.kill_us - item["at_us"]) / 1e6
+        before_s = (scene.kill_us - (item.at_us or 0)) / 1e6
         if not -0.1 <= before_s <= _SLACK_S:
             found.append(f"the last event was {before_s:.1f} s before the kill")
     return found + _wrongly_named(scene, findings)
 
 
-def _wrongly_named(scene: Scene, findings: list[dict[str, Any]]) -> list[str]:
+def _wrongly_named(scene: Scene, findings: list[ReportedFinding]) -> list[str]:
     named = {
-        (node, item["kind"]): item["text"]
+        (node, item.kind): item.text
         for item in findings
-        if item.get("level") != "note"
-        for node in (item["subject"], *item["evidence"].get("peers", ()))
+        if item.level != "note"
+        for node in (item.subject, *item.evidence.peers)
     }
     healthy = {node for node, fault in scene.faults.items() if not fault} - {scene.stopped, scene.killed}
     missed = [
@@ -408,11 +426,11 @@ def main(arguments: list[str]) -> int:
         [*_DEP2P, "trace", "analyze", str(traces), "--out", str(report), "--title", f"{given.nodes} daemons, live"],
         check=True,
     )
-    findings = json.loads((report / "findings.json").read_text())
+    findings = msgspec.json.decode((report / "findings.json").read_bytes(), type=list[ReportedFinding])
     faults = wrong(scene, findings)
     for item in findings:
-        if item["kind"] in ("silent", "killed", *_FAULTS.values()):
-            print(item["text"])
+        if item.kind in ("silent", "killed", *_FAULTS.values()):
+            print(item.text)
     for fault in faults:
         print(f"wrong: {fault}", file=sys.stderr)
     if not faults:

@@ -35,7 +35,7 @@ class LocalEngine:
 
     name: str = "local"
 
-    def __init__(self, *, split_bytes: int = 4 << 20, partitions: int = 1) -> None:
+    def __init__(self, *, split_bytes: int = 12 << 20, partitions: int = 1) -> None:
         self._split_bytes = split_bytes
         self._partitions = partitions
 
@@ -65,7 +65,9 @@ class LocalEngine:
         for path in given:
             with contextlib.suppress(OSError):  # the task names a file that it cannot read
                 sizes[path] = path.stat().st_size
-        split_bytes = min(self._split_bytes, max(_SHARED_BYTES_MIN, sum(sizes.values()) / _threads()))
+        total_bytes = sum(sizes.values())
+        rounds = total_bytes // (self._split_bytes * _threads()) + 1  # each thread gets as many tasks
+        split_bytes = min(self._split_bytes, max(_SHARED_BYTES_MIN, total_bytes / (rounds * _threads())))
         paths: list[str] = []
         size_bytes = 0
         for path in given:
@@ -83,11 +85,11 @@ class LocalEngine:
         count = max(work.partitions, self._partitions, min(len(splits), _threads()))
         partitions: list[list[tuple[str, pa.Table]]] = [[] for _ in range(count)]
 
-        def map_split(files: dict[str, object]) -> None:
-            for partition, name, table in work.map(files, count):
+        def map_split(number: int) -> None:
+            for partition, name, table in work.map(splits[number], number, count):
                 partitions[partition].append((name, table))
 
-        _each(map_split, splits)
+        _each(map_split, range(len(splits)))
         return merged(itertools.chain.from_iterable(_each(work.reduce, partitions)), work.rows_max)
 
     @contextlib.contextmanager
@@ -107,7 +109,7 @@ class LocalEngine:
                 number = next(numbers)
                 self._compact(batch, stream.batch_place(number))
                 (commits / ".new").write_bytes(b"\0".join(map(bytes, batch)))
-                for path in (*silver_files([stream.batch_place(number)]), str(commits / ".new")):
+                for path in (*Path(stream.batch_place(number)).glob("*/*"), commits / ".new"):
                     with open(path, "rb") as file:
                         os.fsync(file.fileno())
                 os.replace(commits / ".new", commits / str(number))

@@ -1,6 +1,7 @@
 """The engine on Spark: its tasks run the kernels, and its shuffle carries their tables."""
 
 import contextlib
+import math
 import os
 import shutil
 from collections.abc import Generator, Sequence
@@ -20,10 +21,10 @@ from dep2p.spark_analytics.ingest.decode import decoder, local_path
 from dep2p.spark_analytics.ingest.silver import GLOB, is_local, layout, pattern_of, place_url, silver_ddl, silver_files
 from dep2p.spark_analytics.kernels.exchange import DDL, map_stage, reduce_stage, unpacked
 from dep2p.spark_analytics.kernels.partials import Tables, merged
-from dep2p.spark_analytics.kernels.stages import SilverPass, splits_of
+from dep2p.spark_analytics.kernels.stages import FAN_IN, SilverPass, splits_of
 
 MERGED_HERE_MAX: Final = 8
-"""Tasks whose partial results the driver merges itself. The results of more are merged by workers first."""
+"""Tasks whose partial results the driver merges itself. Workers merge the results of more, in a tree."""
 
 
 class SparkEngine:
@@ -58,13 +59,17 @@ class SparkEngine:
             given = self.session.range(0, len(splits), 1, tasks)
         else:
             tasks = len(splits)
-            given = self._files(silver).select("path", "content").repartition(tasks, F.substring_index("path", "/", -1))
+            name = F.substring_index("path", "/", -1)
+            number = F.when(name == os.path.basename(paths[0]), 0).otherwise(1 + F.crc32(name) % tasks)
+            given = self._files(silver).select(number.alias("id"), "path", "content").repartition(tasks, name)
         rows = given.mapInArrow(map_stage(work, partitions, splits if local else None), DDL)
         if work.reducer is not None:
             tasks = partitions
             rows = rows.repartitionById(partitions, "partition").mapInArrow(reduce_stage(work), DDL)
-        if (tasks if work.reducer else len(splits)) > MERGED_HERE_MAX:
-            rows = rows.repartition(slots, "name").mapInArrow(reduce_stage(work), DDL)
+        while tasks > MERGED_HERE_MAX:
+            tasks = math.ceil(tasks / FAN_IN)
+            rows = rows.withColumn("partition", F.spark_partition_id() % tasks)
+            rows = rows.repartitionById(tasks, "partition").mapInArrow(reduce_stage(work), DDL)
         return merged(unpacked(rows.toArrow().to_batches()), work.rows_max)
 
     @contextlib.contextmanager

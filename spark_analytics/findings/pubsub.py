@@ -1,5 +1,6 @@
 """Findings about nodes, meshes and deliveries."""
 
+import itertools
 from typing import Final
 
 import pandas as pd
@@ -31,8 +32,8 @@ def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
 def _runs(found: Analysis) -> list[Finding]:
     result: list[Finding] = []
     runs = found.tables["runs"].sort_values(["node", "first_t"])
-    for node, rows in runs.groupby("node", sort=False):
-        times = list(rows[["first_t", "last_t", "stopped"]].itertuples(index=False, name=None))
+    for node, rows in itertools.groupby(runs.itertuples(), lambda row: row.node):
+        times = [(row.first_t, row.last_t, row.stopped) for row in rows]
         for number, (_, last_t, stopped) in enumerate(times):
             later = times[number + 1][0] if number + 1 < len(times) else None
             if not found.selects(node, last_t, found.last_t if later is None else later):

@@ -14,10 +14,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from dep2p.spark_analytics.ingest.decode import Layout, batches_of, filled
+from dep2p.spark_analytics.kernels.stages import SilverSplit, survey_path
+from dep2p.spark_analytics.kernels.survey import write_survey
 
 GROUP_ROWS = 1 << 17
 """Events in a row group of a Parquet file; a worker holds so many of each part."""
-WRITTEN_DDL = "file STRING, events BIGINT"
+WRITTEN_DDL = "file STRING"
 
 
 def writer(layout: Layout, scratch: str) -> Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
@@ -31,7 +33,6 @@ def writer(layout: Layout, scratch: str) -> Callable[[Iterator[pa.RecordBatch]],
         name = f"{uuid.uuid4().hex}.parquet"
         held: dict[str, list[pa.RecordBatch]] = {}
         opened: dict[str, pq.ParquetWriter] = {}
-        written: dict[str, int] = {}
 
         def flush(part: str) -> None:
             tables = [pa.Table.from_batches([batch]) for batch in held.pop(part)]
@@ -44,11 +45,12 @@ def writer(layout: Layout, scratch: str) -> Callable[[Iterator[pa.RecordBatch]],
                     schema,
                     compression="zstd",
                     use_dictionary=repeated,
+                    column_encoding=dict.fromkeys(("seq", "t"), "DELTA_BINARY_PACKED"),
+                    write_batch_size=1 << 14,
                     write_statistics=["t", "k", "node_id"],
                     store_schema=False,  # so that dictionaries are plain texts to those who read the file
                 )
             opened[part].write_table(filled(table, schema))
-            written[part] = written.get(part, 0) + table.num_rows
 
         for part, batch in batches_of(files, layout):
             held.setdefault(part, []).append(batch)
@@ -58,10 +60,13 @@ def writer(layout: Layout, scratch: str) -> Callable[[Iterator[pa.RecordBatch]],
             flush(part)
         for file in opened.values():
             file.close()
-        names = [f"part={part}/{name}" for part in written]
-        yield pa.RecordBatch.from_pydict(
-            {"file": pa.array(names, pa.string()), "events": pa.array(written.values(), pa.int64())}
-        )
+        names = [f"part={part}/{name}" for part in opened]
+        if names:
+            split = SilverSplit({part: f"{scratch}/part={part}/{name}" for part in opened}, schema)
+            names.append(survey_path(names[0]))
+            Path(scratch, names[-1]).parent.mkdir(exist_ok=True)
+            write_survey(split, os.path.join(scratch, names[-1]))
+        yield pa.RecordBatch.from_pydict({"file": pa.array(names, pa.string())})
 
     return write
 
@@ -99,7 +104,7 @@ def put_in_place(scratch: str, place: str, written: set[str]) -> list[str]:
         shutil.rmtree(scratch, ignore_errors=True)
         raise FileExistsError(foreign)
     found: list[str] = []
-    for path in Path(scratch).glob("part=*/*"):
+    for path in Path(scratch).glob("*/*"):
         name = f"{path.parent.name}/{path.name}"
         if name in written:
             found.append(name)
@@ -127,7 +132,7 @@ def foreign_of(place: str, names: list[str]) -> str:
     return f"{place} holds what is no silver ({shown}), which would be lost: give another place" if names else ""
 
 
-_OWN = re.compile(r"part=\w+|\.?_SUCCESS(\.crc)?")
+_OWN = re.compile(r"part=\w+|_survey|\.?_SUCCESS(\.crc)?")
 
 
 def hidden(place: str) -> str:

@@ -3,11 +3,13 @@
 This file imports of dep2p only what travels to workers by value with it: they need pyarrow and numpy.
 """
 
+import contextlib
 import io
+import itertools
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -15,15 +17,18 @@ import pyarrow.compute as pc
 import pyarrow.json as pj
 
 from dep2p.spark_analytics.ingest.keys import KnownKeys, keys_of
-from dep2p.spark_analytics.ingest.screen import FileScreen
+from dep2p.spark_analytics.ingest.screen import BlockScreen, FileScreen, one_array
 
-BLOCK_BYTES = 4 << 20
-"""Bytes of JSON that are decoded at once, about: some 16,000 events."""
+BLOCK_BYTES = 8 << 20
+"""Bytes of JSON that are decoded at once, about: some 32,000 events."""
 LINE_BYTES_MAX = 64 << 20
 """Bytes of a line; a longer one is cut, and counts as a line that is not JSON."""
-UNREADABLE = "cannot be read:"
-"""The beginning of the reason in a row that stands for a file."""
-_READ_BYTES = 1 << 20
+FILE_FAULT = "file: "
+"""In a row that stands for a fault of a file, the reason is this and the fault's kind; ``_corrupt`` has the words."""
+_READ_BYTES = 1 << 18
+_GATHERED_BYTES = 2 << 20
+"""Small files are decoded together up to so many bytes: a block costs as much as 2,000 events, however small."""
+_PEEKED_LINES = 50
 _SHOWN = 1_000
 _MAGIC = b"\x28\xb5\x2f\xfd"
 _SKIPPABLE = b"\x2a\x4d\x18"
@@ -36,6 +41,7 @@ class Layout:
     """The fields to decode, and their order in silver. Fields are Arrow's.
 
     - ``fields``: of all parts, as they are in the files. ``order``: the columns that are made of them.
+      ``known``: the names of all fields of events.
     - ``nested``: part → the fields only it has, which go into a struct ``of_<part>``. Of ``counted`` ones only the
       length of the list is kept, of ``hashed`` ones the keys; ``summed``: field → what is summed over its structs.
       ``gathered``: a further column → (field, the list in its structs), whose keys it holds.
@@ -44,6 +50,7 @@ class Layout:
     """
 
     fields: Sequence[pa.Field]
+    known: frozenset[str]
     order: Sequence[str]
     nested: Mapping[str, Sequence[pa.Field]]
     counted: frozenset[str]
@@ -99,9 +106,11 @@ def filled(table: pa.Table, schema: pa.Schema) -> pa.Table:
 def batches_of(files: Iterator[pa.RecordBatch], layout: Layout) -> Iterator[tuple[str, pa.RecordBatch]]:
     """(part, batch of its events) of rows (path[, content]) of files, whose bytes are in ``content`` or are read here.
 
-    A batch lacks the columns that are null; texts that repeat are dictionaries. A file that cannot be read is one row
-    of the part ``bad``, with the ``reason``.
+    A batch lacks the columns that are null; texts that repeat are dictionaries. Each fault of a file is one row of
+    the part ``bad``.
     """
+    # After it has freed so much at once, glibc keeps the memory of a block for the next instead of mapping it anew.
+    np.empty(30 << 20, dtype=np.uint8)
     blocks = Blocks(layout)
     for batch in files:
         held = batch.schema.get_field_index("content") >= 0
@@ -116,7 +125,8 @@ def batches_of(files: Iterator[pa.RecordBatch], layout: Layout) -> Iterator[tupl
                     with open(path, "rb") as file:
                         yield from blocks.of_file(file, path)
             except OSError as error:
-                yield blocks.unreadable(path, str(error.strerror or error))
+                yield blocks.fault(path, "unreadable", f"cannot be read: {error.strerror or error}")
+    yield from blocks.flush()
 
 
 def local_path(path: str) -> str:
@@ -141,34 +151,39 @@ def _is_int64(text: str) -> bool:
 # Bytes → lines --------------------------------------------------------------------------------------------------------
 
 
-def frames(file: BinaryIO) -> Iterator[tuple[int, int]]:
-    """(start, end) of the whole zstd frames (RFC 8878) up to the first bytes that are none; skippable ones left out."""
+def frames(file: BinaryIO, faults: dict[str, str]) -> Iterator[tuple[int, int]]:
+    """(start, end) of the whole zstd frames (RFC 8878), without skippable ones. Notes other bytes in ``faults``."""
     size = file.seek(0, io.SEEK_END)
-    at = 0
+    at = whole = 0
     while at < size:
         file.seek(at)
-        head = file.read(18)
-        if len(head) >= 8 and head[1:4] == _SKIPPABLE and head[0] >> 4 == 5:
-            at += 8 + int.from_bytes(head[4:8], "little")
-            continue
-        if head[:4] != _MAGIC or len(head) < 5:
+        head = file.read(8)
+        is_skippable = len(head) == 8 and head[1:4] == _SKIPPABLE and head[0] >> 4 == 5
+        end = at + 8 + int.from_bytes(head[4:], "little") if is_skippable else _frame_end(file, at, head)
+        if end is None or end > size:
+            faults["cut"] = f"is cut: its last {size - at:,} bytes are no whole frame; {whole} are"
             return
-        start, flags = at, head[4]
-        single = flags >> 5 & 1
-        at += 5 + (1 - single) + (0, 1, 2, 4)[flags & 3] + (single, 2, 4, 8)[flags >> 6]
-        last = False
-        while not last:
-            file.seek(at)
-            block = file.read(3)
-            header = int.from_bytes(block, "little")
-            last, kind = bool(header & 1), header >> 1 & 3
-            if len(block) < 3 or kind == 3:
-                return
-            at += 3 + (1 if kind == 1 else header >> 3)
-        at += 4 if flags >> 2 & 1 else 0
-        if at > size:
-            return
-        yield start, at
+        if not is_skippable:
+            yield at, end
+        at, whole = end, whole + 1
+
+
+def _frame_end(file: BinaryIO, at: int, head: bytes) -> int | None:
+    if head[:4] != _MAGIC or len(head) < 5:
+        return None
+    flags = head[4]
+    single = flags >> 5 & 1
+    at += 5 + (1 - single) + (0, 1, 2, 4)[flags & 3] + (single, 2, 4, 8)[flags >> 6]
+    last = False
+    while not last:
+        file.seek(at)
+        block = file.read(3)
+        header = int.from_bytes(block, "little")
+        last, kind = bool(header & 1), header >> 1 & 3
+        if len(block) < 3 or kind == 3:
+            return None
+        at += 3 + (1 if kind == 1 else header >> 3)
+    return at + (4 if flags >> 2 & 1 else 0)
 
 
 class _Range(io.RawIOBase):
@@ -189,14 +204,16 @@ class _Range(io.RawIOBase):
         return data
 
 
-def lines(file: BinaryIO, block_bytes: int = BLOCK_BYTES, line_bytes_max: int = LINE_BYTES_MAX) -> Iterator[bytes]:
+def lines(
+    file: BinaryIO, faults: dict[str, str], block_bytes: int = BLOCK_BYTES, line_bytes_max: int = LINE_BYTES_MAX
+) -> Iterator[bytes]:
     """Blocks of whole lines, each ending in a newline. What a damaged frame held before the damage counts.
 
-    A line may go on in the next frame, but not over a damaged one.
+    A line may go on in the next frame, but not over a damaged one. ``faults`` gets the words for each kind of damage.
     """
     held: list[bytes] = []
     held_bytes = 0
-    for start, end in frames(file):
+    for start, end in frames(file, faults):
         try:
             stream = pa.CompressedInputStream(pa.PythonFile(_Range(file, start, end), "r"), "zstd")
             while data := stream.read(_READ_BYTES):
@@ -211,7 +228,8 @@ def lines(file: BinaryIO, block_bytes: int = BLOCK_BYTES, line_bytes_max: int = 
                 if cut:
                     yield whole[:cut]
                 held, held_bytes = [whole[cut:]], len(whole) - cut
-        except OSError:  # a damaged frame: those that follow are read
+        except OSError as error:  # a damaged frame: those that follow are read
+            faults.setdefault("damaged", f"is damaged in its frame at byte {start:,}: {error}")
             if held_bytes:
                 yield b"".join([*held, b"\n"])
             held, held_bytes = [], 0
@@ -222,53 +240,78 @@ def lines(file: BinaryIO, block_bytes: int = BLOCK_BYTES, line_bytes_max: int = 
 # Lines → columns ------------------------------------------------------------------------------------------------------
 
 
+class FileLines(NamedTuple):
+    """Whole lines of one file. Without a ``screen`` they are taken as they stand there."""
+
+    text: bytes
+    path: str
+    screen: FileScreen | None = None
+
+
 class Blocks:
     """Turns blocks of lines into batches of a layout, one for each part that has events in the block."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
         self._known = KnownKeys()
+        self._held: list[FileLines] = []
+        self._held_bytes = 0
         self._fields = pa.schema([*layout.fields])
         self._nested = {part: pa.schema([*fields]) for part, fields in layout.nested.items()}
         self._all = {field.name: field.type for schema in (self._fields, *self._nested.values()) for field in schema}
         self._kinds = pa.array(sorted(layout.codes, key=lambda kind: layout.codes[kind]))
-        self._textless = pa.array([layout.codes[kind] for kind in layout.textless], pa.int8())
+        self._has_text = np.array([kind not in layout.textless for kind in (*self._kinds.to_pylist(), None)])
         self._names = sorted({*layout.parts, _BAD})
         # By the number of a kind; the last, which -1 stands for, is of unknown ones.
         self._part_of = np.array([self._names.index(part) for part in (*layout.parts, _BAD)])
 
     def of_file(self, file: BinaryIO, path: str) -> Iterator[tuple[str, pa.RecordBatch]]:
-        """Return the screened batches of a file. Raises ``OSError`` when it cannot be read."""
-        run, screen = run_of(path), FileScreen(self._layout.required)
-        for block in lines(file):
-            yield from self.of_block(block, path, run, screen)
-            if notes := screen.take_notes():
-                yield self._bad(path, run, reason=[why for why, _ in notes], _corrupt=[value for _, value in notes])
+        """Yield the screened batches of a file; its end may wait for the next file or `flush`. Raises ``OSError``."""
+        screen = FileScreen()
+        faults: dict[str, str] = {}
+        for number, block in enumerate(lines(file, faults)):
+            if not number and (names := sorted(_first_fields(block) - self._layout.known)):
+                faults["foreign-columns"] = f"has fields that no event has, which are ignored: {', '.join(names[:6])}"
+            self._held.append(FileLines(block, path, screen))
+            self._held_bytes += len(block)
+            if self._held_bytes >= _GATHERED_BYTES:
+                yield from self.flush()
+        yield from (self.fault(path, kind, words) for kind, words in faults.items())
 
-    def of_block(
-        self, block: bytes, path: str, run: int, screen: FileScreen | None = None
-    ) -> list[tuple[str, pa.RecordBatch]]:
-        """Return the batches of a block of whole lines; without a ``screen``, as they stand there."""
+    def flush(self) -> Iterator[tuple[str, pa.RecordBatch]]:
+        """Yield the batches of the lines that wait."""
+        held, self._held, self._held_bytes = self._held, [], 0
+        yield from self.of_block(held)
+        for _, path, screen in held:
+            if screen and (notes := screen.take_notes()):
+                yield self._bad(path, reason=[why for why, _ in notes], _corrupt=[value for _, value in notes])
+
+    def of_block(self, files: Sequence[FileLines]) -> list[tuple[str, pa.RecordBatch]]:
+        """Return the batches of the lines of these files."""
         try:
-            return self._of_objects(block, path, run, screen)
+            return self._of_objects(files)
         except _Unsure:
-            block, corrupt = self._cleaned(block)
-            bad = [self._bad(path, run, _corrupt=corrupt)] if corrupt else []
-            return bad + self._of_objects(block, path, run, screen)
+            if len(files) > 1:
+                return [batch for file in files for batch in self.of_block([file])]
+            text, corrupt = self._cleaned(files[0].text)
+            bad = [self._bad(files[0].path, _corrupt=corrupt)] if corrupt else []
+            return bad + self._of_objects([files[0]._replace(text=text)])
 
-    def unreadable(self, path: str, why: str) -> tuple[str, pa.RecordBatch]:
-        """Return the row that stands for a file that cannot be read."""
-        return self._bad(path, run_of(path), reason=[f"{UNREADABLE} {why}"])
+    def fault(self, path: str, kind: str, words: str) -> tuple[str, pa.RecordBatch]:
+        """Return the row that stands for a fault of a file."""
+        shown = words[:_SHOWN].encode("utf-8", "replace").decode()
+        return self._bad(path, reason=[FILE_FAULT + kind], _corrupt=[shown])
 
-    def _of_objects(
-        self, block: bytes, path: str, run: int, screen: FileScreen | None
-    ) -> list[tuple[str, pa.RecordBatch]]:
+    def _of_objects(self, files: Sequence[FileLines]) -> list[tuple[str, pa.RecordBatch]]:
         """Return the batches of a block. Raises `_Unsure` when it is not surely one JSON object a line, of which all
         known fields have their types."""
+        block = b"".join([file.text for file in files])
         if not block:
             return []
         octets = np.frombuffer(block, dtype=np.uint8)
-        ends = np.flatnonzero(octets == 10)
+        ends = np.concatenate(
+            [np.flatnonzero(octets[at : at + _READ_BYTES] == 10) + at for at in range(0, len(block), _READ_BYTES)]
+        )
         starts = np.concatenate([[0], ends + 1])
         # No line is blank, each begins an object and ends one: with as many objects as lines, each line is one.
         if not ((octets[starts[:-1]] == 123).all() and (octets[ends - 1] == 125).all()):
@@ -278,52 +321,59 @@ class Blocks:
                 block.decode()
             except UnicodeDecodeError:
                 raise _Unsure from None
-        table = _read(block, self._fields, len(ends))
+        texts = pa.Array.from_buffers(pa.large_binary(), len(ends), [None, pa.py_buffer(starts), pa.py_buffer(block)])
+        table = _read(texts, self._fields)
         codes = pc.fill_null(pc.index_in(table["kind"], self._kinds), -1).to_numpy()
         part = self._part_of[codes]
         lacking = pc.or_(pc.is_null(table["node"]), pc.is_null(table["t"])).to_numpy()
         part[lacking] = self._names.index(_BAD)
-        rows_of = {self._names[number]: np.flatnonzero(part == number) for number in np.unique(part)}
-        nested: dict[str, pa.Table] = {}
-        for name in rows_of.keys() & self._nested.keys():
-            rows = rows_of[name]
-            spans = zip(starts[rows].tolist(), starts[rows + 1].tolist(), strict=True)
-            nested[name] = _read(b"".join([block[start:end] for start, end in spans]), self._nested[name], len(rows))
+        rows_of = {self._names[number]: np.flatnonzero(part == number) for number in np.flatnonzero(np.bincount(part))}
+        nested = {
+            name: _read(texts.take(rows), self._nested[name]) for name, rows in rows_of.items() if name in self._nested
+        }
         # After all that can be unsure: the screen remembers events, and must see each block once.
         out = np.zeros(len(ends), dtype=bool)
+        edges = np.searchsorted(ends, np.cumsum([0, *(len(one.text) for one in files)]))
+        file = np.repeat(np.arange(len(files)), np.diff(edges))
+        screens = [one.screen for one in files if one.screen]
+        screen = BlockScreen(screens, file) if screens else None
         if screen is not None:
-            table, out = screen.screened(table, codes, np.flatnonzero(part != self._names.index(_BAD)))
+            table, out = screen.screened(table, codes, part != self._names.index(_BAD), self._layout.required)
+        sources = self._sources([one.path for one in files])
         columns = self._columns(table, pa.array(codes.astype(np.int8)))
         batches: list[tuple[str, pa.RecordBatch]] = []
         for name, rows in rows_of.items():
-            taken = columns if len(rows) == len(ends) else columns.take(pa.array(rows))
-            mine = dict(zip(taken.schema.names, taken.columns, strict=True))
+            places = pa.array(rows)
+            mine = {
+                field: values[: len(rows)] if values.null_count == len(values) else values.take(places)
+                for field, values in columns.items()
+            }
             if name != _BAD:
                 del mine["kind"]
             if name in nested:
-                mine[f"of_{name}"] = self._struct(name, nested[name], screen)
-            batch = self._batch(mine, path, run, len(rows))
+                mine[f"of_{name}"] = self._struct(name, nested[name], screen, rows)
+            batch = _batch(mine, sources, file[rows])
             batches.append((name, batch.filter(~out[rows]) if out.any() else batch))
         return [(name, batch) for name, batch in batches if len(batch)]
 
-    def _columns(self, table: pa.Table, k: pa.Array) -> pa.RecordBatch:
+    def _columns(self, table: pa.Table, k: pa.Array) -> dict[str, pa.Array]:
         """Return the columns that silver has of all events; ``kind`` is null for known kinds."""
-        made = {name: table[name].combine_chunks() for name in table.column_names}
+        made = {name: one_array(table[name]) for name in table.column_names}
         for name in _KEYED:
             encoded = made[name].dictionary_encode()
             made[name] = encoded
             made[f"{name}_id"] = self._known.of(encoded.dictionary).take(encoded.indices)
         made["msg_id"] = keys_of(made["msg"])
-        made["msg"] = pc.if_else(pc.is_in(k, self._textless), None, made["msg"])
-        made["kind"] = pc.if_else(pc.equal(k, -1), made["kind"], None)
+        made["msg"] = _only(made["msg"], self._has_text[k.to_numpy()])
+        made["kind"] = _only(made["kind"], k.to_numpy() < 0)
         made["v"] = pc.fill_null(made["v"], 0)
         made["k"] = k
-        return pa.RecordBatch.from_pydict(made)
+        return made
 
-    def _struct(self, part: str, table: pa.Table, screen: FileScreen | None) -> pa.StructArray:
+    def _struct(self, part: str, table: pa.Table, screen: BlockScreen | None, rows: np.ndarray) -> pa.StructArray:
         values = []
         for field in self._layout.nested[part]:
-            value = table[field.name].combine_chunks()
+            value = one_array(table[field.name])
             if field.name in self._layout.counted:
                 value = pc.fill_null(pc.list_value_length(value), 0)
             elif field.name in self._layout.summed:
@@ -331,26 +381,24 @@ class Blocks:
             elif field.name in self._layout.hashed:
                 mask = value.is_null() if value.null_count else None
                 value = pa.ListArray.from_arrays(value.offsets, keys_of(value.values), mask=mask)
-            values.append(value if screen is None else screen.in_range(field.name, value))
+            values.append(value if screen is None else screen.in_range(field.name, value, rows))
         values += [
-            _gathered(table[field].combine_chunks(), inner)
+            _gathered(one_array(table[field]), inner)
             for field, inner in self._layout.gathered.values()
             if field in table.column_names
         ]
         return pa.StructArray.from_arrays(values, fields=list(self._layout.struct(part)))
 
-    def _bad(self, path: str, run: int, **columns: list[str]) -> tuple[str, pa.RecordBatch]:
+    def _bad(self, path: str, **columns: list[str]) -> tuple[str, pa.RecordBatch]:
         count = len(next(iter(columns.values())))
         made = {name: pa.array(values, pa.string()) for name, values in columns.items()}
         made |= {"k": pa.array([-1] * count, pa.int8()), "v": pa.array([0] * count, pa.int64())}
-        return _BAD, self._batch(made, path, run, count)
+        return _BAD, _batch(made, self._sources([path]), np.zeros(count, dtype=np.int64))
 
-    def _batch(self, columns: dict[str, pa.Array], path: str, run: int, count: int) -> pa.RecordBatch:
-        source = pa.array([path])
-        columns["source"] = pa.DictionaryArray.from_arrays(pa.array(np.zeros(count, dtype=np.int32)), source)
-        columns["source_id"] = pa.array(np.full(count, self._known.of(source)[0].as_py(), dtype=np.int64))
-        columns["run"] = pa.array(np.full(count, run, dtype=np.int64))
-        return pa.RecordBatch.from_pydict(columns)
+    def _sources(self, paths: list[str]) -> dict[str, pa.Array]:
+        """Return the columns that name a file, with a row for each path."""
+        texts, runs = pa.array(paths), pa.array(map(run_of, paths), pa.int64())
+        return {"source": texts.dictionary_encode(), "source_id": self._known.of(texts), "run": runs}
 
     def _cleaned(self, block: bytes) -> tuple[bytes, list[str]]:
         """Return the lines that are objects, with known fields of the right types only; and those that are not."""
@@ -370,23 +418,43 @@ class Blocks:
         return "".join(line + "\n" for line in good).encode(), corrupt
 
 
+def _batch(columns: dict[str, pa.Array], sources: dict[str, pa.Array], file: np.ndarray) -> pa.RecordBatch:
+    return pa.RecordBatch.from_pydict(columns | {name: values.take(file) for name, values in sources.items()})
+
+
+def _first_fields(block: bytes) -> set[str]:
+    """Return the names of the fields in the first lines."""
+    names: set[str] = set()
+    for line in itertools.islice(io.BytesIO(block), _PEEKED_LINES):
+        with contextlib.suppress(ValueError, RecursionError, AttributeError):
+            names |= json.loads(line).keys()
+    return names
+
+
 class _Unsure(Exception):
     """The lines of a block have to be read one by one."""
 
 
-def _read(block: bytes, schema: pa.Schema, count: int) -> pa.Table:
-    """Read the known fields of ``count`` objects. Raises `_Unsure`."""
+def _read(texts: pa.LargeBinaryArray, schema: pa.Schema) -> pa.Table:
+    """Read the known fields of lines, each of which is one object. Raises `_Unsure`."""
+    _, offsets, data = texts.buffers()
+    size = int(np.frombuffer(offsets, np.int64, len(texts) + 1)[-1])
     try:
         table = pj.read_json(
-            pa.BufferReader(block),
-            read_options=pj.ReadOptions(use_threads=False, block_size=len(block) + 1),
+            pa.BufferReader(data[:size]),
+            read_options=pj.ReadOptions(use_threads=False, block_size=size + 1),
             parse_options=pj.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
         )
     except pa.ArrowException:
         raise _Unsure from None
-    if table.num_rows != count:
+    if table.num_rows != len(texts):
         raise _Unsure
     return table
+
+
+def _only(texts: pa.Array, keep: np.ndarray) -> pa.Array:
+    """Return nulls but for the few texts to keep."""
+    return texts.take(pa.array(np.arange(len(keep)), mask=~keep)) if keep.any() else pa.nulls(len(keep), texts.type)
 
 
 def _sums(lists: pa.ListArray, name: str) -> pa.Array:

@@ -31,7 +31,7 @@ def keys_of(texts: pa.Array) -> pa.Array:
     lengths = np.diff(offsets)
     found = np.zeros(count, dtype=np.uint64)
     mask = texts.is_null().to_numpy(zero_copy_only=False) if texts.null_count else None
-    for length in np.unique(lengths if mask is None else lengths[~mask]):
+    for length in pa.array(lengths if mask is None else lengths[~mask]).unique().to_pylist():
         rows = np.flatnonzero(lengths == length)
         if len(rows) * length == offsets[-1] - offsets[0]:  # all others are empty or null
             found[rows] = _hashed(data[offsets[0] : offsets[-1]].reshape(len(rows), length))
@@ -47,7 +47,7 @@ class KnownKeys:
         self._keys: dict[str, int] = {}
 
     def of(self, texts: pa.Array) -> pa.Array:
-        """Return `keys_of` distinct texts without nulls."""
+        """Return `keys_of` texts without nulls."""
         if len(self._keys) > _KNOWN_MAX:
             self._keys.clear()
         listed = texts.to_pylist()
@@ -78,7 +78,7 @@ def _hashed(octets: np.ndarray) -> np.ndarray:
             found = _turned(found, 27) * _P1 + _P4
             at += 8
         if at + 4 <= length:
-            half = np.ascontiguousarray(octets[:, at : at + 4]).view("<u4")[:, 0].astype(np.uint64)
+            half = octets[:, at : at + 4].view("<u4")[:, 0].astype(np.uint64)
             found = _turned(found ^ (half * _P1), 23) * _P2 + _P3
             at += 4
         for place in range(at, length):
@@ -89,7 +89,7 @@ def _hashed(octets: np.ndarray) -> np.ndarray:
 
 
 def _words(octets: np.ndarray, at: int) -> np.ndarray:
-    return np.ascontiguousarray(octets[:, at : at + 8]).view("<u8")[:, 0]
+    return octets[:, at : at + 8].view("<u8")[:, 0]
 
 
 def _round(lane: np.ndarray, words: np.ndarray) -> np.ndarray:

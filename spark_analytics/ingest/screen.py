@@ -31,67 +31,107 @@ _RANGES: dict[str, tuple[float, float]] = {
 """Values that a field can have at all."""
 
 
-class FileScreen:
-    """The screen of one file. ``required``: by field, the numbers of the kinds that mean nothing without it."""
+def one_array(column: pa.ChunkedArray) -> pa.Array:
+    """Return a column as one array. Arrow's own method copies a single chunk, too."""
+    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
 
-    def __init__(self, required: Mapping[str, Sequence[int]]) -> None:
-        self._required = required
+
+class BlockScreen:
+    """The screen of a block of lines. ``file``: for each line, ascending, the number of its screen in ``screens``."""
+
+    def __init__(self, screens: Sequence["FileScreen"], file: np.ndarray) -> None:
+        self._screens = screens
+        self._file = file
+
+    def in_range(self, name: str, values: pa.Array, rows: np.ndarray | None = None) -> pa.Array:
+        """Return a column of these ``rows``, or of all, with nulls for impossible values."""
+        if name not in _RANGES or values.null_count == len(values):
+            return values
+        low, high = _RANGES[name]
+        least, most = pc.min_max(values).as_py().values()
+        if low <= least and most <= high and not pa.types.is_floating(values.type):  # the extremes hide a NaN
+            return values
+        wrong = pc.invert(pc.and_(pc.greater_equal(values, low), pc.less_equal(values, high)))
+        at = pc.indices_nonzero(wrong).to_numpy()
+        reason = f"{OUTLIER} {name} is impossible and is ignored"
+        self._note(reason, at if rows is None else rows[at], values.take(at).to_pylist())
+        return pc.if_else(wrong, None, values)
+
+    def screened(
+        self, table: pa.Table, codes: np.ndarray, is_event: np.ndarray, required: Mapping[str, Sequence[int]]
+    ) -> tuple[pa.Table, np.ndarray]:
+        """Return the block with its outliers replaced, and the rows to leave out.
+
+        ``required``: by field, the numbers of the kinds that mean nothing without it.
+        """
+        columns = {name: self.in_range(name, one_array(table[name])) for name in table.column_names}
+        nodes = columns["node"].dictionary_encode()
+        seq, t, node = (_writable(values) for values in (columns["seq"], columns["t"], nodes.indices))
+        out, events = np.zeros(len(t), dtype=bool), np.flatnonzero(is_event)
+        edges = np.searchsorted(self._file[events], np.arange(1, len(self._screens)))
+        for screen, rows in zip(self._screens, np.split(events, edges), strict=True):
+            # A file of several nodes is foreign: its neighbouring lines say nothing about each other.
+            if len(rows) and screen.mend_nodes(node, nodes.dictionary, rows):
+                out[rows] = screen.doubled(seq[rows], t[rows], codes[rows])
+                screen.mend_order(seq, t, rows[~out[rows]])
+        columns["node"] = pa.DictionaryArray.from_arrays(_with_nulls(node, node < 0), nodes.dictionary)
+        columns["seq"], columns["t"] = _with_nulls(seq, seq < 0), _with_nulls(t, _nulls_of(columns["t"]))
+        faults = {f"{OUTLIER} t is impossible, the event is left out": (t < 0) | (t >= T_END_US)}
+        for name, kinds in required.items():
+            needs = np.bincount(kinds, minlength=128) > 0
+            faults[f"left out: {name} is missing"] = _nulls_of(columns[name]) & needs.take(codes)
+        for reason, wrong in faults.items():
+            wrong &= is_event & ~out
+            self._note(reason, np.flatnonzero(wrong), [f"seq {number}" for number in seq[wrong]])
+            out |= wrong
+        return pa.table(columns), out
+
+    def _note(self, reason: str, rows: np.ndarray, values: Sequence[object]) -> None:
+        for file, value in zip(self._file[rows].tolist(), values, strict=True):
+            self._screens[file].note(reason, [value])
+
+
+def _writable(values: pa.Array) -> np.ndarray:
+    return (values.fill_null(-1) if values.null_count else values).to_numpy().copy()
+
+
+def _nulls_of(values: pa.Array) -> np.ndarray:
+    return values.is_null().to_numpy(zero_copy_only=False) if values.null_count else np.zeros(len(values), dtype=bool)
+
+
+def _with_nulls(values: np.ndarray, nulls: np.ndarray) -> pa.Array:
+    return pa.array(values, mask=nulls if nulls.any() else None)
+
+
+class FileScreen:
+    """The screen of one file. It remembers the events of earlier blocks."""
+
+    def __init__(self) -> None:
         self._seen: list[np.ndarray] = []
         self._highest_seq = -1
         self._notes: list[tuple[str, str]] = []
+
+    def note(self, reason: str, values: Sequence[object]) -> None:
+        """Remember the values of events that were left out or changed."""
+        self._notes += [(reason, str(value)[:200]) for value in values]
 
     def take_notes(self) -> list[tuple[str, str]]:
         """Return and forget (reason, the value) of each event that was left out or changed."""
         notes, self._notes = self._notes, []
         return notes
 
-    def in_range(self, name: str, values: pa.Array) -> pa.Array:
-        """Return a column with nulls for impossible values."""
-        if name not in _RANGES or values.null_count == len(values):
-            return values
-        low, high = _RANGES[name]
-        wrong = pc.invert(pc.and_(pc.greater_equal(values, low), pc.less_equal(values, high)))
-        if not pc.any(wrong).as_py():
-            return values
-        self._note(f"{OUTLIER} {name} is impossible and is ignored", values.filter(wrong).to_pylist())
-        return pc.if_else(wrong, None, values)
-
-    def screened(self, table: pa.Table, codes: np.ndarray, rows: np.ndarray) -> tuple[pa.Table, np.ndarray]:
-        """Return a block with its outliers replaced, and the rows to leave out. ``rows``: those that are events."""
-        columns = {name: self.in_range(name, table[name].combine_chunks()) for name in table.column_names}
-        seq, t = (columns[name].fill_null(-1).to_numpy().copy() for name in ("seq", "t"))
-        nodes = columns["node"].dictionary_encode()
-        node = nodes.indices.fill_null(0).to_numpy().copy()
-        out = np.zeros(len(t), dtype=bool)
-        counts = np.bincount(node[rows], minlength=1)
-        strays = rows[counts[node[rows]] == 1]
-        is_event = np.bincount(rows, minlength=len(t)) > 0
-        if counts.max() >= _NEIGHBOURS_MIN and len(strays):
-            self._note(f"{OUTLIER} node is not the file's and is replaced", nodes.take(strays).to_pylist())
+    def mend_nodes(self, node: np.ndarray, names: pa.Array, rows: np.ndarray) -> bool:
+        """Replace, in these rows, the numbers of nodes that stand alone. Return whether one node is left."""
+        if not np.ptp(mine := node[rows]):
+            return True
+        counts = np.bincount(mine)
+        if counts.max() >= _NEIGHBOURS_MIN:
+            strays = rows[counts[mine] == 1]
+            self.note(f"{OUTLIER} node is not the file's and is replaced", names.take(node[strays]).to_pylist())
             node[strays] = counts.argmax()
-            columns["node"] = pc.if_else(is_event, nodes.dictionary.take(node), columns["node"])
-        # A file of several nodes is foreign: its neighbouring lines say nothing about each other.
-        if len(rows) and (node[rows] == node[rows[0]]).all():
-            out[rows] = self._doubled(seq[rows], t[rows], codes[rows])
-            rows = rows[~out[rows]]
-            if len(rows) >= _NEIGHBOURS_MIN:
-                self._mend(seq, t, rows)
-                columns["seq"] = pa.array(seq, mask=seq < 0)
-                columns["t"] = pc.if_else(is_event, t, columns["t"])
-        faults = {f"{OUTLIER} t is impossible, the event is left out": (t < 0) | (t >= T_END_US)}
-        for name, kinds in self._required.items():
-            lacks = columns[name].is_null().to_numpy(zero_copy_only=False)
-            faults[f"left out: {name} is missing"] = lacks & np.isin(codes, kinds)
-        for reason, wrong in faults.items():
-            wrong &= is_event & ~out
-            self._note(reason, [f"seq {number}" for number in seq[wrong]])
-            out |= wrong
-        return pa.table(columns), out
+        return not np.ptp(node[rows])
 
-    def _note(self, reason: str, values: Sequence[object]) -> None:
-        self._notes += [(reason, str(value)[:200]) for value in values]
-
-    def _doubled(self, seq: np.ndarray, t: np.ndarray, codes: np.ndarray) -> np.ndarray:
+    def doubled(self, seq: np.ndarray, t: np.ndarray, codes: np.ndarray) -> np.ndarray:
         """Mark events with the ``seq``, time and kind of an earlier one of the file."""
         keys = (seq * 64 + codes) * 0x2545F4914F6CDD1D + t
         again = np.zeros(len(seq), dtype=bool)
@@ -101,18 +141,24 @@ class FileScreen:
             if self._seen and seq.min() <= self._highest_seq:
                 again |= np.isin(keys, pc.filter(seen := pa.chunked_array(self._seen), pc.is_in(seen, pa.array(keys))))
             again &= seq >= 0
-            self._note(DOUBLED, [f"seq {number}" for number in seq[again]])
+            self.note(DOUBLED, [f"seq {number}" for number in seq[again]])
         self._seen.append(keys[~again])
         self._highest_seq = max(self._highest_seq, int(seq.max()))
         return again
 
-    def _mend(self, seq: np.ndarray, t: np.ndarray, rows: np.ndarray) -> None:
+    def mend_order(self, seq: np.ndarray, t: np.ndarray, rows: np.ndarray) -> None:
+        """Replace, in these rows, each ``seq`` and time that contradicts its neighbours."""
+        if len(rows) < _NEIGHBOURS_MIN:
+            return
         if (np.diff(seq[rows]) < 0).sum() > max(1, len(rows) // 10):  # the lines are not in their order
             rows = rows[np.argsort(seq[rows], kind="stable")]
         for name, values, spike, edge, step in (("seq", seq, 0, 1_000, 1), ("t", t, _SPIKE_US, _EDGE_US, 0)):
             mine = np.clip(values[rows], -T_END_US, 2 * T_END_US)
+            rises = np.diff(mine)
+            if rises.min() >= 0 and max(rises[0], rises[-1]) <= edge:
+                continue
             wrong = np.flatnonzero(_spikes(mine, spike, edge))
-            self._note(f"{OUTLIER} {name} contradicts its neighbours and is replaced", values[rows[wrong]].tolist())
+            self.note(f"{OUTLIER} {name} contradicts its neighbours and is replaced", values[rows[wrong]].tolist())
             values[rows[wrong]] = np.where(wrong > 0, mine[wrong - 1] + step, mine[1] - step)
 
 

@@ -62,6 +62,7 @@ def layout() -> Layout:
 
     return Layout(
         fields=fields(COMMON),
+        known=frozenset(types),
         order=COMMON,
         nested={part: fields(names) for part, names in NESTED.items()},
         counted=frozenset({"messages", "grafts", "prunes"}),
@@ -82,7 +83,7 @@ _COUNTED: Final = {
     "messages": "ARRAY<STRUCT<size: BIGINT>>",
     "ihave": "ARRAY<STRUCT<count: BIGINT, msgs: ARRAY<STRING>>>",
 }
-"""Lists of which silver keeps counts or keys only: read with those fields alone, since each field of each item costs."""
+"""Lists of which silver keeps counts or keys only: read with those fields alone, since each field costs."""
 
 
 def _arrow_type(sql: str) -> pa.DataType:

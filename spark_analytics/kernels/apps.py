@@ -22,6 +22,7 @@ from dep2p.spark_analytics.kernels.partials import (
 )
 from dep2p.spark_analytics.kernels.scope import PassScope, of_kinds
 from dep2p.spark_analytics.kernels.session_pushes import push_latency
+from dep2p.spark_analytics.kernels.skew import by_overlap, by_position, is_cut, time_order
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 
 _CHANNEL = "namespace queue channel"
@@ -32,8 +33,7 @@ _LOSSES = ("failed", "expired", "dropped")
 
 def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
     """Count the events that stand alone, and shuffle the others by message, link, order key or session."""
-    rows = scope.selected(scope.read(split, "app", f"{_WORDS} {_OTHERS}"))
-    rows = with_columns(rows, **{name: rows[name].fill_null("") for name in _WORDS.split()})
+    rows = _with_words(scope.selected(scope.read(split, "app", f"{_WORDS} {_OTHERS}")))
     requests, streams, sessions, reliable, queued = (
         of_kinds(rows, kind) for kind in ("request", "stream", "session", "delivery", "queue")
     )
@@ -41,9 +41,8 @@ def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
     requests = with_columns(requests, duration_us=bucket_of(numbers(requests, "duration_us")))
     arrives = _in_state(reliable, "received", "repeated")
     arrived = reliable.filter(arrives)
-    arrived = with_columns(arrived, lane=mixed(numbers(arrived, "node_id"), numbers(arrived, "peer_id")))
-    keyed = queued.filter(_in_state(queued, "handed_out") & queued["key"].is_valid().to_numpy())
-    keyed = with_columns(keyed, lane=mixed(*(_keys(keyed, name) for name in (*_CHANNEL.split(), "key"))))
+    counts = {state: ("sum", _in_state(arrived, state)) for state in ("received", "repeated")}
+    keyed = _keyed_rows(queued)
     return {
         "requests": grouped(requests, "name side outcome duration_us", requests=COUNT),
         "answers": grouped(
@@ -53,11 +52,24 @@ def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
         "streams": grouped(streams, "name side state", streams=COUNT, **sums("bytes_in bytes_out"), **_timed(streams)),
         "session_changes": grouped(sessions, "node_id peer_id side state", times=COUNT, items=("sum", "count")),
         "sent_rows": _by(reliable.filter(~arrives), "msg_id node_id peer_id state t attempt"),
-        "arrived_rows": _by(arrived, "lane node_id peer_id state t seq position"),
+        "arrival": grouped(arrived, "node_id peer_id", **counts, reordered=_none(arrived)),
+        "arrived_rows": by_position(_arrived_rows(reliable), scope.cuts),
         "queue_rows": _by(queued, f"msg_id {_CHANNEL} state t attempt duration_us"),
-        "keyed_rows": _by(keyed, f"lane {_CHANNEL} msg_id partition t seq position"),
-        "push_rows": _push_rows(sessions),
+        "key_rows": shuffled(grouped(keyed, f"key_id {_CHANNEL}"), "key_id"),
+        "keyed_rows": by_position(_first_hand_outs(keyed.drop_null(), "lane"), scope.cuts),
+        "push_rows": by_overlap(_push_rows(sessions), scope.cuts),
     }
+
+
+def lane_cuts(split: SilverSplit, events: pa.Table) -> pa.Table:
+    """(lane, position) of a sample of the ``events`` of the part ``app``."""
+    sampled = is_cut(events)
+    found = [pa.schema([("lane", pa.int64()), ("position", pa.int64())]).empty_table()]
+    if sampled.any():
+        rows = _with_words(split.read("app", f"k t node_id peer_id {_WORDS} {_OTHERS}").filter(sampled))
+        for kind, with_lanes in (("delivery", _arrived_rows), ("queue", _keyed_rows), ("session", _push_rows)):
+            found.append(with_lanes(of_kinds(rows, kind)).select(["lane", "position"]).drop_null())
+    return grouped(pa.concat_tables(found), "lane position")
 
 
 def reduce_apps(rows: Tables) -> Tables:
@@ -66,7 +78,7 @@ def reduce_apps(rows: Tables) -> Tables:
         **_delivery(rows["sent_rows"]),
         **_queues(rows["queue_rows"]),
         "arrival": _arrival(rows["arrived_rows"]),
-        "order_violations": _order_violations(rows["keyed_rows"]),
+        "order_violations": _order_violations(rows["keyed_rows"], rows["key_rows"]),
         "push_latency": push_latency(rows["push_rows"]),
     }
 
@@ -92,18 +104,47 @@ def _timed(rows: pa.Table) -> dict[str, tuple[str, object]]:
     return {"timed": ("sum", rows["duration_us"].is_valid()), "sum_us": ("sum", "duration_us")}
 
 
+def _none(rows: pa.Table) -> tuple[str, object]:
+    """A sum to which these rows add nothing."""
+    return "sum", np.zeros(len(rows), dtype=np.int64)
+
+
+def _with_words(rows: pa.Table) -> pa.Table:
+    return with_columns(rows, **{name: rows[name].fill_null("") for name in _WORDS.split()})
+
+
+def _arrived_rows(rows: pa.Table) -> pa.Table:
+    rows = rows.select("node_id peer_id t seq position".split()).filter(_in_state(rows, "received")).drop_null()
+    return with_columns(rows, lane=mixed(numbers(rows, "node_id"), numbers(rows, "peer_id")))
+
+
+def _keyed_rows(rows: pa.Table) -> pa.Table:
+    rows = rows.filter(
+        _in_state(rows, "handed_out") & pc.and_(rows["key"].is_valid(), rows["channel"].is_valid()).to_numpy()
+    )
+    key = mixed(*(_keys(rows, name) for name in (*_CHANNEL.split(), "key")))
+    lane = mixed(key, numbers(rows, "partition"))
+    return with_columns(rows.select(f"{_CHANNEL} msg_id t seq position".split()), key_id=key, lane=lane)
+
+
+def _first_hand_outs(rows: pa.Table, per: str) -> pa.Table:
+    order = time_order(rows, numbers(rows, per))
+    return rows.take(order[np.unique(mixed(numbers(rows, per), numbers(rows, "msg_id"))[order], return_index=True)[1]])
+
+
 def _push_rows(rows: pa.Table) -> pa.Table:
     rows = rows.filter(_in_state(rows, "sent", "received") | rows["epoch"].is_valid().to_numpy())
     is_client, node, peer = among(rows, "side", ["out"]), numbers(rows, "node_id"), numbers(rows, "peer_id")
+    server, client = np.where(is_client, peer, node), np.where(is_client, node, peer)
     rows = with_columns(
         rows,
-        session_id=_keys(rows, "session"),
-        server_id=np.where(is_client, peer, node),
-        client_id=np.where(is_client, node, peer),
+        lane=mixed(_keys(rows, "session"), server, client),
+        server_id=server,
+        client_id=client,
         received=is_client,
         count=only(_in_state(rows, "sent", "received"), rows["count"]),
     )
-    return _by(rows, "session_id server_id client_id received t seq epoch position count")
+    return rows.select("lane server_id client_id received t seq epoch position count".split())
 
 
 def _delivery(rows: pa.Table) -> Tables:
@@ -123,34 +164,32 @@ def _delivery(rows: pa.Table) -> Tables:
     }
 
 
-def _overtaken(rows: pa.Table, lane: np.ndarray, counts: np.ndarray) -> np.ndarray:
-    """Mark, of the rows that ``counts`` marks, those with a lower position than an earlier one of their lane."""
-    position = numbers(rows, "position", -1)
-    order = np.lexsort((position, numbers(rows, "seq"), numbers(rows, "t"), lane))
-    order = order[(counts & (position >= 0))[order]]
+def _overtaken(rows: pa.Table) -> np.ndarray:
+    """Mark the own rows of each range that have a lower position than an earlier one of their lane."""
+    position, lane = numbers(rows, "position"), numbers(rows, "range_id")
+    order = time_order(rows, lane)
     found = np.zeros(len(rows), dtype=bool)
     for span in ranges_of(lane[order]):
         if span.stop - span.start > 1:
             mine = order[span][~is_spike(position[order[span]])]
             found[mine] = position[mine] < np.maximum.accumulate(position[mine])
-    return found
+    return found & numbers(rows, "is_own")
 
 
 def _arrival(rows: pa.Table) -> pa.Table:
-    new = _in_state(rows, "received")
-    late = _overtaken(rows, numbers(rows, "lane"), new)
-    return grouped(rows, "node_id peer_id", received=("sum", new), repeated=("sum", ~new), reordered=("sum", late))
+    return grouped(
+        rows, "node_id peer_id", received=_none(rows), repeated=_none(rows), reordered=("sum", _overtaken(rows))
+    )
 
 
-def _order_violations(rows: pa.Table) -> pa.Table:
+def _order_violations(rows: pa.Table, keys: pa.Table) -> pa.Table:
     """First hand-outs of a key after that of a later message of the same key."""
-    rows = rows.sort_by([("t", "ascending"), ("seq", "ascending")])
-    lane = numbers(rows, "lane")
-    first, new_key = np.zeros((2, len(rows)), dtype=bool)
-    first[np.unique(mixed(lane, numbers(rows, "msg_id")), return_index=True)[1]] = True
-    new_key[np.unique(lane, return_index=True)[1]] = True
-    late = _overtaken(rows, mixed(lane, numbers(rows, "partition")), first)
-    return grouped(rows, _CHANNEL, violations=("sum", late), keys=("sum", new_key))
+    rows, keys = _first_hand_outs(rows, "range_id"), grouped(keys, f"key_id {_CHANNEL}")
+    both = [
+        grouped(rows, _CHANNEL, violations=("sum", _overtaken(rows)), keys=_none(rows)),
+        grouped(keys, _CHANNEL, violations=_none(keys), keys=COUNT),
+    ]
+    return grouped(pa.concat_tables(both), _CHANNEL, **sums("violations keys"))
 
 
 def _queues(rows: pa.Table) -> Tables:

@@ -4,24 +4,29 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import pyarrow as pa
 
+from dep2p.spark_analytics.kernels.partials import Tables
 from dep2p.spark_analytics.kernels.stages import SilverPass, splits_of
 
 DDL = "partition INT, name STRING, rows BINARY"
+_SCHEMA = pa.schema([("partition", pa.int32()), ("name", pa.string()), ("rows", pa.binary())])
 _Stage = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 
 
 def map_stage(work: SilverPass, partitions: int, splits: Sequence[Mapping[str, object]] | None) -> _Stage:
-    """Map the ``splits`` that rows (id) name; without ``splits``, the files in rows (path, content)."""
+    """Map the ``splits`` that rows (id) name; without ``splits``, the files in rows (id, path, content)."""
 
     def run(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         rows = [row for batch in batches for row in batch.to_pylist()]
-        mine: Sequence[Mapping[str, object]] = (
-            splits_of((row["path"], row["content"]) for row in rows)
-            if splits is None
-            else [splits[row["id"]] for row in rows]
-        )
-        for files in mine:
-            yield from _packed(work.map(files, partitions))
+        mine: Sequence[tuple[int, Mapping[str, object]]]
+        if splits is None:
+            lowest = min((row["id"] for row in rows), default=0)
+            mine = list(enumerate(splits_of((row["path"], row["content"]) for row in rows), lowest))
+        else:
+            mine = [(row["id"], splits[row["id"]]) for row in rows]
+        pieces = (piece for number, files in mine for piece in work.map(files, number, partitions))
+        if work.reducer is None:
+            pieces = ((0, name, table) for name, table in work.reduce(piece[1:] for piece in pieces))
+        yield from _packed(pieces)
 
     return run
 
@@ -40,22 +45,37 @@ def unpacked(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[str, pa.Table]
     for batch in batches:
         for name, rows in zip(batch["name"], batch["rows"], strict=True):
             # A copy: Arrow's kernels want buffers that are aligned.
-            yield name.as_py(), pa.ipc.open_stream(rows.as_py()).read_all()
+            yield (
+                name.as_py(),
+                pa.ipc.open_stream(rows.as_py(), options=pa.ipc.IpcReadOptions(use_threads=False)).read_all(),
+            )
+
+
+def write_tables(tables: Tables, path: str) -> None:
+    """Write tables into one file."""
+    with open(path, "wb") as file, pa.ipc.new_stream(file, _SCHEMA) as stream:
+        for batch in _packed((0, name, table) for name, table in tables.items()):
+            stream.write_batch(batch)
+
+
+def read_tables(path: str) -> Iterator[tuple[str, pa.Table]]:
+    """Yield the tables that `write_tables` wrote."""
+    with pa.OSFile(path) as file:
+        yield from unpacked(pa.ipc.open_stream(file))
 
 
 def _packed(tables: Iterable[tuple[int, str, pa.Table]]) -> Iterator[pa.RecordBatch]:
-    schema = pa.schema([("partition", pa.int32()), ("name", pa.string()), ("rows", pa.binary())])
     options = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
     held: list[dict[str, object]] = []
     held_bytes = 0
     for partition, name, table in tables:
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, table.schema, options=options) as stream:
-            stream.write_table(table)
+            stream.write_table(table.combine_chunks())
         held_bytes += sink.tell()
         held.append({"partition": partition, "name": name, "rows": sink.getvalue().to_pybytes()})
         if held_bytes >= 8 << 20:
-            yield pa.RecordBatch.from_pylist(held, schema)
+            yield pa.RecordBatch.from_pylist(held, _SCHEMA)
             held, held_bytes = [], 0
     if held:
-        yield pa.RecordBatch.from_pylist(held, schema)
+        yield pa.RecordBatch.from_pylist(held, _SCHEMA)

@@ -12,8 +12,6 @@ import pyarrow.compute as pc
 
 Tables = dict[str, pa.Table]
 """Tables by their names."""
-ROWS_MAX = 2_000_000
-"""Groups of one result. Peers choose their ids and the names of topics, so an attacker can make any number of them."""
 
 
 def grouped(rows: pa.Table, keys: str, /, **columns: tuple[str, object]) -> pa.Table:
@@ -64,9 +62,23 @@ def lowest(rows: pa.Table, count: int, *, per: str = "") -> pa.Table:
     return rows.replace_schema_metadata({"lowest": str(count), "per": per})
 
 
-def listed(rows: pa.Table) -> pa.Table:
-    """Mark rows that are all kept."""
-    return rows.replace_schema_metadata({})
+def stretched(rows: pa.Table, cuts_max: int, merges: str) -> pa.Table:
+    """Keep the ``cuts_max`` cuts of lowest rank for each owner, and join the stretches at all other cuts.
+
+    The columns are owner, series, the stretch's number in the series from 0, the rank of the cut before it, and then
+    one for each word of ``merges``: ``sum``, ``min`` or ``max``.
+    """
+    if len(rows) > cuts_max:
+        rows = rows.sort_by([(name, "ascending") for name in rows.column_names[:3]])
+        owner, _, number, rank, *values = columns = [numbers(rows, name) for name in rows.column_names]
+        cuts = np.flatnonzero(number)
+        cuts = cuts[np.lexsort((rank[cuts], owner[cuts]))]
+        begins = number == 0
+        begins[cuts] = np.arange(len(cuts)) - np.searchsorted(owner[cuts], owner[cuts]) < cuts_max
+        starts, ways = np.flatnonzero(begins), {"sum": np.add, "min": np.minimum, "max": np.maximum}
+        joined = [ways[how].reduceat(column, starts) for how, column in zip(merges.split(), values, strict=True)]
+        rows = pa.table([*(column[starts] for column in columns[:4]), *joined], rows.column_names)
+    return rows.replace_schema_metadata({"cuts": str(cuts_max), "merges": merges})
 
 
 def shuffled(rows: pa.Table, key: str) -> pa.Table:
@@ -95,13 +107,13 @@ def is_full(rows: pa.Table, rows_max: int) -> bool:
     return rows.num_rows >= rows_max and "keys" in _rule(rows)
 
 
-def merged(named: Iterable[tuple[str, pa.Table]], rows_max: int = ROWS_MAX) -> Tables:
-    """Merge the tables of each name, `bounded`. Holds a few of a name at a time, however many come."""
+def merged(named: Iterable[tuple[str, pa.Table]], rows_max: int) -> Tables:
+    """Merge the tables of each name, `bounded`. Holds a few results of a name at a time, however many come."""
     held: dict[str, list[pa.Table]] = {}
     for name, table in named:
         tables = held.setdefault(name, [])
         tables.append(table)
-        if len(tables) >= _HELD_MAX:
+        if len(tables) >= _HELD_MAX and not shuffle_key(table):
             held[name] = [bounded(_merge(tables), rows_max)]
     return {name: bounded(_merge(tables), rows_max) for name, tables in held.items()}
 
@@ -118,6 +130,8 @@ def _merge(tables: Sequence[pa.Table]) -> pa.Table:
         names = rows.column_names[len(rule["keys"].split()) :]
         merges = {name: (how, name) for name, how in zip(names, rule["merges"].split(), strict=True)}
         return grouped(rows, rule["keys"], **merges)
+    if "cuts" in rule:
+        return stretched(rows, int(rule["cuts"]), rule["merges"])
     return lowest(rows, int(rule["lowest"]), per=rule["per"]) if "lowest" in rule else rows
 
 
@@ -133,6 +147,8 @@ def ordered(rows: pa.Table) -> pa.Table:
 def numbers(rows: pa.Table, name: str, null: int = 0) -> np.ndarray:
     """Return a column of numbers for numpy, with ``null`` for its nulls."""
     column = rows[name]
+    if column.null_count and column.null_count == len(column):
+        return np.full(len(column), null, column.type.to_pandas_dtype())
     return (column.fill_null(null) if column.null_count else column).to_numpy()
 
 
@@ -144,6 +160,13 @@ def with_columns(rows: pa.Table, /, **columns: object) -> pa.Table:
 def among(rows: pa.Table, name: str, values: Iterable[object]) -> np.ndarray:
     """Mark the rows whose column has one of these values."""
     return pc.is_in(rows[name], pa.array(values, rows[name].type)).to_numpy()
+
+
+def where(rows: pa.Table, mask: np.ndarray) -> pa.Table:
+    """Keep the marked rows. Most kinds of events are rare, and a filter that finds none still walks each column."""
+    if mask.all():
+        return rows
+    return rows.filter(mask) if mask.any() else pa.Table.from_batches([], rows.schema)
 
 
 def only(mask: np.ndarray, column: pa.ChunkedArray) -> pa.ChunkedArray:

@@ -8,7 +8,8 @@ import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
-from dep2p.spark_analytics.kernels.partials import among, numbers, ranges_of, with_columns
+from dep2p.spark_analytics.kernels.partials import among, numbers, ranges_of, where, with_columns
+from dep2p.spark_analytics.kernels.skew import Cuts
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 
 SPREAD_US_MAX = 600_000_000
@@ -69,6 +70,7 @@ class PassScope:
     nodes: Sequence[int]
     peers: Sequence[int]
     window: tuple[int, int] | None
+    cuts: Cuts
 
     def read(self, split: SilverSplit, part: str, names: str) -> pa.Table:
         """Read the events of the selected topics, with their corrected ``t``, ``k``, three ids, and these columns."""
@@ -119,4 +121,4 @@ def is_kind(rows: pa.Table, *kinds: str) -> np.ndarray:
 
 def of_kinds(rows: pa.Table, *kinds: str) -> pa.Table:
     """Keep the events of these kinds."""
-    return rows.filter(is_kind(rows, *kinds))
+    return where(rows, is_kind(rows, *kinds))

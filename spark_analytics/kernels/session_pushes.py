@@ -3,21 +3,23 @@
 import numpy as np
 import pyarrow as pa
 
-from dep2p.spark_analytics.kernels.partials import bucket_of, grouped, is_spike, mixed, numbers, ranges_of, sums
+from dep2p.spark_analytics.kernels.partials import bucket_of, grouped, is_spike, numbers, ranges_of, sums
+from dep2p.spark_analytics.kernels.skew import OPEN_END
 
-_ORDER = ("seq", "t", "received", "client_id", "server_id", "session_id")
+_ORDER = ("seq", "t", "received", "range_id")
 
 
 def push_latency(table: pa.Table) -> pa.Table:
-    """(from_id, to_id, latency_us, pushes) of rows (session_id, server_id, client_id, received, t, seq, epoch,
+    """(from_id, to_id, latency_us, pushes) of rows (range_id, server_id, client_id, received, t, seq, epoch,
     position, count): the events at both ends of sessions. Those with a ``count`` are runs of so many pushes up to the
-    number ``position``, sent or (``received``) received; the others give the ``epoch``.
+    number ``position``, sent or (``received``) received; the others give the ``epoch``. Of each range the pushes
+    above ``low`` and up to ``high`` count.
     """
     table = table.take(np.lexsort([numbers(table, name) for name in _ORDER]))
     known = table["epoch"].is_valid().to_numpy()
     columns = {name: numbers(table, name) for name in table.column_names}
     found = [np.zeros((4, 0), dtype=np.int64)]
-    for rows in ranges_of(mixed(*(columns[name] for name in _ORDER[3:]))):
+    for rows in ranges_of(columns["range_id"]):
         mine = {name: values[rows] for name, values in columns.items()}
         latency, pushes = _of_session(mine, known[rows])
         found.append(
@@ -38,14 +40,16 @@ def _of_session(rows: dict[str, np.ndarray], known: np.ndarray) -> tuple[np.ndar
         # A trace that begins within a session does not say the epoch: it is the one that is known, if it is one.
         first = only[0] if len(only) == 1 else 0
         epochs[at] = np.where(last >= 0, rows["epoch"][at][last], first)
-    runs = (rows["count"] > 0) & (rows["count"] <= rows["position"]) & ~is_spike(rows["position"])
+    runs = (rows["count"] > 0) & (rows["count"] <= rows["position"])
+    if rows["high"][0] == OPEN_END:
+        runs &= ~is_spike(rows["position"])
     found: list[tuple[np.ndarray, np.ndarray]] = [(np.zeros(0, dtype=np.int64), np.zeros(0, dtype=np.int64))]
     for epoch in np.unique(epochs[runs & received]):
         sent, taken = (
             _firsts(*(rows[name][runs & (received == end) & (epochs == epoch)] for name in ("position", "count", "t")))
             for end in (False, True)
         )
-        bounds = np.unique(np.concatenate([*sent[:2], *taken[:2]]))
+        bounds = np.unique(np.concatenate([*sent[:2], *taken[:2]]).clip(rows["low"][0], rows["high"][0]))
         places = [_holding(bounds[1:], low, high) for low, high, _ in (sent, taken)]
         both = (places[0] >= 0) & (places[1] >= 0)
         latency = taken[2][places[1][both]] - sent[2][places[0][both]]

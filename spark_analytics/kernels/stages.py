@@ -1,5 +1,6 @@
 """One pass over silver: map each split, shuffle, reduce each partition, merge. An engine only moves the tables."""
 
+import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -8,25 +9,42 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from dep2p.spark_analytics.kernels.partials import ROWS_MAX, Tables, merged, numbers, shuffle_key
+from dep2p.spark_analytics.kernels.partials import Tables, merged, numbers, shuffle_key
+
+FAN_IN = 64
+"""Partial results of a table that one task merges, about."""
+
+
+def survey_path(file: str) -> str:
+    """Return where the survey of a split lies, from one of its files. Raise the number when its tables change."""
+    directory, name = os.path.split(file)
+    return os.path.join(os.path.dirname(directory), "_survey", name.removesuffix(".parquet") + ".1.arrows")
 
 
 class SilverSplit:
     """The files of silver that one task wrote, one for each part. It has all events of the trace files that it covers.
 
-    ``files``: by part, a path or the bytes.
+    ``files``: by part, a path or the bytes. ``survey_file``: its stored survey, if there is one.
     """
 
     def __init__(self, files: Mapping[str, object], schema: pa.Schema) -> None:
         self._schema = schema
         self._empty = pa.Table.from_batches([], schema).flatten()
-        self._files = {
+        self._given = files
+        self._opened: dict[str, pq.ParquetFile] = {}
+        surveys = (survey_path(file) for file in files.values() if isinstance(file, str))
+        self.survey_file = next(filter(os.path.exists, surveys), None)
+
+    @property
+    def _files(self) -> dict[str, pq.ParquetFile]:
+        self._opened = self._opened or {
             part: pq.ParquetFile(
                 pa.OSFile(file) if isinstance(file, str) else pa.BufferReader(file),
                 read_dictionary=["node", "peer", "topic", "source"],
             )
-            for part, file in files.items()
+            for part, file in self._given.items()
         }
+        return self._opened
 
     def read(self, part: str, names: str, times_us: tuple[int, int] | None = None) -> pa.Table:
         """Read these columns, also those of the part's struct. An id that is null is 0.
@@ -80,16 +98,20 @@ class SilverPass:
 
     schema: pa.Schema
     mapper: Callable[[SilverSplit], Tables]
+    rows_max: int
     reducer: Callable[[Tables], Tables] | None = None
     partitions: int = 1
-    rows_max: int = ROWS_MAX
 
-    def map(self, files: Mapping[str, object], partitions: int) -> Iterator[tuple[int, str, pa.Table]]:
-        """Yield (partition, name, table) of a split. Each partition gets each shuffled table, also without rows."""
+    def map(self, files: Mapping[str, object], number: int, partitions: int) -> Iterator[tuple[int, str, pa.Table]]:
+        """Yield (partition, name, table) of the split with this number. Only split 0 yields tables without rows, from
+        which each partition learns the columns."""
+        return (piece for piece in self._pieces(files, number, partitions) if len(piece[2]) or not number)
+
+    def _pieces(self, files: Mapping[str, object], number: int, partitions: int) -> Iterator[tuple[int, str, pa.Table]]:
         for name, table in self.mapper(SilverSplit(files, self.schema)).items():
             key = shuffle_key(table)
-            if not key or partitions == 1:
-                yield zlib.crc32(name.encode()) % partitions, name, table
+            if not key or partitions == 1 or (number and not len(table)):
+                yield (zlib.crc32(name.encode()) + number // FAN_IN) % partitions, name, table
                 continue
             # Small integers, which numpy sorts in linear time.
             target = (numbers(table, key) % partitions).astype(np.min_scalar_type(partitions))

@@ -5,8 +5,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from dep2p.spark_analytics.ingest.keys import keys_of
+from dep2p.spark_analytics.ingest.screen import T_END_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, PARTS
-from dep2p.spark_analytics.kernels.partials import COUNT, Tables, grouped, listed, lowest, mixed, numbers, ranges_of
+from dep2p.spark_analytics.kernels.apps import lane_cuts
+from dep2p.spark_analytics.kernels.exchange import read_tables, write_tables
+from dep2p.spark_analytics.kernels.partials import COUNT, Tables, grouped, lowest, mixed, numbers, ranges_of, stretched
 from dep2p.spark_analytics.kernels.scope import of_kinds
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 
@@ -16,17 +19,31 @@ READINGS_MAX = 512
 """Clock readings of one node from which clocks are fitted."""
 JUMPS_MAX = 16
 """The longest pauses and steps back of one file that are kept."""
+NODE_JUMPS_MAX = 64
+"""The same of all files of one node."""
 _JUMP_US_MIN = 200_000
 _SEQ_BITS = 40
-_STRETCH = (
-    *("node_id", "run", "source_id", "first_seq", "last_seq", "first_t", "last_t", "events", "usual_pause_us"),
-    *("node_start", "node_stop", "version", "oldest_version"),
-)
+_STRETCH = {
+    **dict.fromkeys(("node_id", "source_id", "number", "rank"), ""),
+    **{"run": "min", "first_seq": "min", "last_seq": "max", "first_t": "min", "last_t": "max", "events": "sum"},
+    **{"usual_pause_us": "max", "node_start": "sum", "node_stop": "sum", "version": "max", "oldest_version": "min"},
+}
+"""The columns of a stretch, and how those of two are joined."""
 _EVENT = "node_id run source_id seq t k v"
 
 
 def survey(changes_max: int, split: SilverSplit) -> Tables:
     """Map a split to the tables of the first pass, with the earliest ``changes_max`` changes of meshes."""
+    tables = dict(read_tables(split.survey_file)) if split.survey_file else _survey(split)
+    return tables | {"changes": lowest(tables["changes"], changes_max)}
+
+
+def write_survey(split: SilverSplit, path: str) -> None:
+    """Store the first pass over a split, which depends on no option, so that reports read its events only once."""
+    write_tables(_survey(split), path)
+
+
+def _survey(split: SilverSplit) -> Tables:
     more = {
         "messages": "msg_id peer_id topic_id",
         "mesh": "peer_id topic_id",
@@ -43,7 +60,8 @@ def survey(changes_max: int, split: SilverSplit) -> Tables:
         "stretches": _stretches(pa.concat_tables(rows.select(_EVENT.split()) for rows in parts.values())),
         "copies": lowest(messages.select("msg_id node_id t run seq k peer_id".split()), COPIES_MAX),
         "readings": lowest(readings.drop_null(), READINGS_MAX, per="node_id"),
-        "changes": lowest(changes.select("t node_id run source_id seq k peer_id topic_id".split()), changes_max),
+        "changes": changes.select("t node_id run source_id seq k peer_id topic_id".split()),
+        "cuts": lane_cuts(split, parts["app"]),
         "receivers": grouped(
             of_kinds(messages.select(["k", "topic_id", "node_id"]), "deliver"), "topic_id node_id", n=COUNT
         ),
@@ -80,24 +98,28 @@ def _stretches(events: pa.Table) -> pa.Table:
         t, k, v = times[rows], kinds[rows], versions[rows]
         pauses = np.diff(t)
         jumps = np.flatnonzero(np.abs(pauses) >= _JUMP_US_MIN)
-        jumps = jumps[np.lexsort((-np.abs(pauses[jumps]), pauses[jumps] > 0))[:JUMPS_MAX]]
-        starts = np.concatenate([[0], np.sort(jumps) + 1])
+        ranks = -np.abs(pauses[jumps]) - (pauses[jumps] < 0) * T_END_US  # steps back come first
+        kept = np.sort(np.argsort(ranks, kind="stable")[:JUMPS_MAX])
+        starts = np.append(0, jumps[kept] + 1)
+        node, source, run = (events[name][int(rows[0])].as_py() for name in ("node_id", "source_id", "run"))
         ends = np.append(starts[1:], len(t))
         # Events come in bursts: only pauses that reach into another second say how long a node usually rests.
         rests = pauses[np.diff(t // 1_000_000) > 0]
         columns = np.broadcast_arrays(
-            *(events[name][int(rows[0])].as_py() for name in _STRETCH[:3]),
+            *(node, source, np.arange(len(starts)), np.append(0, ranks[kept]), run),
             *(seq[rows[starts]], seq[rows[ends - 1]], np.minimum.reduceat(t, starts), np.maximum.reduceat(t, starts)),
             *(ends - starts, int(np.median(rests)) if len(rests) else 0),
             *(np.add.reduceat(k == KIND_CODES[kind], starts, dtype=np.int64) for kind in ("node_start", "node_stop")),
             *(v.max(), v.min()),
         )
         found.append(np.stack(columns))
-    return listed(pa.table(list(np.concatenate(found, axis=1)), _STRETCH))
+    return stretched(
+        pa.table(list(np.concatenate(found, axis=1)), list(_STRETCH)), NODE_JUMPS_MAX, " ".join(_STRETCH.values())
+    )
 
 
 def rejected_lines(split: SilverSplit) -> pa.Table:
-    """(source, error, rows, example): lines that are no events, events that were screened, files that were not read."""
+    """(source, error, rows, example): lines that are no events, events that were screened, faults of files."""
     bad = split.read("bad", "source node t kind reason _corrupt")
     no_node = bad["node"].is_null()
     error = pc.binary_join_element_wise(

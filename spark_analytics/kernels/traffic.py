@@ -17,9 +17,11 @@ from dep2p.spark_analytics.kernels.partials import (
     only,
     shuffled,
     sums,
+    where,
     with_columns,
 )
 from dep2p.spark_analytics.kernels.scope import PassScope, is_kind, of_kinds
+from dep2p.spark_analytics.kernels.skew import without_replays
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 
 STORY_EVENTS_MAX = 1_000_000
@@ -29,7 +31,7 @@ _COPY = ["msg_id", "node_id", "peer_id", "topic_id", "t", "k"]
 
 def map_messages(split: SilverSplit, scope: PassScope) -> Tables:
     """Count the events of messages, and shuffle them by message."""
-    every = scope.read(split, "messages", "msg_id msg size reason validation_us")
+    every = scope.read(split, "messages", "msg_id msg size reason validation_us" + " source_id" * scope.with_duplicates)
     rows = scope.selected(every)
     # With the kind as a key an event costs three aggregates; the many columns are made of the few groups.
     links = grouped(rows, "node_id peer_id topic_id k", n=COUNT, bytes=("sum", "size"), t=("max", "t"))
@@ -40,8 +42,13 @@ def map_messages(split: SilverSplit, scope: PassScope) -> Tables:
 
     checked = rows.select(["node_id", "topic_id", "validation_us"]).drop_null()
     checked = with_columns(checked, time_us=bucket_of(numbers(checked, "validation_us")))
-    copies = every.select(_COPY)
-    story = every.filter(among(every, "msg_id", [] if scope.message is None else [scope.message]))
+    if scope.with_duplicates:
+        copies = without_replays(every, is_kind(every, "duplicate")).select(_COPY)
+    else:
+        copies = of_kinds(every.select(_COPY), "publish", "deliver")
+    story = (
+        every.schema.empty_table() if scope.message is None else where(every, numbers(every, "msg_id") == scope.message)
+    )
     return {
         "copies": grouped(
             links,
@@ -64,7 +71,7 @@ def map_messages(split: SilverSplit, scope: PassScope) -> Tables:
         "story": lowest(
             with_reason(story).select(["t", "k", "node_id", "peer_id", "topic_id", "reason"]), STORY_EVENTS_MAX
         ),
-        "copy_rows": shuffled(copies if scope.with_duplicates else of_kinds(copies, "publish", "deliver"), "msg_id"),
+        "copy_rows": shuffled(copies, "msg_id"),
         "text_rows": shuffled(every.select(["msg_id", "msg"]).drop_null(), "msg_id"),
     }
 
@@ -80,13 +87,13 @@ def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
     rows = scope.selected(scope.read(split, "rpcs", f"{counted} reason source_id announced"))
     found: Tables = {}
     for name in ("iwant", "idontwant"):
-        sent = rows.filter(is_kind(rows, "send_rpc") & rows[name].is_valid().to_numpy())
+        sent = where(rows, is_kind(rows, "send_rpc") & rows[name].is_valid().to_numpy())
         ids = sent[name].combine_chunks()
         asked = sent.select(["node_id", "peer_id", "t"]).take(pc.list_parent_indices(ids))
         found[f"{name}_rows"] = shuffled(with_columns(asked, msg_id=ids.flatten().fill_null(0)), "msg_id")
         rows = with_columns(rows, **{name: pc.list_value_length(rows[name])})
     gossips = numbers(rows, "ihave") > 0
-    heard = rows.filter(gossips & is_kind(rows, "recv_rpc") & ~among(rows, "peer_id", scope.traced))
+    heard = where(rows, gossips & is_kind(rows, "recv_rpc") & ~among(rows, "peer_id", scope.traced))
     ids = heard["announced"].combine_chunks()
     named = pa.table({"peer_id": heard["peer_id"].take(pc.list_parent_indices(ids)), "msg_id": ids.flatten()})
     found["ihave_rows"] = shuffled(grouped(named.drop_null(), "peer_id msg_id"), "msg_id")
@@ -97,13 +104,13 @@ def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
     rated = "gossips ihave iwant grafts prunes"
     # By file, too: a peak must not depend on which files share a split.
     seconds = grouped(
-        rows.filter(is_control & is_kind(rows, "recv_rpc")), "node_id peer_id source_id second", **sums(rated)
+        where(rows, is_control & is_kind(rows, "recv_rpc")), "node_id peer_id source_id second", **sums(rated)
     )
     drops = with_reason(of_kinds(rows, "drop_rpc"))
     return found | {
         "rpcs": grouped(rows, "node_id peer_id k", rpcs=COUNT, **sums(counted)),
         "gossip": grouped(
-            rows.filter(gossips),
+            where(rows, gossips),
             "node_id peer_id k",
             rpcs=COUNT,
             **sums("ihave listed"),
@@ -158,7 +165,7 @@ def _after(sent: pa.Table, copies: pa.Table) -> tuple[pa.Table, pa.Table, np.nda
 
 def _passed_on(copies: pa.Table, announced: pa.Table, scope: PassScope) -> Tables:
     """(peer_id, topic_id, publisher_id): the messages that each peer without a trace forwarded, and announced."""
-    theirs = scope.selected(copies.filter(~among(copies, "peer_id", np.append(scope.traced, 0))))
+    theirs = scope.selected(where(copies, ~among(copies, "peer_id", np.append(scope.traced, 0))))
     published = of_kinds(copies, "publish")
     authors = grouped(
         published, "msg_id", topic_id=("min", "topic_id"), publisher_id=("min", "node_id"), t=("min", "t")

@@ -12,11 +12,13 @@ import pandas as pd
 import pyarrow as pa
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
+from dep2p.spark_analytics.ingest.check import FileError
+from dep2p.spark_analytics.ingest.decode import FILE_FAULT
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.silver import layout
 from dep2p.spark_analytics.kernels import delivery_trees
 from dep2p.spark_analytics.kernels.measure import map_split, reduce_partition
-from dep2p.spark_analytics.kernels.partials import ROWS_MAX, Tables, is_full, merged, ordered, ranges_of
+from dep2p.spark_analytics.kernels.partials import Tables, is_full, merged, ordered, ranges_of
 from dep2p.spark_analytics.kernels.scope import Clocks, PassScope
 from dep2p.spark_analytics.kernels.stages import SilverPass
 from dep2p.spark_analytics.kernels.survey import survey
@@ -24,6 +26,7 @@ from dep2p.spark_analytics.metrics import mesh, runs
 from dep2p.spark_analytics.metrics.clock_fit import ClockFit, fit_clocks
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
 from dep2p.spark_analytics.metrics.selection import TraceSelection, matching
+from dep2p.spark_analytics.request import ROWS_MAX
 
 _Frames = dict[str, pd.DataFrame]
 _EVENTS_PER_PARTITION: Final = 2_000_000
@@ -84,6 +87,7 @@ class Analysis:
     """By node whose clock is off: the µs that it is ahead, where that is most. The table ``clocks`` has more."""
     files: int = 0
     selection: TraceSelection = field(default_factory=TraceSelection)
+    file_errors: list[FileError] = field(default_factory=list)
     stray_sources: list[str] = field(default_factory=list)
     duplicate_sources: list[str] = field(default_factory=list)
     key_clashes: list[tuple[str, str]] = field(default_factory=list)
@@ -98,7 +102,11 @@ class Analysis:
 
 
 class NothingToAnalyse(Exception):
-    """The trace has no events."""
+    """The trace has no events. ``faults``: of its files."""
+
+    def __init__(self, faults: Sequence[FileError] = ()) -> None:
+        super().__init__()
+        self.faults = faults
 
 
 def step_us(span_us: int, points: int) -> int:
@@ -126,8 +134,11 @@ def analyse(
     began = time.perf_counter()
     say("finding runs and clocks")
     first = _frames((earlier or RunningSurvey()).update(engine, silver, options.rows_max), found, options.rows_max)
-    if not first or not len(first["stretches"]):
+    if not first:
         raise NothingToAnalyse
+    found.file_errors = _take_file_errors(first)
+    if not len(first["stretches"]):
+        raise NothingToAnalyse(found.file_errors)
     names = _unique_names(first["names"], found)
     tables, clocks, excluded = _timeline(first, options, found, names)
     scope = _scope(first, tables, clocks, excluded, options, found, names)
@@ -135,12 +146,12 @@ def analyse(
 
     say("walking the trees of the messages, counting deliveries, queues and the rest")
     partitions = math.ceil(tables["runs"]["events"].sum() / _EVENTS_PER_PARTITION)
-    work = SilverPass(schema, partial(map_split, scope), partial(reduce_partition, scope), partitions, options.rows_max)
+    work = SilverPass(schema, partial(map_split, scope), options.rows_max, partial(reduce_partition, scope), partitions)
     tables |= _frames(engine.run(silver, work), found, options.rows_max)
     tables |= _meshes(tables.pop("changes"), tables, scope)
     _finish(tables)
     tree = tree_of(_rows_of_tree(tables.pop("drawn")), names)
-    ids, texts = pd.Index(names), np.array([*names.values(), np.nan], dtype=object)
+    ids, texts = pd.Index(list(names), dtype=np.int64), np.array([*names.values(), np.nan], dtype=object)
     found.tables = {name: _with_names(table, ids, texts) for name, table in tables.items()} | {"tree": tree}
     for row in sorted(found.tables["clocks"].itertuples(), key=lambda row: abs(row.ahead_us)):
         found.offsets[row.node] = row.ahead_us
@@ -154,6 +165,18 @@ def _frames(tables: Tables, found: Analysis, rows_max: int) -> _Frames:
         if is_full(rows, rows_max) or (name == "changes" and len(rows) >= rows_max):
             found.cut_tables[name] = len(rows)
     return {name: ordered(tables[name]).to_pandas(use_threads=False) for name in sorted(tables)}
+
+
+def _take_file_errors(first: _Frames) -> list[FileError]:
+    """Take the rows that stand for faults of files out of the rejected lines."""
+    lines = first["rejected_lines"]
+    of_file = lines["error"].str.startswith(FILE_FAULT)
+    first["rejected_lines"], rows = lines[~of_file], lines[of_file]
+    has_events = np.isin(keys_of(pa.array(rows["source"], pa.string())), first["stretches"]["source_id"])
+    return [
+        FileError(row.source, row.error.removeprefix(FILE_FAULT), f"{row.source} {row.example}", is_lost=not counts)
+        for row, counts in zip(rows.itertuples(), has_events, strict=True)
+    ]
 
 
 def _unique_names(known: pd.DataFrame, found: Analysis) -> dict[int, str]:
@@ -228,6 +251,7 @@ def _scope(
         nodes=nodes,
         peers=matching("peer", selection.peers, {key: names[key] for key in peers}),
         window=window,
+        cuts={lane: rows.to_numpy() for lane, rows in first["cuts"].groupby("lane")["position"]},
     )
 
 
@@ -316,7 +340,7 @@ def _with_names(table: pd.DataFrame, ids: pd.Index, texts: np.ndarray) -> pd.Dat
             named[unknown] = [f"#{key}" for key in keys[unknown]]
         else:
             columns[column] = values.to_numpy()
-    return pd.DataFrame(columns)
+    return pd.DataFrame(columns, copy=False)
 
 
 # The tree of one message ----------------------------------------------------------------------------------------------

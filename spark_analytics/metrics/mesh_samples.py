@@ -50,20 +50,26 @@ def _of_topic(
     back = np.minimum(np.searchsorted(pairs, others * size + ones), len(pairs) - 1)
     has_back, inner = pairs[back] == others * size + ones, known[ones] & known[others]
     first, last = (begin - 1) // bucket_us, (end - 1) // bucket_us - 1
+    changes = {*first.tolist(), *(last + 1).tolist()}
+    figures: _Row = ()
     for bucket in range(int(first.min()), int(last.max()) + 1):
         here = (first <= bucket) & (bucket <= last)
         if not here.any():
+            continue
+        if bucket not in changes:
+            yield (topic, bucket, *figures)
             continue
         is_up = np.bincount(link[here & is_link], minlength=len(pairs)) > 0
         one, other = ones[is_up], others[is_up]
         due = np.flatnonzero(np.bincount(n[here & ~is_link]))
         degrees = np.bincount(one, minlength=size)[due]
         one_way = int((is_up & inner & ~(has_back & is_up[back])).sum())
-        yield (
-            *(topic, bucket, len(due), int(degrees.sum())),
+        figures = (
+            *(len(due), int(degrees.sum())),
             *((int(degrees.min()), int(degrees.max())) if len(due) else (0, 0)),
             *(int((degrees == 0).sum()), int((is_up & inner).sum()), one_way, *_islands(one, other, size)),
         )
+        yield (topic, bucket, *figures)
 
 
 def _islands(one: np.ndarray, other: np.ndarray, size: int) -> tuple[int, int, int]:

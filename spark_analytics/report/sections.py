@@ -1,5 +1,6 @@
 """The plots of the page, section by section: (name, what it shows, SVG)."""
 
+import math
 from typing import Final
 
 import numpy as np
@@ -117,7 +118,7 @@ def _coverage_map(found: Analysis) -> str:
     full = wide.reindex(columns=range(int(wide.columns.min()), int(wide.columns.max()) + 1))
     if full.shape[1] > 400:
         full = wide
-    cells = [[None if np.isnan(value) else float(value) for value in row] for row in full.to_numpy(dtype=float)]
+    cells = [[None if math.isnan(value) else value for value in row] for row in full.to_numpy(dtype=float).tolist()]
     text = time_axis(found)
     ends = (text(seconds_at(found, full.columns[0])), text(seconds_at(found, full.columns[-1])))
     sums = coverage.groupby("node")[["reached", "eligible"]].sum().loc[full.index]

@@ -1,10 +1,8 @@
 """The check of a live run's report: it is right, or the run says what is wrong in it."""
 
-from typing import Any
-
 import pytest
 
-from bench.tracing.live import Scene, wrong
+from bench.tracing.live import ReportedEvidence, ReportedFinding, Scene, wrong
 
 T = 1_800_000_000_000_000
 
@@ -16,16 +14,16 @@ def scene() -> Scene:
     return made
 
 
-def silent(node: str = "stopped", at_us: int = T - 400_000, seconds: float = 61.0) -> dict[str, Any]:
-    return {"kind": "silent", "subject": node, "at_us": at_us, "text": "silent", "evidence": {"silent_s": seconds}}
+def silent(node: str = "stopped", at_us: int = T - 400_000, seconds: float = 61.0) -> ReportedFinding:
+    return ReportedFinding("bad", "silent", "silent", node, at_us, ReportedEvidence(seconds))
 
 
-def killed(node: str = "killed", at_us: int = T + 198_500_000) -> dict[str, Any]:
-    return {"kind": "killed", "subject": node, "at_us": at_us, "text": "ended", "evidence": {}}
+def killed(node: str = "killed", at_us: int = T + 198_500_000) -> ReportedFinding:
+    return ReportedFinding("bad", "killed", "ended", node, at_us, ReportedEvidence())
 
 
 def test_a_report_that_names_both_is_right() -> None:
-    other: dict[str, Any] = {"kind": "lossy", "subject": "stopped", "at_us": None, "text": "", "evidence": {}}
+    other = ReportedFinding("bad", "lossy", "", "stopped", None, ReportedEvidence())
     assert wrong(scene(), [killed(), silent(), other]) == []
 
 
@@ -45,7 +43,7 @@ def test_a_report_that_names_both_is_right() -> None:
         ([killed(at_us=T + 201_000_000), silent()], "the last event was -1.0 s before the kill"),
     ],
 )
-def test_what_is_missing_or_wrong_is_reported(findings: list[dict[str, Any]], fault: str) -> None:
+def test_what_is_missing_or_wrong_is_reported(findings: list[ReportedFinding], fault: str) -> None:
     assert any(fault in line for line in wrong(scene(), findings)), wrong(scene(), findings)
 
 
@@ -54,7 +52,7 @@ def test_each_further_fault_must_be_named_and_no_healthy_node() -> None:
     made.faults = {"stopped": "", "healthy": "", "a": "withholding", "b": "withholding"}
 
     def said(*peers: str) -> list[str]:
-        finding = {"kind": "withholding", "subject": "a", "text": "mute", "evidence": {"peers": peers}}
+        finding = ReportedFinding("bad", "withholding", "mute", "a", None, ReportedEvidence(peers=peers))
         return wrong(made, [killed(), silent(), finding])
 
     assert said("a", "b") == []

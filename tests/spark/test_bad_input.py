@@ -168,6 +168,18 @@ def test_strange_lines_kinds_fields_and_versions_are_named(hurt: Hurt, result: J
     assert of(result, "newer-schema")[0].evidence["versions"] == [1, 9]
 
 
+def test_workers_name_damage_anywhere_in_a_file_also_behind_a_url(engine: Any, tmp_path: Path) -> None:
+    pack = zstandard.ZstdCompressor(write_checksum=True).compress
+    first, second = (pack(b'{"v":1,"node":"a","seq":%d,"t":5,"kind":"join","topic":"t"}\n' % n) for n in (0, 1))
+    (traces := tmp_path / "in").mkdir()
+    (traces / "a-1-0.ndjson.zst").write_bytes(first + second[:-4] + bytes(4))
+    (traces / "b-1-0.ndjson.zst").write_bytes(first[:-1])
+    made = run(engine, [traces.as_uri() if engine.name == "spark" else str(traces)], tmp_path / "out")
+    (damaged,), (cut,) = of(made, "damaged"), of(made, "cut")
+    assert f"a-1-0.ndjson.zst is damaged in its frame at byte {len(first)}" in damaged.text and "b-1-0" in cut.text
+    assert (made.figures["input"]["files"], made.figures["input"]["files_left_out"]) == (1, 1)
+
+
 def test_garbage_is_named(result: JobResult) -> None:
     assert any("garbage-1-0" in item.text for item in of(result, "cut"))
 

@@ -18,7 +18,7 @@ from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.spark import SparkEngine, raw_files, write_silver
 from dep2p.spark_analytics.ingest import decode
 from dep2p.spark_analytics.ingest.compact import finisher, hidden, writer
-from dep2p.spark_analytics.ingest.decode import Blocks, batches_of, filled, lines, run_of
+from dep2p.spark_analytics.ingest.decode import Blocks, FileLines, batches_of, filled, lines, run_of
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.sample import write_sample
 from dep2p.spark_analytics.ingest.silver import (
@@ -71,8 +71,8 @@ def decoded(data: bytes, *, step: int = decode.BLOCK_BYTES) -> list[dict[str, An
     """The rows of a file with these bytes, in silver's columns."""
     blocks = Blocks(LAYOUT)
     rows: list[dict[str, Any]] = []
-    for block in lines(io.BytesIO(data), step):
-        for part, batch in blocks.of_block(block, "/traces/n-5-0.ndjson.zst", 5):
+    for block in lines(io.BytesIO(data), {}, step):
+        for part, batch in blocks.of_block([FileLines(block, "/traces/n-5-0.ndjson.zst")]):
             found = filled(pa.Table.from_batches([batch]), LAYOUT.schema())
             found.validate(full=True)
             rows += [{"part": part, **row} for row in found.to_pylist()]
@@ -282,9 +282,11 @@ def _kinds(good: list[bytes]) -> list[str]:
 
 def test_a_line_without_end_is_cut_and_bounded() -> None:
     data = zstandard.compress(b"x" * 20_000_000 + b"\n" + _GOOD + b"\n")
-    blocks = list(lines(io.BytesIO(data), 1_000, 3_000_000))
+    blocks = list(lines(io.BytesIO(data), {}, 1_000, 3_000_000))
     assert len(blocks) > 3 and max(map(len, blocks)) < 6_000_000
-    found = [batch for block in blocks for part, batch in Blocks(LAYOUT).of_block(block, "p", 0) if part == "mesh"]
+    found = [
+        batch for block in blocks for part, batch in Blocks(LAYOUT).of_block([FileLines(block, "p")]) if part == "mesh"
+    ]
     assert [row["topic"] for batch in found for row in batch.to_pylist()] == ["x"]
 
 
@@ -315,9 +317,9 @@ def test_a_file_that_workers_cannot_read_is_named(spark: Any, traces: Path, tmp_
     files = raw_files(spark, [str(traces)])
     gone = spark.createDataFrame([(f"file:{tmp_path}/gone-1-0.ndjson.zst",)], "path STRING")
     write_silver(files.unionByName(gone), str(tmp_path / "silver"))
-    found = analyse(LocalEngine(), str(tmp_path / "silver")).tables["rejected_lines"].to_dict("records")
-    named = [(row["source"], row["error"]) for row in found]
-    assert named == [(f"{tmp_path}/gone-1-0.ndjson.zst", "cannot be read: No such file or directory")]
+    (found,) = analyse(LocalEngine(), str(tmp_path / "silver")).file_errors
+    assert (found.kind, found.is_lost) == ("unreadable", True)
+    assert found.text == f"{tmp_path}/gone-1-0.ndjson.zst cannot be read: No such file or directory"
 
 
 def test_the_place_is_made_anew_without_what_failed_attempts_left(traces: Path, tmp_path: Path) -> None:

@@ -1,9 +1,11 @@
 """Both engines give the same tables, however the work is split; the driver gets no more from a longer trace."""
 
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
+import pyarrow.parquet as pq
 import pytest
 
 from dep2p.spark_analytics.api import TraceReport, analyze
@@ -12,6 +14,7 @@ from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.ingest.sample import write_sample
 from dep2p.spark_analytics.kernels import delivery_trees, survey
 from dep2p.spark_analytics.launch import run_tasks
+from dep2p.spark_analytics.metrics.analysis import analyse
 from dep2p.testing import Scenario, simulate
 from dep2p.testing.simulator.faults import Churn, Partition
 from dep2p.testing.simulator.sweep import run_one
@@ -62,7 +65,7 @@ def test_splits_and_partitions_change_nothing(traces: Path, whole: TraceReport) 
     assert_same(whole, analyze(traces, engine=LocalEngine(split_bytes=1, partitions=11)))
 
 
-@pytest.mark.parametrize("merged_here_max", [8, 0], ids=["driver merges", "workers merge"])
+@pytest.mark.parametrize("merged_here_max", [8, 1], ids=["driver merges", "workers merge"])
 def test_spark_finds_the_same_in_few_jobs(
     spark_engine: Any, traces: Path, whole: TraceReport, merged_here_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,7 +73,7 @@ def test_spark_finds_the_same_in_few_jobs(
     context = spark_engine.session.sparkContext
     context.setJobGroup(group := f"report-{merged_here_max}", "")
     assert_same(whole, analyze(traces, engine=spark_engine))
-    assert 0 < len(context.statusTracker().getJobIdsForGroup(group)) <= (6 if merged_here_max else 8)
+    assert 0 < len(context.statusTracker().getJobIdsForGroup(group)) <= (6 if merged_here_max > 1 else 8)
 
 
 def test_samples_are_bounded_and_the_same_however_they_are_merged(
@@ -82,6 +85,17 @@ def test_samples_are_bounded_and_the_same_however_they_are_merged(
     monkeypatch.setattr(survey, "COPIES_MAX", 700)
     monkeypatch.setattr(survey, "READINGS_MAX", 1)
     assert_same(analyze(traces), analyze(traces, engine=LocalEngine(split_bytes=30_000, partitions=3)))
+
+
+def test_silver_without_surveys_and_newer_columns_is_still_read(
+    traces: Path, whole: TraceReport, tmp_path: Path
+) -> None:
+    LocalEngine().compact([str(traces)], str(tmp_path))
+    shutil.rmtree(tmp_path / "_survey")
+    for path in tmp_path.glob("part=mesh/*"):
+        pq.write_table(pq.ParquetFile(path).read().drop_columns("of_mesh"), path)
+    tables = analyse(LocalEngine(), str(tmp_path)).tables
+    assert [name for name, table in tables.items() if not table.equals(whole.tables[name])] == ["addresses"]
 
 
 def test_a_sweep_on_spark_has_the_hashes_of_its_runs_one_by_one(spark: Any) -> None:

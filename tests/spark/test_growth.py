@@ -1,5 +1,6 @@
 """Neither an attacker nor a long past makes a report grow without a bound."""
 
+import shutil
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,9 @@ def _write_hour(place: Path, hour: int) -> str:
 def test_a_report_of_the_last_minutes_reads_no_more_as_the_past_grows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    hours = [_write_hour(tmp_path / str(hour), hour) for hour in range(5)]
+    for place in hours:
+        shutil.rmtree(f"{place}/_survey")  # so that the first pass counts, too
     silver: list[str] = []
     rows_read, read = Counter[int](), SilverSplit.read
 
@@ -76,8 +80,8 @@ def test_a_report_of_the_last_minutes_reads_no_more_as_the_past_grows(
 
     monkeypatch.setattr(SilverSplit, "read", counted)
     options, survey, found = AnalysisOptions(selection=TraceSelection(since=-60)), RunningSurvey(), []
-    for hour in range(5):
-        silver.append(_write_hour(tmp_path / str(hour), hour))
+    for place in hours:
+        silver.append(place)
         found.append(analyse(LocalEngine(), silver, options, earlier=survey))
     assert rows_read[3] == rows_read[4] == rows_read[5]
     assert found[-1].tables["topic_sums"]["delivered"].sum() == 40

@@ -5,7 +5,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from datetime import UTC, datetime
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, cast
 
@@ -13,11 +12,14 @@ import typer
 
 from dep2p.cli.commands.trace.job_errors import job_errors
 from dep2p.cli.commands.trace.live import register_live
+from dep2p.cli.commands.trace.request_options import request_options
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import byte_count, duration, table
 from dep2p.error_codes import EXIT_OK
 from dep2p.outside_text import printable
+from dep2p.spark_analytics.compare import FailRule, changes, load_summaries
+from dep2p.spark_analytics.request import AnalysisRequest, check_rules
 
 if TYPE_CHECKING:
     from dep2p.spark_analytics.job import JobResult
@@ -31,148 +33,35 @@ PlacesArgument = Annotated[
 ]
 
 
-class EngineName(StrEnum):
-    """Engines of an analysis."""
-
-    AUTO = "auto"
-    LOCAL = "local"
-    SPARK = "spark"
-
-
-EngineOption = Annotated[
-    EngineName, typer.Option("--engine", help="local needs no JVM; auto takes it up to 256 MB of files, then spark.")
-]
-MasterOption = Annotated[str | None, typer.Option("--master", help="Spark's master: local[2], spark://host:7077, …")]
-SettleOption = Annotated[
-    float, typer.Option("--settle", help="Seconds a node must stay subscribed to count for a message.", min=0)
-]
-SilverOption = Annotated[
-    str | None, typer.Option("--silver", metavar="PLACE", help="Keep the compacted tables here (on a cluster: shared).")
-]
-FailOnOption = Annotated[
-    list[str] | None,
-    typer.Option("--fail-on", metavar="RULE", help="Exit 1 when it holds: 'latency_p99_ms>200' (again for more)."),
-]
-
-
-def analyze(
-    run: Invocation,
-    places: PlacesArgument,
-    out: Annotated[Path, typer.Option("--out", "-o", metavar="DIR", help="Where the report goes.")] = Path("report"),
-    topic: Annotated[
-        list[str] | None, typer.Option("--topic", metavar="NAME", help="Only this topic (again for more).")
-    ] = None,
-    node: Annotated[
-        list[str] | None,
-        typer.Option("--node", metavar="ID", help="Only events at this node; a part of its id will do."),
-    ] = None,
-    peer: Annotated[
-        list[str] | None, typer.Option("--peer", metavar="ID", help="Only events that name this peer.")
-    ] = None,
-    since: Annotated[
-        str | None,
-        typer.Option("--since", metavar="TIME", help="From 2026-01-31T12:00 (UTC), second 90, or -60 before the end."),
-    ] = None,
-    until: Annotated[str | None, typer.Option("--until", metavar="TIME", help="Up to this time.")] = None,
-    fail_on: FailOnOption = None,
-    csv: Annotated[bool, typer.Option("--csv", help="Write the tables as CSV, too.")] = False,
-    engine: EngineOption = EngineName.AUTO,
-    master: MasterOption = None,
-    remote: Annotated[
-        str | None, typer.Option("--remote", metavar="URL", help="A Spark Connect server (sc://…) instead.")
-    ] = None,
-    memory: Annotated[
-        str | None, typer.Option("--memory", help="Heap of the JVM started here (4g).", metavar="SIZE")
-    ] = None,
-    settle: SettleOption = 3.0,
-    message: Annotated[
-        str | None, typer.Option("--message", metavar="ID", help="The message (base64) whose tree is drawn.")
-    ] = None,
-    title: Annotated[str | None, typer.Option("--title", help="The title of the report.")] = None,
-    silver: SilverOption = None,
-    conf: Annotated[
-        list[str] | None,
-        typer.Option("--conf", metavar="KEY=VALUE", help="A setting of Spark's (again for more): jars, executors."),
-    ] = None,
-    no_clocks: Annotated[bool, typer.Option("--no-clocks", help="Do not correct clocks.")] = False,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on while the directories grow; Ctrl-C ends, a restart goes on.")
-    ] = False,
-    once: Annotated[bool, typer.Option("--once", help="With --follow: take what is new, then end.")] = False,
-    every: Annotated[float, typer.Option("--every", help="With --follow: seconds between reports.", min=1)] = 30.0,
-    files_per_batch: Annotated[
-        int, typer.Option("--files-per-batch", help="With --follow: files that are committed together.", min=1)
-    ] = 200,
-    rows_max: Annotated[
-        int, typer.Option("--rows-max", help="Rows of a table that the report holds in memory; it names longer ones.")
-    ] = 2_000_000,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Show Spark's own log.")] = False,
-) -> int:
+@request_options()
+def analyze(run: Invocation, places: PlacesArgument, **given: object) -> int:
     """Make a report of traces: how messages spread, what was lost, who is slow."""
-    from dep2p.spark_analytics.request import AnalysisRequest
-
     with job_errors():
-        request = AnalysisRequest(
-            places=places,
-            out=out,
-            engine=engine.value,
-            master=master,
-            remote=remote,
-            memory=memory,
-            conf=conf or (),
-            verbose=verbose,
-            silver=silver,
-            settle=settle,
-            message=message,
-            no_clocks=no_clocks,
-            topic=topic or (),
-            node=node or (),
-            peer=peer or (),
-            since=since,
-            until=until,
-            title=title,
-            csv=csv,
-            fail_on=fail_on or (),
-            follow=follow,
-            once=once,
-            every=every,
-            rows_max=rows_max,
-            files_per_batch=files_per_batch,
-        )
+        request = AnalysisRequest.parsed(places=places, **given)
         from dep2p.spark_analytics.launch import launch
 
         request.check(launch(request, lambda text: run.say(printable(text)), lambda made: _show(run, made)).figures)
     return EXIT_OK
 
 
+@request_options("settle", "engine", "master", "silver")
 def why(
     run: Invocation,
     message: Annotated[str, typer.Argument(help="Its id in base64; a report lists the worst.", metavar="MESSAGE")],
     places: PlacesArgument,
-    settle: SettleOption = 3.0,
-    engine: EngineOption = EngineName.AUTO,
-    master: MasterOption = None,
-    silver: SilverOption = None,
+    **given: object,
 ) -> None:
     """Show the way of one message: where it was late or lost, and why."""
     import tempfile
 
     from dep2p.spark_analytics.findings.model import clock_time, short
-    from dep2p.spark_analytics.request import AnalysisRequest
 
     with job_errors():
         from dep2p.spark_analytics import api, launch
 
-        request = AnalysisRequest(
-            places=places,
-            out=Path(tempfile.gettempdir()),
-            engine=engine.value,
-            master=master,
-            silver=silver,
-            settle=settle,
-        )
+        request = AnalysisRequest.parsed(places=places, out=Path(tempfile.gettempdir()), **given)
         with launch.as_job(request), launch.open_engine(request, run.say) as opened:
-            story = api.why(message, *places, settle_s=settle, engine=opened, silver=silver)
+            story = api.why(message, *places, settle_s=request.settle, engine=opened, silver=request.silver)
     if run.json:
         run.emit(dataclasses.asdict(story))
         return
@@ -242,6 +131,7 @@ def _text(value: float | None, form: str) -> str:
     return "–" if value is None else form.format(value)
 
 
+@request_options("fail_on")
 def compare(
     run: Invocation,
     before: Annotated[
@@ -251,12 +141,9 @@ def compare(
     threshold: Annotated[
         float, typer.Option("--threshold", help="Percent; smaller changes are not shown.", min=0, max=1000)
     ] = 5.0,
-    fail_on: FailOnOption = None,
+    fail_on: list[str] | None = None,
 ) -> int:
     """Compare the figures of two reports, or of two series of runs."""
-    from dep2p.spark_analytics.compare import FailRule, changes, load_summaries
-    from dep2p.spark_analytics.request import check_rules
-
     try:
         rules = [FailRule.parse(text) for text in fail_on or ()]
     except ValueError as error:

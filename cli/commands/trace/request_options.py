@@ -1,0 +1,31 @@
+"""The fields of an analysis request as options of a command, so that each option is written once."""
+
+import dataclasses
+import inspect
+from collections.abc import Callable
+from typing import Annotated, TypeVar
+
+import typer
+
+from dep2p.spark_analytics.request import AnalysisRequest, RequestOption
+
+_Command = TypeVar("_Command", bound=Callable[..., object])
+
+
+def request_options(*names: str) -> Callable[[_Command], _Command]:
+    """Replace a command's last parameter by the options of these fields; without names, of all."""
+
+    def decorate(command: _Command) -> _Command:
+        *parameters, _ = inspect.signature(command).parameters.values()
+        for field in dataclasses.fields(AnalysisRequest):
+            option = field.metadata.get("option")
+            if not isinstance(option, RequestOption) or (names and field.name not in names):
+                continue
+            kind, default = (list[str] | None, None) if field.default == () else (field.type, field.default)
+            info = typer.Option(*option.flags(field.name), help=option.text, metavar=option.metavar, min=option.lowest)
+            command.__annotations__[field.name] = Annotated[kind, info]
+            parameters.append(inspect.Parameter(field.name, inspect.Parameter.KEYWORD_ONLY, default=default))
+        command.__dict__["__signature__"] = inspect.Signature(parameters)
+        return command
+
+    return decorate
