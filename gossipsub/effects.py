@@ -35,6 +35,8 @@ class Deliver(Struct, gc=False):
 
     message: RpcMessage
     peer: PeerId | None
+    validation_us: int | None = None
+    """While the router traces: how long the message waited for its verdict, if it did."""
 
 
 class Validate(Struct, gc=False):

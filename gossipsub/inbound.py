@@ -365,6 +365,18 @@ class Inbound:
         elif message.id in self._core.wanted.by_id:
             self._gossip.ask_next(message.id, now)
 
+    def _trace_delivery(
+        self, topic: TopicState, message: RpcMessage, peer: PeerId | None, pending: PendingValidation | None, now: float
+    ) -> int | None:
+        """Trace a delivery unless its effect implies it. Return the µs that it waited for a verdict, if it did."""
+        core = self._core
+        waited_us = (
+            None if pending is None else round((now - pending.deadline + core.params.validation_timeout_s) * 1e6)
+        )
+        if core.traces_implied or not topic.delivers:
+            core.out.effects.append(DeliverMessage(message, peer, waited_us))
+        return waited_us
+
     def _accept(
         self,
         topic: TopicState,
@@ -390,10 +402,9 @@ class Inbound:
                     core.deliveries[message_id] = {peer: None}
             if state.source is not None:
                 state.source.deliver += 1.0
-        if core.tracing and (core.traces_implied or not topic.delivers):
-            effects.append(DeliverMessage(message, peer))
+        validation_us = self._trace_delivery(topic, message, peer, pending, now) if core.tracing else None
         if topic.delivers:
-            effects.append(Deliver(message, peer))
+            effects.append(Deliver(message, peer, validation_us))
         core.mcache.put(message)
         mesh = topic.mesh
         if len(message.data) >= core.params.idontwant_bytes_min and len(mesh) > (peer in mesh):  # others besides it

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine, FileStream
-from dep2p.spark_analytics.ingest.check import listing_errors
+from dep2p.spark_analytics.ingest.check import listing_errors, unfinished_files
 from dep2p.spark_analytics.ingest.silver import is_local
 from dep2p.spark_analytics.job import JobResult, ReportOptions, check_places, report
 from dep2p.spark_analytics.metrics.analysis import RunningSurvey
@@ -103,10 +103,11 @@ def follow(
                     continue
                 reported = done
                 options.say(f"{done} batches read")
-                files = trace_files(Path(place) for place in places if is_local(place))
+                local = [Path(place) for place in places if is_local(place)]
+                faults = listing_errors(trace_files(local)) + unfinished_files(local)
                 silver = committed_places(out)
                 try:
-                    result = report(engine, silver, out, options, listing_errors(files))
+                    result = report(engine, silver, out, options, faults)
                     on_report(result)
                 except (InputError, SelectionError) as error:
                     if ended:

@@ -193,7 +193,9 @@ class TraceLog:
                 if effect.peer is None:
                     continue
                 message = effect.message
-                event = schema.DeliverEvent(V, node, 0, t, message.id, message.topic, effect.peer, len(message.data))
+                event = schema.DeliverEvent(
+                    V, node, 0, t, message.id, message.topic, effect.peer, len(message.data), effect.validation_us
+                )
             elif isinstance(effect, DuplicateMessage):
                 message = effect.message
                 sender = effect.received_from

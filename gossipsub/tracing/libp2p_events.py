@@ -41,6 +41,7 @@ class DeliverMessage(msgspec.Struct, gc=False):
 
     message: RpcMessage
     received_from: PeerId | None
+    validation_us: int | None = None
 
 
 class AddPeer(msgspec.Struct, gc=False):

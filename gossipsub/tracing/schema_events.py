@@ -50,9 +50,13 @@ def trace_events(trace: Trace, node: PeerId, seq: int, t_us: int) -> list[schema
             return [schema.RecvRpcEvent(V, node, seq, t_us, peer, *rpc_parts(rpc, is_received=True))]
         case DuplicateMessage(message, peer):
             return [schema.DuplicateEvent(V, node, seq, t_us, message.id, message.topic, peer, len(message.data))]
-        case DeliverMessage(message, sender):
+        case DeliverMessage(message, sender, validation_us):
             origin = sender if sender != node else None
-            return [schema.DeliverEvent(V, node, seq, t_us, message.id, message.topic, origin, len(message.data))]
+            return [
+                schema.DeliverEvent(
+                    V, node, seq, t_us, message.id, message.topic, origin, len(message.data), validation_us
+                )
+            ]
         case _:
             return [_rare(trace, node, seq, t_us)]
 

@@ -56,20 +56,20 @@ def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
         "arrived_rows": by_position(_arrived_rows(reliable), scope.cuts),
         "queue_rows": _by(queued, f"msg_id {_CHANNEL} state t attempt duration_us"),
         "key_rows": shuffled(grouped(keyed, f"key_id {_CHANNEL}"), "key_id"),
-        "keyed_rows": by_position(_first_hand_outs(keyed.drop_null(), "lane"), scope.cuts),
+        "keyed_rows": by_position(_first_hand_outs(keyed.drop_null(), "series"), scope.cuts),
         "push_rows": by_overlap(_push_rows(sessions), scope.cuts),
     }
 
 
-def lane_cuts(split: SilverSplit, events: pa.Table) -> pa.Table:
-    """(lane, position) of a sample of the ``events`` of the part ``app``."""
+def series_cuts(split: SilverSplit, events: pa.Table) -> pa.Table:
+    """(series, position) of a sample of the ``events`` of the part ``app``."""
     sampled = is_cut(events)
-    found = [pa.schema([("lane", pa.int64()), ("position", pa.int64())]).empty_table()]
+    found = [pa.schema([("series", pa.int64()), ("position", pa.int64())]).empty_table()]
     if sampled.any():
         rows = _with_words(split.read("app", f"k t node_id peer_id {_WORDS} {_OTHERS}").filter(sampled))
-        for kind, with_lanes in (("delivery", _arrived_rows), ("queue", _keyed_rows), ("session", _push_rows)):
-            found.append(with_lanes(of_kinds(rows, kind)).select(["lane", "position"]).drop_null())
-    return grouped(pa.concat_tables(found), "lane position")
+        for kind, with_series in (("delivery", _arrived_rows), ("queue", _keyed_rows), ("session", _push_rows)):
+            found.append(with_series(of_kinds(rows, kind)).select(["series", "position"]).drop_null())
+    return grouped(pa.concat_tables(found), "series position")
 
 
 def reduce_apps(rows: Tables) -> Tables:
@@ -115,7 +115,7 @@ def _with_words(rows: pa.Table) -> pa.Table:
 
 def _arrived_rows(rows: pa.Table) -> pa.Table:
     rows = rows.select("node_id peer_id t seq position".split()).filter(_in_state(rows, "received")).drop_null()
-    return with_columns(rows, lane=mixed(numbers(rows, "node_id"), numbers(rows, "peer_id")))
+    return with_columns(rows, series=mixed(numbers(rows, "node_id"), numbers(rows, "peer_id")))
 
 
 def _keyed_rows(rows: pa.Table) -> pa.Table:
@@ -123,8 +123,8 @@ def _keyed_rows(rows: pa.Table) -> pa.Table:
         _in_state(rows, "handed_out") & pc.and_(rows["key"].is_valid(), rows["channel"].is_valid()).to_numpy()
     )
     key = mixed(*(_keys(rows, name) for name in (*_CHANNEL.split(), "key")))
-    lane = mixed(key, numbers(rows, "partition"))
-    return with_columns(rows.select(f"{_CHANNEL} msg_id t seq position".split()), key_id=key, lane=lane)
+    series = mixed(key, numbers(rows, "partition"))
+    return with_columns(rows.select(f"{_CHANNEL} msg_id t seq position".split()), key_id=key, series=series)
 
 
 def _first_hand_outs(rows: pa.Table, per: str) -> pa.Table:
@@ -138,13 +138,13 @@ def _push_rows(rows: pa.Table) -> pa.Table:
     server, client = np.where(is_client, peer, node), np.where(is_client, node, peer)
     rows = with_columns(
         rows,
-        lane=mixed(_keys(rows, "session"), server, client),
+        series=mixed(_keys(rows, "session"), server, client),
         server_id=server,
         client_id=client,
         received=is_client,
         count=only(_in_state(rows, "sent", "received"), rows["count"]),
     )
-    return rows.select("lane server_id client_id received t seq epoch position count".split())
+    return rows.select("series server_id client_id received t seq epoch position count".split())
 
 
 def _delivery(rows: pa.Table) -> Tables:
@@ -165,11 +165,11 @@ def _delivery(rows: pa.Table) -> Tables:
 
 
 def _overtaken(rows: pa.Table) -> np.ndarray:
-    """Mark the own rows of each range that have a lower position than an earlier one of their lane."""
-    position, lane = numbers(rows, "position"), numbers(rows, "range_id")
-    order = time_order(rows, lane)
+    """Mark the own rows of each range that have a lower position than an earlier one of their series."""
+    position, series = numbers(rows, "position"), numbers(rows, "range_id")
+    order = time_order(rows, series)
     found = np.zeros(len(rows), dtype=bool)
-    for span in ranges_of(lane[order]):
+    for span in ranges_of(series[order]):
         if span.stop - span.start > 1:
             mine = order[span][~is_spike(position[order[span]])]
             found[mine] = position[mine] < np.maximum.accumulate(position[mine])

@@ -7,7 +7,7 @@ import pyarrow.compute as pc
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.screen import T_END_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, PARTS
-from dep2p.spark_analytics.kernels.apps import lane_cuts
+from dep2p.spark_analytics.kernels.apps import series_cuts
 from dep2p.spark_analytics.kernels.exchange import read_tables, write_tables
 from dep2p.spark_analytics.kernels.partials import COUNT, Tables, grouped, lowest, mixed, numbers, ranges_of, stretched
 from dep2p.spark_analytics.kernels.scope import of_kinds
@@ -61,7 +61,7 @@ def _survey(split: SilverSplit) -> Tables:
         "copies": lowest(messages.select("msg_id node_id t run seq k peer_id".split()), COPIES_MAX),
         "readings": lowest(readings.drop_null(), READINGS_MAX, per="node_id"),
         "changes": changes.select("t node_id run source_id seq k peer_id topic_id".split()),
-        "cuts": lane_cuts(split, parts["app"]),
+        "cuts": series_cuts(split, parts["app"]),
         "receivers": grouped(
             of_kinds(messages.select(["k", "topic_id", "node_id"]), "deliver"), "topic_id node_id", n=COUNT
         ),

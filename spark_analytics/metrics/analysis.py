@@ -251,7 +251,7 @@ def _scope(
         nodes=nodes,
         peers=matching("peer", selection.peers, {key: names[key] for key in peers}),
         window=window,
-        cuts={lane: rows.to_numpy() for lane, rows in first["cuts"].groupby("lane")["position"]},
+        cuts={series: rows.to_numpy() for series, rows in first["cuts"].groupby("series")["position"]},
     )
 
 

@@ -327,12 +327,15 @@ def input_figures(found: Analysis, topics: list[TopicFigures], rpcs: RpcFigures 
     mended = lines["error"].str.startswith(OUTLIER) & ~lines["error"].str.endswith("left out")
     untraced = len({*tables["copies"]["peer"].dropna(), *tables["mesh_sessions"]["peer"]} - {*tables["runs"]["node"]})
     unpublished = sum(topic["published_untraced"] for topic in topics)
+    heard = tables["gossip"][tables["gossip"]["k"] == KIND_CODES["recv_rpc"]]
+    unlisted = len({*heard.loc[heard["listed"] < heard["ihave"], "peer"]} - {*tables["runs"]["node"]})
     unknown = {
         "whether messages were delivered: none was due at a traced node": topics
         and not any(topic["expected"] for topic in topics),
         f"latency and loss of {unpublished:,} messages: their publishes are not in the trace": unpublished,
         f"what {untraced:,} peers received: they have no trace here": untraced,
         "gossip, floods of control messages and broken promises: RPCs are not traced": topics and not has_rpcs(found),
+        f"whether {unlisted:,} peers censor their gossip: the trace lacks ids of their IHAVEs": unlisted,
         "the share of control bytes: messages have no sizes": rpcs
         and rpcs["sent"]
         and rpcs["control_overhead"] is None,

@@ -73,7 +73,9 @@ def test_a_peer_that_announces_all_publishers_but_one_is_a_censor(tmp_path: Path
         nodes["n"].append(schema.RemovePeerEvent(1, "n", 0, START_US + 9_000_000, "censor"))
     for node, events in nodes.items():
         write_node(tmp_path, node, events)
-    named = analyze(tmp_path).tables["suspects"][["peer", "act"]].to_numpy().tolist()
+    report = analyze(tmp_path)
+    assert ("censor their gossip" in str(report.figures["input"]["unknown"])) == (excuse == "ids are not traced")
+    named = report.tables["suspects"][["peer", "act"]].to_numpy().tolist()
     assert named == ([] if excuse else [["censor", "censorship"]])
 
 

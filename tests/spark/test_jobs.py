@@ -18,7 +18,7 @@ from dep2p.spark_analytics.__main__ import main, parser
 from dep2p.spark_analytics.ingest.sample import write_sample
 from dep2p.spark_analytics.launch import engine_name, launch
 from dep2p.spark_analytics.output import claimed
-from dep2p.spark_analytics.request import AnalysisRequest, JobError
+from dep2p.spark_analytics.request import AnalysisRequest, EngineName, JobError
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ def test_the_engine_follows_size_options_and_checkpoint(
     for other in (replace(asked, master="local[1]"), replace(asked, silver="s3a://b"), replace(asked, follow=True)):
         assert engine_name(other) == "spark"
     monkeypatch.setattr(job, "SMALL_BYTES_MAX", 10)
-    assert (engine_name(asked), engine_name(replace(asked, engine="local"))) == ("spark", "local")
+    assert (engine_name(asked), engine_name(replace(asked, engine=EngineName.LOCAL))) == ("spark", "local")
 
 
 def test_spark_submit_has_each_option_of_the_command_line() -> None:

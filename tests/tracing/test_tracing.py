@@ -12,11 +12,15 @@ import trio.testing
 
 from dep2p import HandlerError, MessageStream, Node, NoHandlerError, Notification, Realm, Request
 from dep2p.errors import TraceError, TraceRunningError
+from dep2p.gossipsub.rpc import IHave, Rpc
+from dep2p.gossipsub.tracing.libp2p_events import AddPeer, RecvRpc
+from dep2p.gossipsub.tracing.schema_events import trace_events
 from dep2p.traces.files import parse_file_name, read_events, trace_files
-from dep2p.traces.schema import SCHEMA_VERSION, JoinEvent
+from dep2p.traces.schema import IHAVE_IDS_MAX, SCHEMA_VERSION, AddPeerEvent, JoinEvent, RecvRpcEvent
 from dep2p.tracing.event_log import TraceLog
 from dep2p.tracing.settings import TraceSettings
 from dep2p.types import PeerId
+from tests.gossipsub.network import connect, make_router
 from tests.pubsub.nodes import joined, pubsub_nodes, take, until
 
 BARE = TraceSettings(snapshot_s=0, clock_s=0)
@@ -306,3 +310,41 @@ async def test_after_its_end_nothing_of_apps_comes_into_a_trace(
     for events in runs_in(tmp_path):
         assert_whole(events)
         assert not of_kind(events, "request")
+
+
+async def test_a_delivery_says_how_long_its_validator_took(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    async def slow(message: object) -> bool:
+        await trio.sleep(0.25)
+        return True
+
+    async with pubsub_nodes(2, trace_dir=tmp_path, trace_settings=BARE) as nodes:
+        first, second = await joined(nodes)
+        second.add_validator(slow)
+        async with second.subscribe() as messages:
+            await first.publish(b"x")
+            await take(messages, 1)
+    assert [event["validation_us"] for event in events_in(tmp_path) if event["kind"] == "deliver"] == [250_000]
+
+
+@pytest.mark.parametrize(
+    ("ip", "traced"), [("192.0.2.1", "192.0.2.1"), ("2001:db8::7", "2001:db8:0:0::/64"), ("::1", None)]
+)
+def test_a_peer_is_traced_with_the_address_that_its_score_counts(ip: str, traced: str | None) -> None:
+    router = make_router()
+    router.trace(on=True)
+    (added,) = [effect for effect in connect(router, 1, 0.0, ips=(ip,)) if isinstance(effect, AddPeer)]
+    (event,) = trace_events(added, PeerId("me"), 0, 0)
+    assert isinstance(event, AddPeerEvent) and event.address == traced
+    assert router.trace(on=True) == [added]
+
+
+@pytest.mark.parametrize("count", [IHAVE_IDS_MAX, IHAVE_IDS_MAX + 1])
+async def test_the_ids_of_a_received_ihave_are_kept_up_to_a_bound(count: int) -> None:
+    log, ids = TraceLog(PeerId("me"), 100), [b"%d" % number for number in range(count)]
+    log.start(rpcs=True)
+    log.pubsub(RecvRpc(PeerId("other"), Rpc(ihave=(IHave("t", tuple(ids)),))), 0.0)
+    (event,) = log.take()
+    assert isinstance(event, RecvRpcEvent) and event.ihave
+    assert (event.ihave[0].count, event.ihave[0].msgs) == (count, ids if count <= IHAVE_IDS_MAX else None)

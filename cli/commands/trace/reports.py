@@ -34,7 +34,7 @@ PlacesArgument = Annotated[
 
 
 @request_options()
-def analyze(run: Invocation, places: PlacesArgument, **given: object) -> int:
+def analyze(run: Invocation, /, places: PlacesArgument, **given: object) -> int:
     """Make a report of traces: how messages spread, what was lost, who is slow."""
     with job_errors():
         request = AnalysisRequest.parsed(places=places, **given)
@@ -47,6 +47,7 @@ def analyze(run: Invocation, places: PlacesArgument, **given: object) -> int:
 @request_options("settle", "engine", "master", "silver")
 def why(
     run: Invocation,
+    /,
     message: Annotated[str, typer.Argument(help="Its id in base64; a report lists the worst.", metavar="MESSAGE")],
     places: PlacesArgument,
     **given: object,
