@@ -5,6 +5,8 @@ daemon. Typer still converts and checks all that a user types, apart from texts.
 """
 
 from collections.abc import Iterable
+from enum import Enum
+from pathlib import Path
 from typing import Any
 
 
@@ -19,7 +21,12 @@ class _PlainValues:
         if value is None:
             return () if param.multiple or param.nargs == -1 else None
         kind = param.type_descriptor.annotation
-        if param.type_descriptor.parameter_info.parser is None:
+        parser = param.type_descriptor.parameter_info.parser
+        if parser is Path:  # a path that the command checks itself
+            return Path(value)
+        if parser is None:
+            if isinstance(value, Enum):  # a default
+                return value
             if kind in (str, int, float) and type(value) is kind:  # a number is a default: users type texts
                 return value
             if kind == list[str] and type(value) in (list, tuple):

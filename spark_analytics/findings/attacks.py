@@ -120,6 +120,8 @@ def _shared_addresses(found: Analysis) -> Iterator[Finding]:
 def _floods(found: Analysis) -> Iterator[_Suspect]:
     tables, link = found.tables, ["node", "peer"]
     rows = tables["control"]
+    if not len(rows):
+        return
     sent = tables["rpcs"].loc[tables["rpcs"]["k"] == KIND_CODES["send_rpc"], [*link, "grafts"]]
     invited = rows[link].merge(sent, "left", on=link)["grafts"].fillna(0)
     returns = rows[link].merge(tables["disconnects"], "left", on=link)["times"].fillna(0)

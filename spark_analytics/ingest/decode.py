@@ -425,9 +425,10 @@ def _batch(columns: dict[str, pa.Array], sources: dict[str, pa.Array], file: np.
 def _first_fields(block: bytes) -> set[str]:
     """Return the names of the fields in the first lines."""
     names: set[str] = set()
+    parse = json.JSONDecoder().raw_decode
     for line in itertools.islice(io.BytesIO(block), _PEEKED_LINES):
         with contextlib.suppress(ValueError, RecursionError, AttributeError):
-            names |= json.loads(line).keys()
+            names |= parse(line.decode())[0].keys()
     return names
 
 

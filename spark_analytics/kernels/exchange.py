@@ -1,13 +1,16 @@
 """The stages of a pass as functions for Spark's ``mapInArrow``. A table crosses the JVM as bytes, not row by row."""
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import pyarrow as pa
 
-from dep2p.spark_analytics.kernels.partials import Tables
+from dep2p.spark_analytics.kernels.partials import Tables, pieces_of
 from dep2p.spark_analytics.kernels.stages import SilverPass, splits_of
 
 DDL = "partition INT, name STRING, rows BINARY"
+PIECE_ROWS_MAX = 1 << 20
+"""Rows of a table that cross as one value: a value in the JVM holds 2 GB at most."""
 _SCHEMA = pa.schema([("partition", pa.int32()), ("name", pa.string()), ("rows", pa.binary())])
 _Stage = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 
@@ -26,7 +29,7 @@ def map_stage(work: SilverPass, partitions: int, splits: Sequence[Mapping[str, o
         pieces = (piece for number, files in mine for piece in work.map(files, number, partitions))
         if work.reducer is None:
             pieces = ((0, name, table) for name, table in work.reduce(piece[1:] for piece in pieces))
-        yield from _packed(pieces)
+        yield from _packed(pieces, PIECE_ROWS_MAX)
 
     return run
 
@@ -35,13 +38,13 @@ def reduce_stage(work: SilverPass) -> _Stage:
     """Reduce and merge the tables that come."""
 
     def run(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        yield from _packed((0, name, table) for name, table in work.reduce(unpacked(batches)))
+        yield from _packed(((0, name, table) for name, table in work.reduce(unpacked(batches))), PIECE_ROWS_MAX)
 
     return run
 
 
 def unpacked(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[str, pa.Table]]:
-    """Yield the tables in rows of `DDL`."""
+    """Yield the tables in rows of `DDL`. The pieces of a large one merge as any partial results do."""
     for batch in batches:
         for name, rows in zip(batch["name"], batch["rows"], strict=True):
             # A copy: Arrow's kernels want buffers that are aligned.
@@ -54,21 +57,22 @@ def unpacked(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[str, pa.Table]
 def write_tables(tables: Tables, path: str) -> None:
     """Write tables into one file."""
     with open(path, "wb") as file, pa.ipc.new_stream(file, _SCHEMA) as stream:
-        for batch in _packed((0, name, table) for name, table in tables.items()):
+        for batch in _packed(((0, name, table) for name, table in tables.items()), sys.maxsize):
             stream.write_batch(batch)
 
 
-def read_tables(path: str) -> Iterator[tuple[str, pa.Table]]:
-    """Yield the tables that `write_tables` wrote."""
+def read_tables(path: str) -> Tables:
+    """Return the tables that `write_tables` wrote."""
     with pa.OSFile(path) as file:
-        yield from unpacked(pa.ipc.open_stream(file))
+        return dict(unpacked(pa.ipc.open_stream(file)))
 
 
-def _packed(tables: Iterable[tuple[int, str, pa.Table]]) -> Iterator[pa.RecordBatch]:
+def _packed(tables: Iterable[tuple[int, str, pa.Table]], rows_max: int) -> Iterator[pa.RecordBatch]:
     options = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
     held: list[dict[str, object]] = []
     held_bytes = 0
-    for partition, name, table in tables:
+    pieces = ((partition, name, piece) for partition, name, table in tables for piece in pieces_of(table, rows_max))
+    for partition, name, table in pieces:
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, table.schema, options=options) as stream:
             stream.write_table(table.combine_chunks())

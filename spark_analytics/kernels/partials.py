@@ -102,6 +102,13 @@ def bounded(rows: pa.Table, rows_max: int) -> pa.Table:
     return rows.take(pc.sort_indices(rows, [(key, "ascending") for key in keys])[:rows_max])
 
 
+def pieces_of(rows: pa.Table, rows_max: int) -> list[pa.Table]:
+    """Cut a table into tables that merge to it. `stretched` rows stay together: a series must be whole."""
+    if len(rows) <= rows_max or "cuts" in _rule(rows):
+        return [rows]
+    return [rows.slice(at, rows_max) for at in range(0, len(rows), rows_max)]
+
+
 def is_full(rows: pa.Table, rows_max: int) -> bool:
     """Whether `bounded` may have left groups out of a table."""
     return rows.num_rows >= rows_max and "keys" in _rule(rows)

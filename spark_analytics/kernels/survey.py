@@ -34,7 +34,7 @@ _EVENT = "node_id run source_id seq t k v"
 
 def survey(changes_max: int, split: SilverSplit) -> Tables:
     """Map a split to the tables of the first pass, with the earliest ``changes_max`` changes of meshes."""
-    tables = dict(read_tables(split.survey_file)) if split.survey_file else _survey(split)
+    tables = read_tables(split.survey_file) if split.survey_file else _survey(split)
     return tables | {"changes": lowest(tables["changes"], changes_max)}
 
 

@@ -229,7 +229,8 @@ def heat_map(
     """
     if not cells or not cells[0]:
         return nothing()
-    pixels = [[_blend(value, scale) for value in row] for row in cells]
+    colours = {value: _blend(value, scale) for value in {value for row in cells for value in row}}
+    pixels = [[colours[value] for value in row] for row in cells]
     width, height = WIDTH - _LEFT - _RIGHT - 60, HEIGHT - _TOP - _BOTTOM
     image = f'<image href="{png(pixels)}" x="{_LEFT}" y="{_TOP}" width="{width}" height="{height}" '
     image += 'preserveAspectRatio="none" style="image-rendering:pixelated"/>'
@@ -356,7 +357,7 @@ def png(pixels: Sequence[Sequence[tuple[int, int, int, int]]]) -> str:
     """RGBA pixels as a data URI."""
     raw = b"".join(b"\x00" + b"".join(bytes(pixel) for pixel in row) for row in pixels)
     head = struct.pack(">IIBBBBB", len(pixels[0]), len(pixels), 8, 6, 0, 0, 0)
-    chunks = ((b"IHDR", head), (b"IDAT", zlib.compress(raw, 9)), (b"IEND", b""))
+    chunks = ((b"IHDR", head), (b"IDAT", zlib.compress(raw)), (b"IEND", b""))
     data = b"\x89PNG\r\n\x1a\n" + b"".join(
         struct.pack(">I", len(body)) + name + body + struct.pack(">I", zlib.crc32(name + body)) for name, body in chunks
     )

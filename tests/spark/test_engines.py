@@ -12,7 +12,7 @@ from dep2p.spark_analytics.api import TraceReport, analyze
 from dep2p.spark_analytics.engines import spark as on_spark
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.ingest.sample import write_sample
-from dep2p.spark_analytics.kernels import delivery_trees, survey
+from dep2p.spark_analytics.kernels import delivery_trees, exchange, survey
 from dep2p.spark_analytics.launch import run_tasks
 from dep2p.spark_analytics.metrics.analysis import analyse
 from dep2p.testing import Scenario, simulate
@@ -70,6 +70,7 @@ def test_spark_finds_the_same_in_few_jobs(
     spark_engine: Any, traces: Path, whole: TraceReport, merged_here_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(on_spark, "MERGED_HERE_MAX", merged_here_max)
+    monkeypatch.setattr(exchange, "PIECE_ROWS_MAX", 100 * merged_here_max)
     context = spark_engine.session.sparkContext
     context.setJobGroup(group := f"report-{merged_here_max}", "")
     assert_same(whole, analyze(traces, engine=spark_engine))

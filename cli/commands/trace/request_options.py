@@ -3,6 +3,7 @@
 import dataclasses
 import inspect
 from collections.abc import Callable
+from pathlib import Path
 from typing import Annotated, TypeVar
 
 import typer
@@ -23,6 +24,7 @@ def request_options(*names: str) -> Callable[[_Command], _Command]:
                 continue
             kind, default = (list[str] | None, None) if field.default == () else (field.type, field.default)
             info = typer.Option(*option.flags(field.name), help=option.text, metavar=option.metavar, min=option.lowest)
+            info.parser = Path if kind is Path else None  # spares the import of pydantic
             command.__annotations__[field.name] = Annotated[kind, info]
             parameters.append(inspect.Parameter(field.name, inspect.Parameter.KEYWORD_ONLY, default=default))
         command.__dict__["__signature__"] = inspect.Signature(parameters)
