@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from dep2p.spark_analytics.engines.compact import foreign_in
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.findings.attacks import suspects
 from dep2p.spark_analytics.findings.findings import findings
 from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.ingest.check import FileError, listing_errors, unfinished_files
-from dep2p.spark_analytics.ingest.compact import foreign_in
 from dep2p.spark_analytics.ingest.silver import is_local
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, analyse
 from dep2p.spark_analytics.metrics.figures import Figures

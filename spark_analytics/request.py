@@ -4,14 +4,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
-from dep2p.spark_analytics.compare import FailRule, failures
-from dep2p.spark_analytics.metrics.selection import TraceSelection, parse_time
+from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, parse_time
+
+if TYPE_CHECKING:  # `dep2p --help` loads this module
+    from dep2p.spark_analytics.compare import FailRule
 
 _Value = TypeVar("_Value")
-ROWS_MAX: Final = 2_000_000
-"""Groups of one result. Peers choose their ids and the names of topics, so an attacker can make any number of them."""
 
 
 class JobError(Exception):
@@ -153,8 +153,10 @@ class AnalysisRequest:
         since, until = (None if text is None else parse_time(text) for text in (self.since, self.until))
         return TraceSelection(self.topic, self.node, self.peer, since, until)
 
-    def rules(self) -> list[FailRule]:
+    def rules(self) -> list["FailRule"]:
         """Return the rules of ``fail_on``."""
+        from dep2p.spark_analytics.compare import FailRule
+
         return [FailRule.parse(text, may_be_relative=False) for text in self.fail_on]
 
     def check(self, figures: object) -> None:
@@ -162,8 +164,10 @@ class AnalysisRequest:
         check_rules(self.rules(), [], [figures])
 
 
-def check_rules(rules: Sequence[FailRule], before: Sequence[object], after: Sequence[object]) -> None:
+def check_rules(rules: Sequence["FailRule"], before: Sequence[object], after: Sequence[object]) -> None:
     """Raise `JobError` when a rule holds for the summaries ``after``, or names no figure of them."""
+    from dep2p.spark_analytics.compare import failures
+
     try:
         failed = failures(rules, before, after)
     except ValueError as error:

@@ -13,8 +13,8 @@ from typing import Final, TypeVar
 
 import pyarrow as pa
 
+from dep2p.spark_analytics.engines.compact import foreign_in, put_in_place, scratch_of, writer
 from dep2p.spark_analytics.engines.interface import Advance, FileStream
-from dep2p.spark_analytics.ingest.compact import foreign_in, put_in_place, scratch_of, writer
 from dep2p.spark_analytics.ingest.silver import layout, silver_files
 from dep2p.spark_analytics.kernels.partials import Tables, merged
 from dep2p.spark_analytics.kernels.stages import SilverPass, splits_of

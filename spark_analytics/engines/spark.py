@@ -14,9 +14,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from dep2p.spark_analytics import kernels
+from dep2p.spark_analytics.engines import compact
+from dep2p.spark_analytics.engines.compact import WRITTEN_DDL, finisher, foreign_in, foreign_of, scratch_of, writer
 from dep2p.spark_analytics.engines.interface import Advance, FileStream
-from dep2p.spark_analytics.ingest import compact, decode, keys, screen
-from dep2p.spark_analytics.ingest.compact import WRITTEN_DDL, finisher, foreign_in, foreign_of, scratch_of, writer
+from dep2p.spark_analytics.ingest import decode, keys, screen
 from dep2p.spark_analytics.ingest.decode import decoder, local_path
 from dep2p.spark_analytics.ingest.silver import GLOB, is_local, layout, pattern_of, place_url, silver_ddl, silver_files
 from dep2p.spark_analytics.kernels.exchange import DDL, map_stage, reduce_stage, unpacked

@@ -25,8 +25,7 @@ from dep2p.spark_analytics.kernels.survey import survey
 from dep2p.spark_analytics.metrics import mesh, runs
 from dep2p.spark_analytics.metrics.clock_fit import ClockFit, fit_clocks
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
-from dep2p.spark_analytics.metrics.selection import TraceSelection, matching
-from dep2p.spark_analytics.request import ROWS_MAX
+from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, matching
 
 _Frames = dict[str, pd.DataFrame]
 _EVENTS_PER_PARTITION: Final = 2_000_000

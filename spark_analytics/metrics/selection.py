@@ -4,6 +4,10 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Final
+
+ROWS_MAX: Final = 2_000_000
+"""Groups of one result. Peers choose their ids and the names of topics, so an attacker can make any number of them."""
 
 
 class SelectionError(ValueError):

@@ -14,10 +14,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pyspark.sql import functions as F
 
+from dep2p.spark_analytics.engines.compact import finisher, hidden, writer
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.spark import SparkEngine, raw_files, write_silver
 from dep2p.spark_analytics.ingest import decode
-from dep2p.spark_analytics.ingest.compact import finisher, hidden, writer
 from dep2p.spark_analytics.ingest.decode import Blocks, FileLines, batches_of, filled, lines, run_of
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.sample import write_sample

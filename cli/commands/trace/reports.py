@@ -18,7 +18,6 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import byte_count, duration, table
 from dep2p.error_codes import EXIT_OK
 from dep2p.outside_text import printable
-from dep2p.spark_analytics.compare import FailRule, changes, load_summaries
 from dep2p.spark_analytics.request import AnalysisRequest, check_rules
 
 if TYPE_CHECKING:
@@ -145,6 +144,8 @@ def compare(
     fail_on: list[str] | None = None,
 ) -> int:
     """Compare the figures of two reports, or of two series of runs."""
+    from dep2p.spark_analytics.compare import FailRule, changes, load_summaries
+
     try:
         rules = [FailRule.parse(text) for text in fail_on or ()]
     except ValueError as error:
