@@ -1,6 +1,6 @@
 """The options of an analysis, and its errors. The command line and ``spark-submit`` share them. Loads no library."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -93,8 +93,12 @@ class AnalysisRequest:
     @classmethod
     def parsed(cls, **given: object) -> Self:
         """Make a request of the values that a parser of these fields found; None stands for the default."""
-        make: Callable[..., Self] = cls
-        return make(**{name: value for name, value in given.items() if value is not None})
+        import msgspec
+
+        try:
+            return msgspec.convert({name: value for name, value in given.items() if value is not None}, cls)
+        except msgspec.ValidationError as error:
+            raise JobError(str(error), "D1001", "dep2p trace analyze --help") from None
 
     def __post_init__(self) -> None:
         settings = self.spark_settings()
@@ -117,7 +121,6 @@ class AnalysisRequest:
                 "--conf spark.executor.memory=4g",
             ),
             ("spark.master" in settings, "--conf spark.master would say what --master says", "--master URL"),
-            (self.engine not in list(EngineName), f"no engine {self.engine}", "--engine " + "|".join(EngineName)),
             (
                 self.engine == "local" and self.needs_spark(),
                 f"{self.needs_spark()} needs Spark, not --engine local",

@@ -75,8 +75,8 @@ def stretched(rows: pa.Table, cuts_max: int, merges: str) -> pa.Table:
         cuts = cuts[np.lexsort((rank[cuts], owner[cuts]))]
         begins = number == 0
         begins[cuts] = np.arange(len(cuts)) - np.searchsorted(owner[cuts], owner[cuts]) < cuts_max
-        starts, ways = np.flatnonzero(begins), {"sum": np.add, "min": np.minimum, "max": np.maximum}
-        joined = [ways[how].reduceat(column, starts) for how, column in zip(merges.split(), values, strict=True)]
+        starts, functions = np.flatnonzero(begins), {"sum": np.add, "min": np.minimum, "max": np.maximum}
+        joined = [functions[how].reduceat(column, starts) for how, column in zip(merges.split(), values, strict=True)]
         rows = pa.table([*(column[starts] for column in columns[:4]), *joined], rows.column_names)
     return rows.replace_schema_metadata({"cuts": str(cuts_max), "merges": merges})
 
