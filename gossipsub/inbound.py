@@ -122,6 +122,57 @@ class Inbound:
             return []  # nothing but duplicates, the most frequent RPC: it has no effects
         return out.take() if out.effects or out.grafts or out.prunes else []
 
+    def would_validate_all(self, peer: PeerId, messages: tuple[RpcMessage, ...]) -> bool:
+        """Whether each message of a whole batch is new, and lacks only the shell's verdict to be delivered.
+
+        The messages have one author, topic and signature, and the codec has checked their sizes.
+        """
+        core, first = self._core, messages[0]
+        state, topic = self._peers.get(peer), core.topics.get(first.topic)
+        if state is None or state.stats.score < self._graylist or core.gater is not None or first.id in self._seen:
+            return False
+        if topic is None or not (topic.joined and topic.delivers) or topic.is_configured:
+            return False
+        if self._is_own(first) or self._violation(first) is not None:
+            return False
+        ids = [message.id for message in messages]
+        return self._seen.keys().isdisjoint(ids) and core.validating.by_id.keys().isdisjoint(ids)
+
+    def accept_all(self, peer: PeerId, rpc: Rpc, now: float) -> list[Effect]:
+        """Do `_accept` for a batch that has just passed `would_validate_all`. The caller delivers the messages."""
+        core, out, messages = self._core, self._out, rpc.messages
+        state, topic = self._peers[peer], core.topics[messages[0].topic]
+        ids = [message.id for message in messages]
+        core.seen.add_all(ids, now)
+        core.mcache.put_all(messages)
+        if core.promises.by_id or core.wanted.by_id:
+            for message_id in ids:
+                core.settled(message_id)
+        if core.scores.enabled:
+            core.scores.first(state.stats, topic.name, len(ids))
+            if topic.counts_deliveries:
+                core.deliveries.update({message_id: {peer: None} for message_id in ids})
+        if core.traces_rpcs:
+            out.effects.append(RecvRpc(peer, rpc))
+        if core.traces_implied:
+            out.effects += [DeliverMessage(message, peer) for message in messages]
+        author = core.by_identity.get(messages[0].author)
+        targets: list[PeerId] = []
+        for other in (topic.mesh | topic.extra).values():
+            if other is state or other is author:
+                continue
+            if other.unwanted.keys().isdisjoint(ids):
+                targets.append(other.peer)
+            elif wanted := [message for message in messages if message.id not in other.unwanted]:
+                out.send((other.peer,), Rpc(tuple(wanted)), _MESSAGE)
+        if targets:
+            out.send(tuple(targets), rpc, _MESSAGE)
+        if len(topic.mesh) > (peer in topic.mesh):
+            bytes_min = core.params.idontwant_bytes_min
+            self._idontwant.note(topic, [message.id for message in messages if len(message.data) >= bytes_min], peer)
+            self._idontwant.flush(len(ids))
+        return out.take()
+
     def _within_rate(self, state: PeerState, rpc: Rpc, now: float) -> Rpc:
         """Return the RPC without the subscriptions, grafts and prunes that no debt covers; hold back its sender.
 
@@ -408,7 +459,7 @@ class Inbound:
         core.mcache.put(message)
         mesh = topic.mesh
         if len(message.data) >= core.params.idontwant_bytes_min and len(mesh) > (peer in mesh):  # others besides it
-            self._idontwant.note(topic, message_id, peer, () if pending is None else pending.others)
+            self._idontwant.note(topic, (message_id,), peer, () if pending is None else pending.others)
         author = core.by_identity.get(message.author)
         targets = [
             other for other, other_state in mesh.items() if other_state is not state and other_state is not author

@@ -124,7 +124,7 @@ class GossipParams:
     """Own publishes a second, averaged (token bucket); 0 means no limit."""
     publish_burst: int = 10_000
     """Publishes that may come at once before `publish_rate_per_s` holds them."""
-    sign_batch_max: int = 32
+    sign_batch_max: int = 64
     """Own messages that wait to be written and share one signature; realm wire only. 1 signs each of them alone."""
     pending_publish_items_max: int = 1_000
     """Publishes that wait for a first peer of their topic, over all topics."""

@@ -28,6 +28,10 @@ class PublishRate:
                 wait_ms,
             )
 
+    def try_take(self, now: float) -> bool:
+        """Do `check` and `take`; return False in place of the error."""
+        return self._bucket is None or not self._bucket.take(now)
+
     def take(self) -> None:
         """One publish went out."""
         if self._bucket is not None:

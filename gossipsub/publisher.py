@@ -23,7 +23,17 @@ _MESSAGE: Final = Lane.MESSAGE  # looking up a member of an enumeration costs as
 class Publisher:
     """Turns a publish into a message and its recipients."""
 
-    __slots__ = ("_compose", "_compose_with_headers", "_core", "_fanout", "_idontwant", "_pending", "_rate", "seqnos")
+    __slots__ = (
+        "_compose",
+        "_compose_with_headers",
+        "_core",
+        "_fanout",
+        "_has_options",
+        "_idontwant",
+        "_pending",
+        "_rate",
+        "seqnos",
+    )
 
     def __init__(
         self,
@@ -43,6 +53,7 @@ class Publisher:
         self.seqnos: Seqnos = seqnos
         self._pending = PendingPublishes(core.params)
         self._rate = rate
+        self._has_options = core.params.flood_publish or core.params.emit_self or core.params.idontwant_on_publish
 
     @property
     def pending(self) -> int:
@@ -106,6 +117,25 @@ class Publisher:
         if topic is not None and topic.delivers and core.params.emit_self:
             core.out.effects.append(Deliver(message, None))
 
+    def publish_to_mesh(self, name: str, data: bytes, now: float) -> PublishAccepted | None:
+        """Do the usual `publish`, whose only effect is a message for the mesh: the caller sends and traces it.
+
+        Returns None, with nothing done, in any other case. For networks whose ids come from seqnos.
+        """
+        core = self._core
+        topic = core.topics.get(name)
+        if topic is None or topic.extra or self._has_options or core.traces_implied or core.traces_rpcs:
+            return None
+        mesh, params = topic.mesh, core.params
+        is_thin = not mesh or (len(mesh) < params.d_lo and len(mesh) != len(topic.peers))
+        if is_thin or len(data) > params.message_bytes_max or not self._rate.try_take(now):
+            return None
+        message = self._compose(name, data, self.seqnos.next())
+        core.seen.add(message.id, now)
+        core.mcache.put(message)
+        core.count("published")
+        return PublishAccepted(0, message, _wanting(mesh, message.id) if core.has_unwanted else tuple(mesh))
+
     def _new_topic(self, name: str) -> TopicState | None:
         """Check the name of a topic that no peer is in; return the topic when peers' patterns match it."""
         core = self._core
@@ -150,14 +180,14 @@ class Publisher:
         core = self._core
         core.mcache.put(message)
         message_id = message.id
-        peers = tuple([peer for peer, state in targets.items() if message_id not in state.unwanted])
+        peers = _wanting(targets, message_id) if core.has_unwanted else tuple(targets)
         core.out.effects.append(PublishAccepted(ref, message, peers))
         if peers:
             core.out.send(peers, Rpc((message,)), _MESSAGE)
         if core.params.idontwant_on_publish and len(message.data) >= core.params.idontwant_bytes_min:
             topic = core.topics.get(message.topic)
             if topic is not None:
-                self._idontwant.note(topic, message_id)
+                self._idontwant.note(topic, (message_id,))
                 self._idontwant.flush()
 
     def _release(self, topic: TopicState | None) -> None:
@@ -186,3 +216,7 @@ class Publisher:
         for ref, message in self._pending.expired(now):
             core.count("drop: publish without peers")
             core.out.effects.append(PublishExpired(ref, message))
+
+
+def _wanting(targets: dict[PeerId, PeerState], message_id: bytes) -> tuple[PeerId, ...]:
+    return tuple([peer for peer, state in targets.items() if message_id not in state.unwanted])

@@ -5,7 +5,7 @@ from typing import ClassVar
 
 from dep2p.errors import TooManyTopicsError
 from dep2p.gossipsub import reasons
-from dep2p.gossipsub.effects import Disconnect, Effect, ResetStream
+from dep2p.gossipsub.effects import Disconnect, Effect, PublishAccepted, ResetStream
 from dep2p.gossipsub.events import (
     ConfigureTopic,
     Event,
@@ -41,7 +41,7 @@ from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.peers import Streams
 from dep2p.gossipsub.publish_limits import PublishRate
 from dep2p.gossipsub.publisher import Publisher
-from dep2p.gossipsub.rpc import Rpc
+from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.gossipsub.signing.policy import MessageSigning, Seqnos
 from dep2p.gossipsub.state.router_state import PeerState, RouterState
 from dep2p.gossipsub.subscriptions import Subscriptions
@@ -73,9 +73,12 @@ class Router:
         "_publisher",
         "_streams",
         "_subscriptions",
+        "publish_to_mesh",
         "receive",
     )
 
+    publish_to_mesh: Callable[[str, bytes, float], PublishAccepted | None]
+    """See :meth:`Publisher.publish_to_mesh`."""
     receive: Callable[[PeerId, Rpc, float], list[Effect]]
     """`receive(peer, rpc, now)` is `handle(RpcReceived(peer, rpc), now)` without the event object."""
 
@@ -122,6 +125,7 @@ class Router:
             self._publisher.seqnos,
             signing,
         )
+        self.publish_to_mesh = self._publisher.publish_to_mesh
         self.receive = self._inbound.receive
         self._has_graylisted = False
         self._heartbeat_at = now + params.heartbeat_initial_delay_s
@@ -147,6 +151,22 @@ class Router:
         """`handle(Validated(ticket, verdict), now)` without the event object."""
         self._inbound.on_verdict(ticket, verdict, now)
         return self._core.out.take()
+
+    def would_validate_all(self, peer: PeerId, messages: tuple[RpcMessage, ...]) -> bool:
+        """Whether each message of a whole batch is new, and lacks only the shell's verdict to be delivered."""
+        return self._inbound.would_validate_all(peer, messages)
+
+    def accept_all(self, peer: PeerId, rpc: Rpc, now: float) -> list[Effect]:
+        """Do `receive` and each `verdict` for a batch that has just passed `would_validate_all` and the shell's checks.
+
+        No `Deliver` is among the effects: the caller delivers all messages.
+        """
+        return self._inbound.accept_all(peer, rpc, now)
+
+    def has_seen_all(self, messages: tuple[RpcMessage, ...]) -> bool:
+        """Whether each message is a duplicate."""
+        seen = self._core.seen.times
+        return messages[0].id in seen and all([message.id in seen for message in messages])
 
     def review_readers(self, now: float) -> list[Effect]:
         """Ask `RouterOptions.may_read` again about every subscription of every peer."""

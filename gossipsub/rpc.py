@@ -5,6 +5,15 @@ from msgspec import Struct
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 
 
+class SignedBatch(Struct, gc=False, eq=False):
+    """The parts that the messages of a whole batch share."""
+
+    ids: tuple[bytes, ...]
+    mac: bytes
+    tree: bytes = b""
+    """Empty until the codec has hashed the messages."""
+
+
 class RpcMessage(Struct, gc=False):
     """A published message. Only its codec may change it, and only before it is encoded.
 
@@ -30,6 +39,10 @@ class RpcMessage(Struct, gc=False):
     signed_start: int = 0
     signed_end: int = 0
     headers: MessageHeaders = NO_HEADERS
+    batch: SignedBatch | None = None
+    """The whole batch that it travels in. Then it gets ``mac``, ``proof`` and ``wire`` only when it must go alone."""
+    root: bytes = b""
+    """The root of its batch, when this node has computed it and the MAC over it holds."""
 
     def __eq__(self, other: object) -> bool:
         """Compare all but the encoding."""

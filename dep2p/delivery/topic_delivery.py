@@ -6,6 +6,7 @@ link.
 """
 
 from collections.abc import Mapping
+from itertools import islice
 from typing import ClassVar, Final
 
 import trio
@@ -199,7 +200,7 @@ class DeliveryTopics:
     def _on_handled(self, message: TopicMessage) -> None:
         handled = self._handled
         if len(handled) >= _REMEMBERED_MAX:
-            for old in list(handled)[: _REMEMBERED_MAX // 16]:
+            for old in list(islice(handled, _REMEMBERED_MAX // 16)):
                 del handled[old]
         handled[message.id] = None
         if self._asked:

@@ -2,6 +2,7 @@
 
 import logging
 from collections import Counter
+from collections.abc import Sequence
 from typing import Final, Literal
 
 import trio
@@ -74,15 +75,28 @@ class TopicAccess:
             self._last_sealed, self._last_topic = message.data, message.topic
         return self._last_opened
 
+    def admitted_bodies(self, messages: Sequence[RpcMessage]) -> list[bytes] | None:
+        """Return the opened payloads of an authentic batch if `admission` would admit each; else None."""
+        author, topic = messages[0].author, messages[0].topic
+        if (author, topic) not in self._admitted and not self._admit(author, topic):
+            return None
+        try:
+            return [self.opened(each) if each.data[:MARK_BYTES] == MARK else each.data for each in messages]
+        except SealedContentError:
+            return None
+
+    def _admit(self, author: bytes, topic: str) -> bool:
+        if not self.rights.allows(peer_id_from_bytes(author), RightKind.PUBLISH, topic):
+            return False
+        if len(self._admitted) >= _KEPT_MAX:
+            self._admitted.clear()
+        self._admitted.add((author, topic))
+        return True
+
     def admission(self, message: RpcMessage, may_wait: bool) -> Admission:
         """Judge a message whose signature holds."""
-        if (message.author, message.topic) not in self._admitted:
-            author = peer_id_from_bytes(message.author)
-            if not self.rights.allows(author, RightKind.PUBLISH, message.topic):
-                return self._refusal(author, message.topic, may_wait)
-            if len(self._admitted) >= _KEPT_MAX:
-                self._admitted.clear()
-            self._admitted.add((message.author, message.topic))
+        if (message.author, message.topic) not in self._admitted and not self._admit(message.author, message.topic):
+            return self._refusal(peer_id_from_bytes(message.author), message.topic, may_wait)
         if message.data[:MARK_BYTES] == MARK:
             try:
                 self.opened(message)

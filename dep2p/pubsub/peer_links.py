@@ -97,7 +97,6 @@ class PubSubLinks:
         self._say_at_s = float("-inf")
         self.pressed: dict[PeerQueue, None] = {}
         """Queues that publishers have to check."""
-        self.bytes_since_yield = 0
         self._known: dict[PeerId, Neighbour] = {}
         self._nursery: trio.Nursery | None = None
         self._dialing: dict[PeerId, None] = {}
@@ -221,7 +220,7 @@ class PubSubLinks:
                 self._watch_words(known, stream)
                 self._owner.handle(self._peer_up(stream, self.wire.protocols[stream.protocol]))
                 self._owner.handle(StreamUp(peer, stream.protocol))
-                await known.queue.write_to(stream)
+                await known.queue.write_to(stream, self.wire.framing(stream.protocol))
         except ProtocolNotSupportedError:
             supported = False
             self.counters["streams_not_supported"] += 1

@@ -1,8 +1,7 @@
 """Own publishes: their waits, and their results."""
 
 import logging
-from collections import Counter
-from dataclasses import replace
+from itertools import filterfalse
 from typing import Final, Literal, Protocol
 
 import trio
@@ -18,12 +17,15 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import OnNoPeers, PublishResult
 from dep2p.limits import Limits
 from dep2p.pubsub.peer_links import PubSubLinks
+from dep2p.pubsub.rpc_sender import RpcSender
+from dep2p.pubsub.trace_sink import RouterTrace
 from dep2p.types import PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.io")
 
-_YIELD_BYTES: Final = 65_536
-"""Queued bytes after which a task that only publishes lets the writers run."""
+_YIELD_BYTES: Final = 262_144
+_YIELD_MESSAGES: Final = 64
+"""After so many bytes or messages, or after a whole batch, a task that only publishes lets the writers run."""
 _SPACE_CHECK_S: Final = 0.25
 _SAY_AGAIN_S: Final = 60.0
 _STALLED_S: Final = 10.0
@@ -59,14 +61,20 @@ class Publishing:
         links: PubSubLinks,
         limits: Limits,
         params: GossipParams,
-        counters: Counter[str],
+        sender: RpcSender,
+        trace: RouterTrace,
     ) -> None:
         self._performer = performer
         self._router = router
         self._links = links
         self._limits = limits
         self._params = params
-        self._counters = counters
+        self._counters = links.counters
+        self._sender = sender
+        self._trace = trace
+        self._message_share = _YIELD_BYTES // max(_YIELD_MESSAGES, params.sign_batch_max)
+        self.bytes_to_yield: int = _YIELD_BYTES
+        """At 0 or below, the task that publishes calls `let_writers_run`. A small message counts as its share."""
         self._room = trio.Event()
         self._say_again_s = float("-inf")
         self.published: PublishAccepted | None = None
@@ -94,7 +102,7 @@ class Publishing:
             if_no_peers = _IF_NO_PEERS[on_no_peers]
         except (KeyError, TypeError):
             raise ValueError(f'on_no_peers is {on_no_peers!r}: it must be "error", "queue" or "ok"') from None
-        if wait and self._links.pressed:
+        if wait and self._links.pressed and not self._fits_all(len(body) + headers.size_bytes):
             await self._wait_for_space(topic, len(body) + headers.size_bytes)
         event = Publish(topic, body, 0, if_no_peers, headers)
         while True:
@@ -111,7 +119,7 @@ class Publishing:
                 await trio.sleep(error.retry_after_ms / 1000)
             except NoPeersSubscribedError:
                 if self._performer.has_local_readers(topic, origin):
-                    event = replace(event, if_no_peers="ignore")
+                    event = Publish(topic, body, 0, "ignore", headers)
                     continue
                 self._counters["publishes_refused_no_peers"] += 1
                 raise
@@ -122,24 +130,40 @@ class Publishing:
         self.dropping = None
         published: PublishAccepted | None = self.published
         assert published is not None  # the router either refuses a publish or performs it
-        local = self._performer.deliver_local(published.message, origin)
         if published.queued:
             self._performer.schedule_deadline()
-        sent_to = published.peers if not dropping else tuple(p for p in published.peers if p not in dropping)
-        if self._links.bytes_since_yield >= _YIELD_BYTES:
-            self._links.bytes_since_yield = 0
-            await trio.lowlevel.cancel_shielded_checkpoint()
-        else:
+        result = self._result(published, tuple(dropping), origin)
+        if self.bytes_to_yield > 0:
             await trio.lowlevel.checkpoint_if_cancelled()
-        seqno = published.message.seqno
-        return PublishResult(
-            published.message.id,
-            sent_to,
-            published.queued,
-            tuple(dropping),
-            int.from_bytes(seqno, "big") if seqno else None,
-            local,
-        )
+        else:
+            await self.let_writers_run()
+        return result
+
+    def publish_to_mesh(self, topic: str, body: bytes, origin: object | None) -> PublishResult | None:
+        """Do the usual `publish` in a realm, which waits for nothing. Returns None, with nothing done, for others."""
+        if self._links.pressed and not self._fits_all(len(body)):
+            return None
+        now = trio.current_time()
+        published = self._router.publish_to_mesh(topic, body, now)
+        if published is None:
+            return None
+        if self._trace.log is not None:
+            self._trace.log.published(published.message, now)
+        return self._result(published, self._sender.put_message(published.peers, published.message), origin)
+
+    def _result(self, published: PublishAccepted, dropped: tuple[PeerId, ...], origin: object | None) -> PublishResult:
+        message = published.message
+        local = self._performer.deliver_local(message, origin)
+        size = len(message.data) if message.batch is None else _YIELD_BYTES
+        self.bytes_to_yield -= size if size > self._message_share else self._message_share
+        sent_to = tuple(filterfalse(dropped.__contains__, published.peers)) if dropped else published.peers
+        seqno = int.from_bytes(message.seqno) if message.seqno else None
+        return PublishResult(message.id, sent_to, published.queued, dropped, seqno, local)
+
+    async def let_writers_run(self) -> None:
+        """Give other tasks a turn."""
+        self.bytes_to_yield = _YIELD_BYTES
+        await trio.lowlevel.cancel_shielded_checkpoint()
 
     def _say_held_back(self, now: float) -> None:
         """Log once in a while that publishes are held back, for users of a long publish that is slow."""
@@ -149,6 +173,12 @@ class Publishing:
                 "publishes are held to %g a second: pubsub_publish_per_s in [limits] raises that",
                 self._params.publish_rate_per_s,
             )
+
+    def _fits_all(self, size: int) -> bool:
+        for queue in self._links.pressed:
+            if not queue.fits(size + RPC_OVERHEAD_BYTES):
+                return False
+        return True
 
     async def _wait_for_space(self, topic: str, size: int) -> None:
         """Wait until every peer that would get the message has room, except peers that are too slow."""

@@ -1,7 +1,7 @@
 """The send queue of one peer: three bounded lanes, written by one task (docs/spec/pubsub.md)."""
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import trio
@@ -9,10 +9,10 @@ from msgspec import Struct
 
 from dep2p.concurrency.wait_queue import Sleeper
 from dep2p.gossipsub.effects import Lane
-from dep2p.gossipsub.rpc import Rpc
+from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.host.interface import ByteStream
 from dep2p.limits import Limits
-from dep2p.pubsub.wire_formats import Pace
+from dep2p.pubsub.wire_formats import FrameMessages, Pace
 from dep2p.types import PeerId
 
 _CONTROL, _MESSAGE, _GOSSIP = (int(lane) for lane in Lane)
@@ -31,39 +31,35 @@ _ANNOUNCED_MAX: Final = 3_000
 """go reads ten IHAVE in a heartbeat; one RPC holds some 340 ids."""
 
 
-class LateFrame(Struct, eq=False):
-    """A frame that is made when its first recipient is written to. Until then its message waits for others that share
-    its signature."""
+class QueuedMessage(Struct, eq=False, gc=False):
+    """A message in the queues of its recipients. The writer encodes it, so that those that wait share a signature."""
 
-    make: Callable[[Rpc], bytes]
-    size: int
-    """Bytes of the frame at most."""
-    made: bytes = b""
+    message: RpcMessage
+    size_bytes: int
+    """Bytes of its frame at most."""
 
 
 class _QueuedRpc(Struct, eq=False):
-    """One RPC; an empty frame when it need not be sent any more."""
+    """Control or gossip."""
 
-    frame: bytes | LateFrame
-    size: int
+    frame: bytes
     rpc: Rpc
-    message_id: bytes
-    """The id of the only message; empty for anything else."""
 
 
 class PeerQueue:
-    """Encoded RPCs for one peer, in lanes: control goes before messages, gossip after them.
+    """RPCs for one peer, in lanes: control goes before messages, gossip after them.
 
     A lane that has no room refuses; before a message is refused, gossip makes room. The messages outlive a lost stream.
     """
 
     __slots__ = (
         "_announced",
+        "_control",
         "_control_bytes_max",
         "_control_items_max",
+        "_gossip",
         "_gossip_items_max",
         "_is_closed",
-        "_lanes",
         "_messages",
         "_next_s",
         "_on_gossip_dropped",
@@ -102,9 +98,10 @@ class PeerQueue:
         self._control_bytes_max = max(1, limits.pubsub_out_bytes_max // 8)
         self._on_gossip_dropped = on_gossip_dropped
         self._on_low = on_low
-        self._lanes: tuple[deque[_QueuedRpc], ...] = (deque(), deque(), deque())
-        self._messages: dict[bytes, _QueuedRpc] = {}
-        """Single messages that wait, by id."""
+        self._control: deque[_QueuedRpc] = deque()
+        self._messages: dict[bytes, QueuedMessage] = {}
+        """By id, the oldest first."""
+        self._gossip: deque[_QueuedRpc] = deque()
         self.bytes_by_lane: list[int] = [0, 0, 0]
         self._sleeper = Sleeper()
         self._is_closed = False
@@ -127,7 +124,7 @@ class PeerQueue:
     @property
     def items(self) -> int:
         """RPCs that wait, over all lanes."""
-        return sum(len(lane) for lane in self._lanes)
+        return len(self._control) + len(self._messages) + len(self._gossip)
 
     @property
     def waiting_bytes(self) -> int:
@@ -136,44 +133,63 @@ class PeerQueue:
 
     def fits(self, size: int) -> bool:
         """Whether the queue would take a message of this encoded size; gossip gives way."""
-        lane = self._lanes[_MESSAGE]
+        lane = self._messages
         if not lane:
             return True
         return len(lane) < self.items_max and self.bytes_by_lane[_MESSAGE] + size <= self.bytes_max
 
-    def put(self, lane: Lane, frame: bytes | LateFrame, rpc: Rpc) -> bool:
-        """Queue one RPC. Returns False, and does nothing, when its lane is full."""
-        size = frame.size if isinstance(frame, LateFrame) else len(frame)
-        entries = self._lanes[lane]
-        lane_bytes = self.bytes_by_lane
-        if lane == _MESSAGE:
-            if not self.fits(size):
-                return False
-            if lane_bytes[_GOSSIP] and lane_bytes[_MESSAGE] + lane_bytes[_GOSSIP] + size > self.bytes_max:
-                self._drop_gossip()
-            if not self.is_pressed and (
-                2 * len(entries) >= self.items_max or 2 * (lane_bytes[_MESSAGE] + size) >= self.bytes_max
-            ):
-                self.is_pressed = True
-        elif lane == _GOSSIP:
+    def put(self, lane: Lane, frame: bytes, rpc: Rpc) -> bool:
+        """Queue control or gossip. Returns False, and does nothing, when its lane is full."""
+        size = len(frame)
+        if lane == _GOSSIP:
+            entries = self._gossip
             if len(entries) >= self._gossip_items_max or (entries and self.waiting_bytes + size > self.bytes_max):
                 return False
-        elif len(entries) >= self._control_items_max or (
-            entries and lane_bytes[_CONTROL] + size > self._control_bytes_max
-        ):
-            return False
-        message_id = rpc.messages[0].id if lane == _MESSAGE and len(rpc.messages) == 1 else b""
-        entry = _QueuedRpc(frame, size, rpc, message_id)
-        entries.append(entry)
-        if message_id:
-            self._messages[message_id] = entry
-        lane_bytes[lane] += size
+        else:
+            entries = self._control
+            if len(entries) >= self._control_items_max or (
+                entries and self.bytes_by_lane[_CONTROL] + size > self._control_bytes_max
+            ):
+                return False
+        entries.append(_QueuedRpc(frame, rpc))
+        self.bytes_by_lane[lane] += size
         if self._sleeper.task is not None:
             self._sleeper.wake()
         return True
 
+    def put_message(self, entry: QueuedMessage) -> bool:
+        """Queue a message, unless it waits already. Returns False, and does nothing, when the lane is full."""
+        message_id = entry.message.id
+        if message_id not in self._messages:
+            if not self.fits(entry.size_bytes):
+                return False
+            self._messages[message_id] = entry
+            self._grown(entry.size_bytes)
+        return True
+
+    def put_all(self, entries: Mapping[bytes, QueuedMessage], size_bytes: int) -> bool:
+        """Queue messages by their ids. Returns False, and does nothing, unless all of them are new and fit."""
+        lane = self._messages
+        if len(lane) + len(entries) > self.items_max or self.bytes_by_lane[_MESSAGE] + size_bytes > self.bytes_max:
+            return False
+        if not lane.keys().isdisjoint(entries):
+            return False
+        lane.update(entries)
+        self._grown(size_bytes)
+        return True
+
+    def _grown(self, size_bytes: int) -> None:
+        lane_bytes = self.bytes_by_lane
+        total = lane_bytes[_MESSAGE] = lane_bytes[_MESSAGE] + size_bytes
+        if 2 * len(self._messages) > self.items_max or 2 * total >= self.bytes_max:
+            self.is_pressed = True
+        if self._gossip and total + lane_bytes[_GOSSIP] > self.bytes_max:
+            self._drop_gossip()
+        if self._sleeper.task is not None:
+            self._sleeper.wake()
+
     def _drop_gossip(self) -> None:
-        lane = self._lanes[_GOSSIP]
+        lane = self._gossip
         dropped = list(lane)
         lane.clear()
         self.bytes_by_lane[_GOSSIP] = 0
@@ -185,24 +201,19 @@ class PeerQueue:
         """Whether a message waits that `discard` might find."""
         return bool(self._messages)
 
-    def discard(self, message_id: bytes) -> bool:
-        """Drop a message that the peer has by now. Returns whether it was waiting."""
-        entry = self._messages.pop(message_id, None)
-        if entry is None:
-            return False
-        self.bytes_by_lane[_MESSAGE] -= entry.size
-        entry.frame = b""
-        return True
+    def discard(self, message_ids: Iterable[bytes]) -> int:
+        """Drop messages that the peer has by now. Returns how many of them were waiting."""
+        lane = self._messages
+        sizes = [lane.pop(message_id).size_bytes for message_id in message_ids if message_id in lane]
+        self.bytes_by_lane[_MESSAGE] -= sum(sizes)
+        return len(sizes)
 
     def clear(self, *, keep_messages: bool = False) -> int:
         """Drop all waiting RPCs; with ``keep_messages`` only control and gossip. Returns how many messages are lost."""
-        lost = 0
-        for lane in (_CONTROL, _GOSSIP) if keep_messages else (_CONTROL, _MESSAGE, _GOSSIP):
-            if lane == _MESSAGE:
-                lost = sum(len(entry.rpc.messages) for entry in self._lanes[lane] if entry.frame)
-                self._messages.clear()
-            self._lanes[lane].clear()
-            self.bytes_by_lane[lane] = 0
+        lost = 0 if keep_messages else self.discard(list(self._messages))
+        self._control.clear()
+        self._gossip.clear()
+        self.bytes_by_lane[_CONTROL] = self.bytes_by_lane[_GOSSIP] = 0
         self._note_low()
         return lost
 
@@ -211,13 +222,13 @@ class PeerQueue:
         self._is_closed = True
         self._sleeper.wake()
 
-    async def write_to(self, stream: ByteStream) -> None:
+    async def write_to(self, stream: ByteStream, frame: FrameMessages) -> None:
         """Write the queue, until `close` or until the stream ends (StreamClosedError)."""
         self.progress_s = trio.current_time()
         while not self._is_closed:
             if self._pace is not None and self._taken_messages:
                 await self._wait_for_peer(self._pace)
-            data = self._take()
+            data = self._take(frame)
             if data is None:
                 await self._sleeper.wait()
                 continue
@@ -230,7 +241,7 @@ class PeerQueue:
             else:
                 self.progress_s = trio.current_time()
                 self._note_low()
-                if any(self._lanes):
+                if self._messages or self._control or self._gossip:
                     await trio.lowlevel.checkpoint()
 
     async def _wait_for_peer(self, pace: Pace) -> None:
@@ -238,7 +249,7 @@ class PeerQueue:
         now = trio.current_time()
         self._next_s = max(self._next_s, now) + self._taken_messages * pace.interval_s / pace.messages
         self._taken_messages = 0
-        if self._lanes[_MESSAGE]:
+        if self._messages:
             self.paced += 1
             await trio.sleep_until(self._next_s)
 
@@ -262,42 +273,62 @@ class PeerQueue:
         """Count the ids that the peer asks for although they were sent to it: it had no room for them."""
         return sum(1 for message_id in asked if self._announced.pop(message_id, 0) is None)
 
-    def _take(self) -> bytes | None:
-        """Take all waiting RPCs, up to the size of one write; None when there is nothing."""
-        taken: list[bytes] = []
-        size = messages = 0
-        messages_max = _MANY if self._pace is None else self._pace.messages
-        waiting = self._messages
-        for number, lane in enumerate(self._lanes):
-            lane_size = 0
-            while lane and size < _JOIN_BYTES and messages < messages_max:
-                entry = lane.popleft()
-                frame = entry.frame
-                if not frame:
-                    continue
-                if isinstance(frame, LateFrame):
-                    frame.made = frame.made or frame.make(entry.rpc)
-                    frame = frame.made
-                if entry.message_id:
-                    waiting.pop(entry.message_id, None)
-                taken.append(frame)
-                if self._pace is not None:
-                    messages += len(entry.rpc.messages)
-                    self._sent.extend((message.topic, message.id) for message in entry.rpc.messages)
-                lane_size += entry.size
-                size += entry.size
-            self.bytes_by_lane[number] -= lane_size
-        self._taken_messages = messages
-        if not taken:
-            return None
+    def _take(self, frame: FrameMessages) -> bytes | None:
+        """Take all that waits, up to the size of one write; None when there is nothing."""
+        pieces: list[bytes] = []
+        room = _JOIN_BYTES
+        if self._control:
+            room = self._take_rpcs(self._control, _CONTROL, pieces, room)
+        if self._messages and room > 0:
+            room = self._take_messages(frame, pieces, room)
+        if self._gossip and not self._messages:
+            self._take_rpcs(self._gossip, _GOSSIP, pieces, room)
+        return b"".join(pieces) if pieces else None
+
+    def _take_rpcs(self, entries: deque[_QueuedRpc], lane: int, pieces: list[bytes], room: int) -> int:
+        while entries and room > 0:
+            frame = entries.popleft().frame
+            pieces.append(frame)
+            room -= len(frame)
+            self.bytes_by_lane[lane] -= len(frame)
+            self.items_written += 1
+        return room
+
+    def _take_messages(self, frame: FrameMessages, pieces: list[bytes], room: int) -> int:
+        lane, size = self._messages, self.bytes_by_lane[_MESSAGE]
+        count_max = _MANY if self._pace is None else self._pace.messages
+        if size <= room and len(lane) <= count_max:
+            taken = [entry.message for entry in lane.values()]
+        else:
+            taken, size = list[RpcMessage](), 0
+            for entry in lane.values():
+                if len(taken) >= count_max or (size >= room and not _stay_together(taken[-1], entry.message)):
+                    break
+                taken.append(entry.message)
+                size += entry.size_bytes
+        if len(taken) == len(lane):
+            lane.clear()
+        else:
+            for message in taken:
+                del lane[message.id]
+        self.bytes_by_lane[_MESSAGE] -= size
         self.items_written += len(taken)
-        return taken[0] if len(taken) == 1 else b"".join(taken)
+        if self._pace is not None:
+            self._taken_messages = len(taken)
+            self._sent.extend([(message.topic, message.id) for message in taken])
+        pieces += frame(taken)
+        return room - size
 
     def _note_low(self) -> None:
         if not self.is_pressed:
             return
-        if 2 * len(self._lanes[_MESSAGE]) < self.items_max and 2 * self.bytes_by_lane[_MESSAGE] < self.bytes_max:
+        if 2 * len(self._messages) < self.items_max and 2 * self.bytes_by_lane[_MESSAGE] < self.bytes_max:
             self.is_pressed = False
             self.is_slow = False
             self.full_since_s = None
         self._on_low(self)
+
+
+def _stay_together(last: RpcMessage, following: RpcMessage) -> bool:
+    """Whether both are of one whole batch, or wait for the same signature."""
+    return following.batch is last.batch and (last.batch is not None or not (last.wire or following.wire))

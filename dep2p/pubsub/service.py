@@ -1,14 +1,16 @@
 """Pub/sub of one network: the shell around the router. It performs effects and decides nothing about them."""
 
+import itertools
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final
 
 import trio
-from msgspec import structs
+from trio.lowlevel import checkpoint_if_cancelled
 
 from dep2p.arguments import as_bytes, check_text
 from dep2p.concurrency.deadlines import DeadlineTimer
@@ -74,8 +76,8 @@ from dep2p.pubsub.network import PubSubNetwork, within_limits
 from dep2p.pubsub.patterns import PatternSubscriptions
 from dep2p.pubsub.peer_links import PeerTurns, PubSubLinks
 from dep2p.pubsub.publisher import Publishing
+from dep2p.pubsub.rpc_receiver import RpcReceiver
 from dep2p.pubsub.rpc_sender import RpcSender
-from dep2p.pubsub.send_queue import PeerQueue
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic, Topic
 from dep2p.pubsub.trace_sink import RouterTrace, depths_of
@@ -87,18 +89,10 @@ from dep2p.types import PeerId, RealmId, Rng, parse_peer_id, peer_id_bytes, peer
 
 logger: logging.Logger = logging.getLogger("dep2p.io")
 
-_AUTHORS_CACHED_MAX: Final = 4_096
+_author_id: Final = lru_cache(maxsize=4_096)(peer_id_from_bytes)
 _NAMED_TTL_S: Final = 600.0
 _PUBLIC_LINE: Final = PeerId("peers of public pub/sub")
 """The line in which all of them wait for a turn among the members: strangers can be as many as they like."""
-_MEMBER_MESSAGE_WORK: Final = 1
-"""The cost of a member's message, for its turns: a quarter of the real one. Messages have turns of their own when they
-are validated, and a node that reads them late gets more copies: with the real cost, a burst among ten nodes brought
-twice as many."""
-_PUBLIC_MESSAGE_WORK: Final = 6
-_MALFORMED_WORK: Final = 256
-_BUSY_MAX_S: Final = 1.5
-"""Seconds, of the three heartbeats that announce a message, in which a busy node may ignore IHAVE."""
 
 
 def params_from(limits: Limits) -> GossipParams:
@@ -129,8 +123,6 @@ class PubSub:
         self._host = host
         self._limits = limits
         self._wire = wire
-        self._decode = wire.codec.decode
-        self._message_work = _PUBLIC_MESSAGE_WORK if network.realm_id is None else _MEMBER_MESSAGE_WORK
         self.counters_by_name: Counter[str] = Counter()
         self.traces: TraceBuffer | None = TraceBuffer(limits.pubsub_trace_items_max) if tracing else None
         access = self._access = None if network.gate is None else TopicAccess(network.gate, self.counters_by_name)
@@ -155,7 +147,6 @@ class PubSub:
         self.held_topics: int = 0
         """The number of topics that have a handle."""
         self._patterns = PatternSubscriptions(self, self.counters_by_name, params.matched_topics_max)
-        self._authors: dict[bytes, PeerId] = {}
         self._timer = DeadlineTimer(self._on_time)
         self._bursts_at_s = float("-inf")
         self._wall_offset_s = time.time() - trio.current_time()
@@ -174,7 +165,6 @@ class PubSub:
         """Which readers of a group get a message; None on the public network."""
         self.give_answer: GiveAnswer | None = None
         """Sends answers to authors that wait for some; None on the public network."""
-        self._busy_since_s = self._busy_until_s = float("-inf")
         self._links = PubSubLinks(
             self,
             host,
@@ -186,7 +176,7 @@ class PubSub:
         )
         self._sending = RpcSender(self._links, wire, self._send_dropped)
         self._send = self._sending.send
-        self._publishing = Publishing(self, self._router, self._links, limits, params, self.counters_by_name)
+        self._publishing = Publishing(self, self._router, self._links, limits, params, self._sending, self._trace)
         self._validation = Validation(
             self,
             self.counters_by_name,
@@ -196,6 +186,7 @@ class PubSub:
             on_held=self._hold_for_validation,
             access=access,
         )
+        self._receiver = RpcReceiver(self, self._router, self._links, self._validation, access)
         if access is not None:
             access.rights.subscribe(self._on_rights)  # both end with the realm
 
@@ -417,9 +408,15 @@ class PubSub:
             await self._wait_for_local_readers(topic, origin)
         if self._access is not None:
             body = self._access.outgoing(topic, body)
-        return await self._publishing.publish(
-            topic, body, wait=wait, on_no_peers=on_no_peers, origin=origin, headers=checked
-        )
+        publishing = self._publishing
+        if self._access is not None and headers is None and on_no_peers in ("error", "queue", "ok"):
+            if (result := publishing.publish_to_mesh(topic, body, origin)) is not None:
+                if publishing.bytes_to_yield > 0:
+                    await checkpoint_if_cancelled()
+                else:
+                    await publishing.let_writers_run()
+                return result
+        return await publishing.publish(topic, body, wait=wait, on_no_peers=on_no_peers, origin=origin, headers=checked)
 
     def checked_headers(self, headers: Mapping[str, object]) -> MessageHeaders:
         """Check and encode headers for a publish. Raises ``ValueError``, `WrongTypeError`."""
@@ -441,7 +438,7 @@ class PubSub:
         readers = self._local_readers(message.topic, origin)
         if state.groups:
             chosen = state.chosen(message.id, self.groups)
-            readers = [one for one in readers if one in chosen]
+            readers = list(filter(chosen.__contains__, readers))
         if readers:
             now = trio.current_time()
             delivered = self.public_message(message, None, now)
@@ -485,40 +482,7 @@ class PubSub:
 
         Returns its cost; see `Rpc.work`.
         """
-        now = trio.current_time()
-        try:
-            rpc = self._decode(payload)
-        except ProtocolError as error:
-            self.malformed(peer, str(error))
-            return _MALFORMED_WORK
-        work = rpc.work(self._message_work)
-        queue = self._links.queue_of(peer)
-        if queue is not None:
-            if queue.has_messages:
-                self._spare(queue, rpc)
-            if rpc.iwant:
-                self.counters_by_name["messages_dropped_by_peer"] += queue.count_dropped(rpc.iwant)
-        if rpc.ihave and now < self._busy_until_s and now - self._busy_since_s < _BUSY_MAX_S:
-            # Most of the announced messages wait here already; the next heartbeats announce the others again.
-            self.counters_by_name["ihave_passed_over_busy"] += len(rpc.ihave)
-            rpc = structs.replace(rpc, ihave=())
-        if is_old and (rpc.subscriptions or rpc.graft or rpc.prune):
-            # The new stream has said what holds now; messages are as good as ever.
-            self.counters_by_name["rpcs_of_replaced_streams"] += 1
-            rpc = structs.replace(rpc, subscriptions=(), graft=(), prune=())
-        effects = self._router.receive(peer, rpc, now)
-        if effects:
-            self.perform(effects, now)
-        return work
-
-    def _spare(self, queue: PeerQueue, rpc: Rpc) -> None:
-        """Drop messages for a peer that sends or announces them itself: most copies of a burst end here."""
-        for message in rpc.messages:
-            if queue.discard(message.id):
-                self.counters_by_name["copies_spared"] += 1
-        for message_id in rpc.idontwant:
-            if queue.discard(message_id):
-                self.counters_by_name["copies_spared"] += 1
+        return self._receiver.receive(peer, payload, is_old)
 
     def malformed(self, peer: PeerId, detail: str) -> None:
         """Act on bytes that are no RPC. Called by the links."""
@@ -534,11 +498,7 @@ class PubSub:
         """Take nothing from any neighbour until `release`."""
         if not self._holds:
             self.counters_by_name["receiving_paused"] += 1
-            now = trio.current_time()
-            if now >= self._busy_until_s + self.params.mcache_windows * self.params.heartbeat_interval_s:
-                # Not sooner: else a message that three heartbeats announce could meet a pause each time.
-                self._busy_since_s = now
-            self._busy_until_s = now + self.params.heartbeat_interval_s
+            self._receiver.note_busy(self.params)
         self._holds[who] = None
         self._links.is_held = True
 
@@ -561,13 +521,7 @@ class PubSub:
         author, data = message.author, message.data
         if data[:MARK_BYTES] == MARK and self._access is not None:
             data = self._access.opened(message)
-        sender: PeerId | None = None
-        if author:
-            sender = self._authors.get(author)
-            if sender is None:
-                if len(self._authors) >= _AUTHORS_CACHED_MAX:
-                    self._authors.clear()
-                sender = self._authors[author] = peer_id_from_bytes(author)
+        sender = _author_id(author) if author else None
         seqno = int.from_bytes(message.seqno, "big") if message.seqno else None
         made = TopicMessage(
             message.topic, data, sender, seqno, message.id, peer, message.headers, now + self._wall_offset_s
@@ -704,6 +658,30 @@ class PubSub:
         self.counters_by_name["messages_delivered"] += 1
         for subscription in tuple(state.subscriptions):
             subscription.put(message)
+
+    def has_ample_room(self, topic: str, items: int, size_bytes: int) -> bool:
+        """Whether each subscription to a topic takes so many messages at once. Called by the receiver."""
+        state = self._topics.get(topic)
+        return state is not None and all(one.has_ample_room(items, size_bytes) for one in state.subscriptions)
+
+    def deliver_all(self, messages: Sequence[RouterMessage], bodies: list[bytes], peer: PeerId, now: float) -> None:
+        """Deliver a whole batch, whose opened payloads are ``bodies``. Called by the receiver."""
+        self._trace.delivered_all(messages, peer, now)
+        first = messages[0]
+        state = self._topics[first.topic]
+        if state.groups or not state.subscriptions:
+            for message in messages:
+                self._deliver(Deliver(message, peer), now)
+            return
+        state.activity.note_all(messages, peer)
+        topic, sender, at_s = first.topic, _author_id(first.author), now + self._wall_offset_s
+        made = [
+            TopicMessage(topic, body, sender, seqno, message.id, peer, NO_HEADERS, at_s)
+            for seqno, message, body in zip(itertools.count(int.from_bytes(first.seqno)), messages, bodies)
+        ]
+        self.counters_by_name["messages_delivered"] += len(made)
+        for subscription in state.subscriptions:
+            subscription.put_all(made, sum(map(len, bodies)))
 
     def _deliver_chosen(self, state: SharedTopic, message: TopicMessage) -> None:
         """Deliver a message of a topic that has groups here."""

@@ -149,6 +149,17 @@ class Subscription:
         if self._lot:
             self._lot.unpark()
 
+    def has_ample_room(self, items: int, size_bytes: int) -> bool:
+        """Whether the buffer is at most half full with so much more."""
+        return 2 * (self._messages + items) <= self._items_max and 2 * (self._bytes + size_bytes) <= self._bytes_max
+
+    def put_all(self, messages: list[TopicMessage], size_bytes: int) -> None:
+        """Add messages for which it `has_ample_room`. Called by the router's shell."""
+        self._items.extend(messages)
+        self._messages += len(messages)
+        self._bytes += size_bytes
+        self._lot.unpark(count=len(messages))
+
     def put_topics_full(self, topics: int, topics_max: int) -> None:
         """Say that further topics match and do not come. For a subscription to a pattern, by the router's shell."""
         last = self._items[-1] if self._items else None

@@ -1,12 +1,14 @@
 """A joined topic as apps hold it."""
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Literal, Protocol, Self, Unpack, overload
+from typing import Final, Literal, Protocol, Self, Unpack, overload
 
 import trio
 
 from dep2p.arguments import checks_arguments, unchecked
 from dep2p.errors import NotInRealmError, TopicNotFoundError
+from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
     BUFFER_ITEMS,
@@ -20,11 +22,54 @@ from dep2p.gossipsub.topic_types import (
     check_unacknowledged,
 )
 from dep2p.protocols.realm.statement import TopicGroup, check_group
-from dep2p.pubsub.activity import TopicActivity
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.types import GroupReaders, ReliablePublish, ReliableTopics, TopicValidator
 from dep2p.pubsub.validation import Validation, Validator
 from dep2p.types import PeerId, RealmId
+
+_NEIGHBOURS_MAX: Final = 1_024
+"""Neighbours that are counted; a further one replaces the first."""
+
+TopicTap = deque[tuple[RouterMessage, PeerId | None]]
+"""The newest messages, each with the neighbour that brought it. A tap is no reader: it acknowledges nothing, holds no
+publisher back, and its losses are no drops."""
+
+
+class TopicActivity:
+    """Counts the messages of a topic since it was joined, for the monitor."""
+
+    __slots__ = ("first_copies", "published", "received", "taps")
+
+    def __init__(self) -> None:
+        self.received: int = 0
+        self.published: int = 0
+        self.first_copies: dict[PeerId, int] = {}
+        self.taps: dict[object, TopicTap] = {}
+
+    def note(self, message: RouterMessage, neighbour: PeerId | None) -> None:
+        """Count a message that a neighbour brought first, or with None one of this node."""
+        if neighbour is None:
+            self.published += 1
+        else:
+            self.received += 1
+            try:
+                self.first_copies[neighbour] += 1
+            except KeyError:
+                if len(self.first_copies) >= _NEIGHBOURS_MAX:
+                    del self.first_copies[next(iter(self.first_copies))]
+                self.first_copies[neighbour] = 1
+        if self.taps:
+            for tap in self.taps.values():
+                tap.append((message, neighbour))
+
+    def note_all(self, messages: Sequence[RouterMessage], neighbour: PeerId) -> None:
+        """Count messages that a neighbour brought first."""
+        if self.taps or neighbour not in self.first_copies:
+            for message in messages:
+                self.note(message, neighbour)
+        else:
+            self.received += len(messages)
+            self.first_copies[neighbour] += len(messages)
 
 
 class TopicNetwork(Protocol):
@@ -350,5 +395,5 @@ class Topic:
             self._pubsub.leave(self._state)
 
     def _check(self) -> None:
-        if not self.is_joined:
+        if self._has_left or self._state.is_over:
             raise TopicNotFoundError(f"the topic {self.name!r} was left")

@@ -27,7 +27,7 @@ class RouterTrace:
     def __init__(self, router: Router, buffer: TraceBuffer | None) -> None:
         self._router = router
         self._buffer = buffer
-        self._log: TraceLog | None = None
+        self.log: TraceLog | None = None
         self.kinds: Mapping[type, int] = TRACE_TYPES if buffer is not None else {}
         self.pending: list[Effect | LocalDelivery | float] = []
         self.pending_max: int = _AT_ONCE
@@ -35,7 +35,7 @@ class RouterTrace:
 
     def to(self, log: TraceLog | None) -> None:
         """Give the router's events to a node's trace, which begins with the present state; None ends that."""
-        self._log = log
+        self.log = log
         keeps = self._buffer is not None
         rpcs = log is not None and log.rpcs
         state = self._router.trace(on=keeps or log is not None, rpcs=keeps or rpcs, implied=keeps)
@@ -53,20 +53,25 @@ class RouterTrace:
         """Give the pending events to both."""
         (event, now) = self.pending
         self.pending.clear()
-        if self._log is not None:
-            self._log.pubsub(event, now)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        if self.log is not None:
+            self.log.pubsub(event, now)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         if self._buffer is not None:
             self._buffer.put(event, now)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
     def delivered_locally(self, message: RpcMessage, readers: int, now: float) -> None:
         """Record that subscriptions of this node's other programs got a message of this node."""
-        if self._log is not None:
-            self._log.pubsub(LocalDelivery(message, readers), now)
+        if self.log is not None:
+            self.log.pubsub(LocalDelivery(message, readers), now)
+
+    def delivered_all(self, messages: Sequence[RpcMessage], sender: PeerId, now: float) -> None:
+        """Record the delivery of a whole batch. With a buffer the router has made these events."""
+        if self.log is not None and self._buffer is None:
+            self.log.delivered_all(messages, sender, now)
 
     def delivered_directly(self, message_id: bytes, topic: str, data: bytes, sender: PeerId, now: float) -> None:
         """Record a message that came past the router: otherwise it would count as lost."""
-        if self._log is not None:
-            self._log.pubsub(DeliverMessage(RpcMessage(message_id, b"", b"", topic, data), sender), now)
+        if self.log is not None:
+            self.log.pubsub(DeliverMessage(RpcMessage(message_id, b"", b"", topic, data), sender), now)
 
 
 def depths_of(neighbours: Sequence[NeighbourStats]) -> list[Depth]:

@@ -23,6 +23,8 @@ logger: logging.Logger = logging.getLogger("dep2p.io")
 
 _BATCH_COST: Final = 32
 """The work, counted in signatures, after which other tasks get a turn: some 2 ms."""
+_PASSED_PER_STEP: Final = 64
+"""Messages of whole batches that one step pays for: as many as a subscription gives out in a step."""
 _ACCEPT: Final = Verdict.ACCEPT  # looking up a member of an enumeration costs as much as a small call
 _SAY_INTERVAL_S: Final = 60.0
 _EARLY_WAIT_S: Final = 3.0
@@ -92,6 +94,10 @@ class Validation:
         self._sleeper = Sleeper()
         self._nursery: trio.Nursery | None = None
         self._at_work = 0
+        self._passed = 0
+        """Messages of whole batches that no step has paid for yet."""
+        self._drains = False
+        """A batch could not pass the lines: a hold lasts until they are empty, or no batch of a burst ever would."""
         self._access = access
         self._early: list[tuple[int, RouterMessage, PeerId, float]] = []
         """Messages that wait for a certificate or a key, and the time until which they do."""
@@ -99,7 +105,7 @@ class Validation:
         self.by_topic: dict[str, list[Validator]] = {}
 
     def __len__(self) -> int:
-        return len(self._waiting) + self._at_work
+        return len(self._waiting) + self._at_work + self._passed
 
     def put(self, ticket: int, message: RouterMessage, peer: PeerId, *, has_signature: bool) -> None:
         """Take a message for judgement, behind those of its peer and its author: peers take turns, and messages of one
@@ -114,11 +120,28 @@ class Validation:
             self._judge.judged(ticket, Verdict.THROTTLED)
             return
         self._waiting.put(peer, message.author or peer, (ticket, message, peer, has_signature))
-        if not self._is_held and waiting + 1 + self._at_work > self._high:
+        if not self._is_held and waiting + 1 + self._at_work + self._passed > self._high:
             self._is_held = True
             self._on_held(True)
         if self._sleeper.task is not None:
             self._sleeper.wake()
+
+    def may_pass(self, message: RouterMessage) -> bool:
+        """Whether the batch of this message needs no validator, and would overtake no message of its author."""
+        if message.topic in self.by_topic:
+            return False
+        if self._waiting.has_author(message.author):
+            self._drains = True
+            return False
+        return True
+
+    def note_passed(self, count: int) -> None:
+        """Count messages that passed the lines as if they waited, so that peers cannot outrun the readers here."""
+        self._passed += count
+        if not self._is_held and len(self) > self._high:
+            self._is_held = True
+            self._on_held(True)
+        self._sleeper.wake()
 
     def _say_dropped(self, peer: PeerId) -> None:
         now = trio.current_time()
@@ -136,18 +159,20 @@ class Validation:
         """Run until cancelled."""
         async with trio.open_nursery() as self._nursery:
             while True:
-                if self._waiting:
-                    self._one_batch()
+                if self._waiting or self._passed:
+                    judged = self._one_batch()
+                    self._passed = max(0, self._passed - _PASSED_PER_STEP + judged)
                     self._judge.received_all()
                     self._resume_if_low()
                     await trio.lowlevel.checkpoint()
                 else:
                     await self._sleeper.wait()
 
-    def _one_batch(self) -> None:
+    def _one_batch(self) -> int:
+        """Judge the messages of one step; return their number."""
         cost = 0
         waiting = self._waiting
-        left = len(waiting)  # a verdict adds nothing that this step could not leave to the next one
+        count = left = len(waiting)  # a verdict adds nothing that this step could not leave to the next one
         while left and cost < _BATCH_COST:
             left -= 1
             ticket, message, peer, has_signature = waiting.take()
@@ -159,6 +184,7 @@ class Validation:
                     self._judge.judged(ticket, Verdict.BAD_SIGNATURE)
                     continue
             self._judge_signed(ticket, message, peer, None)
+        return count - left
 
     def _judge_signed(self, ticket: int, message: RouterMessage, peer: PeerId, until_s: float | None) -> None:
         """Ask the rights, then the validators. ``until_s``: the end of the wait of a message that came early."""
@@ -201,7 +227,8 @@ class Validation:
             self._judge.received_all()
 
     def _resume_if_low(self) -> None:
-        if self._is_held and len(self) <= self._low:
+        self._drains = self._drains and bool(self._waiting)
+        if self._is_held and len(self) <= self._low and not self._drains:
             self._is_held = False
             self._on_held(False)
 

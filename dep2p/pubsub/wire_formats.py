@@ -1,7 +1,7 @@
 """The two wires of pub/sub: how RPCs become bytes on a stream, and how messages are proved."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -10,11 +10,13 @@ from dep2p.errors import ErrorCode, ProtocolError, WireError, error_from_wire
 from dep2p.gossipsub.codecs.interface import Codec
 from dep2p.gossipsub.codecs.libp2p import LIBP2P_RPC_BYTES_MAX, Libp2pCodec
 from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
+from dep2p.gossipsub.codecs.realm_batch import encode_batch, whole_batch_at
 from dep2p.gossipsub.events import Version
+from dep2p.gossipsub.gossip.idontwant import IDS_PER_RPC
 from dep2p.gossipsub.messages.message_id import MessageIdFn, MessageIds
 from dep2p.gossipsub.options import SubscriptionFilter
 from dep2p.gossipsub.params import GossipParams
-from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.gossipsub.scoring.params import ScoreParams
 from dep2p.gossipsub.scoring.peer_gater import GaterParams
 from dep2p.gossipsub.signing.policy import ComposeWithHeaders, SigningPolicy
@@ -32,9 +34,13 @@ Check = Callable[[RpcMessage], str | None]
 """Returns why a message is refused, or None."""
 
 
-def pubsub_protocol(realm_id: RealmId) -> str:
+FrameMessages = Callable[[Sequence[RpcMessage]], list[bytes]]
+"""Returns messages in the form of one stream, as pieces to be joined."""
+
+
+def pubsub_protocol(realm_id: RealmId, version: str = "1.1.0") -> str:
     """The protocol id of a realm's pub/sub streams."""
-    return f"/dep2p/app/{realm_id}/pubsub/1.0.0"
+    return f"/dep2p/app/{realm_id}/pubsub/{version}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +86,14 @@ class Wire(Protocol):
     """The pace at which peers take messages; None where they hold their writers back themselves."""
     says_hello: bool
     """Whether every node of this wire names all its topics on each stream that it opens."""
+    batch_codec: RealmCodec | None
+    """The codec again, where the wire has whole batches."""
+    idontwant_ids_max: int
+    """Ids of one IDONTWANT."""
+
+    def framing(self, protocol: str) -> FrameMessages:
+        """Return the function that frames messages for a stream of this protocol."""
+        ...
 
     def frame(self, payload: bytes) -> bytes:
         """Return a payload in the form of the stream."""
@@ -140,17 +154,27 @@ class RealmWire:
     """GOSSIP frames of one realm."""
 
     def __init__(self, identity: Identity, psk: bytes, realm_id: RealmId, params: GossipParams) -> None:
-        self.protocols: Mapping[str, Version] = {pubsub_protocol(realm_id): Version.V1_2}
+        self._with_batches = pubsub_protocol(realm_id)
+        self.protocols: Mapping[str, Version] = dict.fromkeys(
+            (self._with_batches, pubsub_protocol(realm_id, "1.0.0")), Version.V1_2
+        )
+        self.idontwant_ids_max = 512
         self.policy = SigningPolicy.STRICT_SIGN
         self.half_close_ends = True
         self.says_hello = True
         self.pace: Pace | None = None
         self.has_signatures = True
         mac_key = derive_pubsub_key(psk, realm_id)
-        codec = RealmCodec(
-            peer_id_bytes(identity.peer_id), identity.sign, mac_key, params, sign_batch_max=params.sign_batch_max
+        codec = self._codec = RealmCodec(
+            peer_id_bytes(identity.peer_id),
+            identity.sign,
+            mac_key,
+            params,
+            sign_batch_max=params.sign_batch_max,
+            keeps_whole=True,
         )
         self.codec: Codec = codec
+        self.batch_codec: RealmCodec | None = codec
         self.compose_with_headers: ComposeWithHeaders | None = codec.compose_with_headers
         self.check_now: Check = codec.check_mac
         self.check_signature: Check = codec.check_signature
@@ -158,6 +182,33 @@ class RealmWire:
 
     def frame(self, payload: bytes) -> bytes:
         return encode_header(_GOSSIP, len(payload)) + payload
+
+    def framing(self, protocol: str) -> FrameMessages:
+        return self._frame_batches if protocol == self._with_batches else self._frame_singly
+
+    def _frame_singly(self, messages: Sequence[RpcMessage]) -> list[bytes]:
+        pieces: list[bytes] = []
+        for payload in map(self._codec.encode_message, messages):
+            pieces += (encode_header(_GOSSIP, len(payload)), payload)
+        return pieces
+
+    def _frame_batches(self, messages: Sequence[RpcMessage]) -> list[bytes]:
+        pieces: list[bytes] = []
+        start = 0
+        while start < len(messages):
+            message = messages[start]
+            if not message.signature:
+                self._codec.sign_waiting()
+            if message.batch is not None and (batch := whole_batch_at(messages, start)):
+                parts = encode_batch(batch)
+                if (size := sum(map(len, parts))) <= self._payload_bytes_max:
+                    pieces += (encode_header(_GOSSIP, size), *parts)
+                    start += len(batch)
+                    continue
+            payload = self._codec.encode_message(message)
+            pieces += (encode_header(_GOSSIP, len(payload)), payload)
+            start += 1
+        return pieces
 
     def decoder(self) -> RpcDecoder:
         return _GossipFrames(self._payload_bytes_max)
@@ -230,6 +281,8 @@ class PublicWire:
         self.policy: SigningPolicy = options.policy
         self.half_close_ends = False
         self.says_hello = False
+        self.batch_codec: RealmCodec | None = None
+        self.idontwant_ids_max: int = IDS_PER_RPC
         self.pace: Pace | None = options.pace
         self.has_signatures: bool = options.policy is SigningPolicy.STRICT_SIGN
         self.codec: Codec = Libp2pCodec(
@@ -241,6 +294,13 @@ class PublicWire:
 
     def frame(self, payload: bytes) -> bytes:
         return encode_length_prefixed(payload)
+
+    def framing(self, protocol: str) -> FrameMessages:
+        return self._frame_singly
+
+    def _frame_singly(self, messages: Sequence[RpcMessage]) -> list[bytes]:
+        encode = self.codec.encode
+        return [encode_length_prefixed(payload) for message in messages for payload in encode(Rpc((message,)))]
 
     def decoder(self) -> RpcDecoder:
         return _Delimited(self._payload_bytes_max)

@@ -9,7 +9,7 @@ several times what the same code costs in a loop. Encoding, numbering and writin
 import time
 import zlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, cast
 
 import msgspec
@@ -172,6 +172,23 @@ class TraceLog:
         self.pending += (effect, now)
         if len(self.pending) >= PENDING_MAX:
             self.flush()
+
+    def published(self, message: RpcMessage, now: float) -> None:
+        """Take a publish for which the router has made no effect."""
+        self.pubsub(PublishMessage(message), now)
+
+    def delivered_all(self, messages: Sequence[RpcMessage], sender: PeerId, now: float) -> None:
+        """Take the deliveries of a whole batch."""
+        self.flush()
+        if self._sample_below != _ALL:
+            messages = [message for message in messages if zlib.crc32(message.id) < self._sample_below]
+        node, t, make = self.node, self.t_us(now), schema.DeliverEvent
+        events = [make(V, node, 0, t, each.id, each.topic, sender, len(each.data)) for each in messages]
+        if self.is_on and len(self._events) + len(events) <= self._mark:
+            self._events += events
+        else:
+            for event in events:
+                self._put(event)
 
     def flush(self) -> None:
         """Make events of what is pending. A node's own message is in its trace once, as its `Publish`."""

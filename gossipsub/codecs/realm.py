@@ -9,7 +9,7 @@ not know headers skip.
 import hashlib
 import hmac
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import nacl.bindings
@@ -23,6 +23,19 @@ from dep2p.encoding.cbor import ARRAY, MAP, UINT, CborReader, encode_bytes, enco
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub import reasons
 from dep2p.gossipsub.codecs.interface import DecodeLimits
+from dep2p.gossipsub.codecs.realm_batch import (
+    AUTHOR_BYTES,
+    AUTHOR_PREFIX,
+    BATCH_SIGN_PREFIX,
+    MAC_BYTES,
+    SIGN_PREFIX,
+    SIGNATURE_BYTES,
+    BatchCodec,
+    can_be_whole,
+    check_parts,
+    set_wire,
+    signed_bytes,
+)
 from dep2p.gossipsub.codecs.split import SplitLimits, split_rpc
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, read_headers
 from dep2p.gossipsub.params import GossipParams
@@ -39,11 +52,6 @@ from dep2p.gossipsub.signing.merkle_batch import (
 )
 from dep2p.types import RealmId
 
-SIGN_PREFIX: Final = b"dep2p-pubsub:"
-BATCH_SIGN_PREFIX: Final = b"dep2p-pubsub-batch:"
-SIGNATURE_BYTES: Final = 64
-MAC_BYTES: Final = 16
-
 _KEY_SALT: Final = b"dep2p-pubsub-key-v1"
 _SUBSCRIPTIONS: Final = 1
 _MESSAGES: Final = 2
@@ -55,16 +63,13 @@ _IDONTWANT: Final = 7
 _MESSAGES_WITH_HEADERS: Final = 8
 _KEYS_MAX: Final = 64
 _SIGN_BATCH_BYTES_MAX: Final = 262_144
-"""Own messages that wait for their signature are signed at this many bytes, since they are held twice until then."""
+"""Own messages that wait for their signature are signed at this many bytes of data."""
 _HASHED_BYTES_MIN: Final = 4_096
 """A lone message of this size is a batch of one: Ed25519 passes over its input twice, with a slower hash."""
+_ID_HEAD: Final = b"\x50"
+"""The head of 16 bytes, which every id of this wire has."""
 _TRUE: Final = b"\xf5"
 _FALSE: Final = b"\xf4"
-# An Ed25519 peer id: identity multihash of 36 bytes, protobuf PublicKey{Ed25519, 32 bytes}.
-_AUTHOR_PREFIX: Final = bytes([0x00, 0x24, 0x08, 0x01, 0x12, 0x20])
-_AUTHOR_BYTES: Final = 38
-_SHORT_SEQNO: Final = b"\x00\x00\x00\x00\xff\xff\xff\xff"
-"""The highest number that CBOR writes in less than eight bytes."""
 _USUAL_FRONT: Final = re.compile(
     rb"\xa1\x02\x81[\x83\x84]"  # {messages: [one]}, without or with a proof
     rb"\x84\x58\x26(\x00\x24\x08\x01\x12\x20.{32})"  # its author
@@ -100,7 +105,7 @@ class RealmCodec:
 
     __slots__ = (
         "_author",
-        "_author_item",
+        "_keeps_whole",
         "_limits",
         "_mac",
         "_message_bytes_max",
@@ -111,6 +116,7 @@ class RealmCodec:
         "_unsigned",
         "_unsigned_bytes",
         "_verified",
+        "batches",
     )
 
     def __init__(
@@ -122,12 +128,13 @@ class RealmCodec:
         limits: DecodeLimits | None = None,
         *,
         sign_batch_max: int = 1,
+        keeps_whole: bool = False,
     ) -> None:
-        """``sign_batch_max``: own messages that may share a signature, with 1 each is signed in `compose`."""
-        if len(author) != _AUTHOR_BYTES or not author.startswith(_AUTHOR_PREFIX):
+        """``sign_batch_max``: own messages that may share a signature, with 1 each is signed in `compose`.
+        ``keeps_whole``: the messages of a batch get their single form only when `encode` meets them."""
+        if len(author) != AUTHOR_BYTES or not author.startswith(AUTHOR_PREFIX):
             raise ValueError("the realm wire needs an Ed25519 peer id")
         self._author = author
-        self._author_item = encode_bytes(author)
         self._sign = sign
         self._mac = hmac_sha256.HMAC(mac_key, SHA256())
         """Keyed once; each message takes a copy."""
@@ -136,10 +143,12 @@ class RealmCodec:
         self._message_bytes_max = params.message_bytes_max
         self._split = SplitLimits.of(params)
         self._sign_batch_max = sign_batch_max
-        self._unsigned: list[tuple[RpcMessage, bytes]] = []
-        """Own messages that wait for company under one signature, and their signed bytes."""
+        self._unsigned: list[RpcMessage] = []
+        """Own messages that wait for company under one signature."""
         self._unsigned_bytes = 0
         self._verified = VerifiedBatches()
+        self._keeps_whole = keeps_whole
+        self.batches: BatchCodec = BatchCodec(self._mac_of, self._limits, params.message_bytes_max)
 
     # Own messages and those of others ---------------------------------------------------------------------------------
 
@@ -149,29 +158,19 @@ class RealmCodec:
         It is signed when ``sign_batch_max`` or 256 KiB wait, or when `encode` first meets one of them: until then its
         ``wire`` is empty.
         """
-        number = b"\x1b" + seqno if seqno > _SHORT_SEQNO else head(UINT, int.from_bytes(seqno, "big"))
-        signed = b"".join((b"\x84", self._author_item, number, encode_text(topic), head(2, len(data)), data))
-        message = RpcMessage(hashlib.sha256(self._author + seqno).digest()[:16], self._author, seqno, topic, data)
-        self._unsigned.append((message, signed))
-        self._unsigned_bytes += len(signed)
-        if len(self._unsigned) >= self._sign_batch_max or self._unsigned_bytes >= _SIGN_BATCH_BYTES_MAX:
-            self.sign_waiting()
-        return message
+        author = self._author
+        return self._composed(RpcMessage(hashlib.sha256(author + seqno).digest()[:16], author, seqno, topic, data))
 
     def compose_with_headers(self, topic: str, data: bytes, seqno: bytes, headers: MessageHeaders) -> RpcMessage:
         """Make a message of this node that has headers; see `compose`. Raises ``ValueError`` for no headers."""
         if headers is NO_HEADERS:
             raise ValueError("a message without headers has another form")
-        number = head(UINT, int.from_bytes(seqno, "big"))
-        parts = (b"\x85", self._author_item, number, encode_text(topic), head(2, len(data)), data, headers.encoded)
         message_id = hashlib.sha256(self._author + seqno).digest()[:16]
-        return self._composed(
-            RpcMessage(message_id, self._author, seqno, topic, data, headers=headers), b"".join(parts)
-        )
+        return self._composed(RpcMessage(message_id, self._author, seqno, topic, data, headers=headers))
 
-    def _composed(self, message: RpcMessage, signed: bytes) -> RpcMessage:
-        self._unsigned.append((message, signed))
-        self._unsigned_bytes += len(signed)
+    def _composed(self, message: RpcMessage) -> RpcMessage:
+        self._unsigned.append(message)
+        self._unsigned_bytes += len(message.data)
         if len(self._unsigned) >= self._sign_batch_max or self._unsigned_bytes >= _SIGN_BATCH_BYTES_MAX:
             self.sign_waiting()
         return message
@@ -179,29 +178,36 @@ class RealmCodec:
     def sign_waiting(self) -> None:
         """Sign the own messages that wait for it."""
         unsigned, self._unsigned, self._unsigned_bytes = self._unsigned, [], 0
-        covered = [SIGN_PREFIX + signed for _, signed in unsigned]
-        proofs = [b""]
-        if len(unsigned) == 1 and len(covered[0]) >= _HASHED_BYTES_MIN:
-            proofs = [SINGLE_PROOF]
-            signature = self._sign(BATCH_SIGN_PREFIX + root_of(covered[0], SINGLE_PROOF))
-        elif len(unsigned) == 1:
-            signature = self._sign(covered[0])
-        elif unsigned:
-            root, proofs = make_proofs(covered)
-            signature = self._sign(BATCH_SIGN_PREFIX + root)
-        else:
+        if not unsigned:
             return
-        for (message, signed), one, proof in zip(unsigned, covered, proofs, strict=True):
-            keyed = self._mac.copy()
-            keyed.update(one)
-            mac = keyed.finalize()[:MAC_BYTES]
-            head_byte, tail = (b"\x84", encode_bytes(proof)) if proof else (b"\x83", b"")
+        if len(unsigned) == 1 and len(unsigned[0].data) + unsigned[0].headers.size_bytes < _HASHED_BYTES_MIN:
+            signed = signed_bytes(unsigned[0])
+            covered = SIGN_PREFIX + signed
+            unsigned[0].signature = self._sign(covered)
+            set_wire(unsigned[0], signed, self._mac_of(covered), b"")
+        elif self._keeps_whole and can_be_whole(unsigned):
+            self.batches.sign(unsigned, self._sign)
+        else:
+            self._sign_with_proofs(unsigned)
+
+    def _sign_with_proofs(self, messages: list[RpcMessage]) -> None:
+        inner = list(map(signed_bytes, messages))
+        covered = [SIGN_PREFIX + signed for signed in inner]
+        root, proofs = make_proofs(covered) if len(covered) > 1 else (root_of(covered[0], SINGLE_PROOF), [SINGLE_PROOF])
+        signature = self._sign(BATCH_SIGN_PREFIX + root)
+        for message, signed, one, proof in zip(messages, inner, covered, proofs, strict=True):
             message.signature = signature
-            message.mac = mac
-            message.proof = proof
-            message.signed_start = 1
-            message.signed_end = 1 + len(signed)
-            message.wire = b"".join((head_byte, signed, b"\x58\x40", signature, b"\x50", mac, tail))
+            set_wire(message, signed, self._mac_of(one), proof)
+
+    def _mac_of(self, covered: bytes) -> bytes:
+        keyed = self._mac.copy()
+        keyed.update(covered)
+        return keyed.finalize()[:MAC_BYTES]
+
+    def is_authentic_batch(self, messages: Sequence[RpcMessage]) -> bool:
+        """Whether MAC and signature of a decoded whole batch hold."""
+        root = self.batches.check_mac(messages)
+        return root is not None and _is_signed(messages[0], BATCH_SIGN_PREFIX + root)
 
     def authenticate(self, message: RpcMessage) -> str | None:
         """Return why a message is not its author's; None when it is. The MAC is cheap and checked first, so that a
@@ -210,29 +216,24 @@ class RealmCodec:
 
     def check_mac(self, message: RpcMessage) -> str | None:
         """Do the first half of `authenticate`: it takes microseconds, so that a shell can do it at once."""
-        covered = SIGN_PREFIX + message.wire[message.signed_start : message.signed_end]
-        keyed = self._mac.copy()
-        keyed.update(covered)
-        mac = keyed.finalize()[:MAC_BYTES]
+        if message.root:
+            return None
+        mac = self._mac_of(SIGN_PREFIX + message.wire[message.signed_start : message.signed_end])
         return None if hmac.compare_digest(mac, message.mac) else reasons.INVALID_MAC
 
     def check_signature(self, message: RpcMessage) -> str | None:
         """Do the second half of `authenticate`: some 60 µs, better done in batches; microseconds when its batch was
         verified before."""
-        covered = SIGN_PREFIX + message.wire[message.signed_start : message.signed_end]
-        signature, author, proof = message.signature, message.author, message.proof
-        batch = b""
-        if proof:
-            root = self._roots.root_of(covered, proof)
-            batch = author + signature + root
-            if batch in self._verified:
-                return None
-            covered = BATCH_SIGN_PREFIX + root
-        try:
-            nacl.bindings.crypto_sign_open(signature + covered, author[len(_AUTHOR_PREFIX) :])
-        except nacl.exceptions.BadSignatureError:
-            return reasons.INVALID_SIGNATURE
-        if batch:
+        root = message.root
+        if not root:
+            covered = SIGN_PREFIX + message.wire[message.signed_start : message.signed_end]
+            if not message.proof:
+                return None if _is_signed(message, covered) else reasons.INVALID_SIGNATURE
+            root = self._roots.root_of(covered, message.proof)
+        batch = message.author + message.signature + root
+        if batch not in self._verified:
+            if not _is_signed(message, BATCH_SIGN_PREFIX + root):
+                return reasons.INVALID_SIGNATURE
             self._verified.add(batch)
         return None
 
@@ -240,16 +241,26 @@ class RealmCodec:
 
     def encode(self, rpc: Rpc) -> list[bytes]:
         """Encode the RPC as payloads of GOSSIP frames, none above the parameters' sizes."""
+        if len(rpc.messages) == 1 and not _has_control(rpc):
+            return [self.encode_message(rpc.messages[0])]
         for message in rpc.messages:
             if not message.wire:
-                self.sign_waiting()
-                break
-        if len(rpc.messages) == 1 and not _has_control(rpc):
-            message = rpc.messages[0]
-            return [(b"\xa1\x02\x81" if message.headers is NO_HEADERS else b"\xa1\x08\x81") + message.wire]
+                self._complete(message)
         if any([message.headers is not NO_HEADERS for message in rpc.messages]):
             return self._encode_with_headers(rpc)
         return [_encode_one(part) for part in split_rpc(rpc, self._split)]
+
+    def encode_message(self, message: RpcMessage) -> bytes:
+        """Encode an RPC of this one message, in its single form."""
+        if not message.wire:
+            self._complete(message)
+        return (b"\xa1\x02\x81" if message.headers is NO_HEADERS else b"\xa1\x08\x81") + message.wire
+
+    def _complete(self, message: RpcMessage) -> None:
+        if not message.signature:
+            self.sign_waiting()
+        if message.batch is not None:
+            self.batches.add_single_form(message)
 
     def _encode_with_headers(self, rpc: Rpc) -> list[bytes]:
         """Encode messages with and without headers in their order: a run of each as an RPC of its own. Control goes
@@ -355,7 +366,7 @@ class RealmCodec:
                 raise ProtocolError("a message has too few parts")
             signed_start = reader.position
             reader.exact_array(4)
-            author = reader.bytes_(_AUTHOR_BYTES)
+            author = reader.bytes_(AUTHOR_BYTES)
             seqno = reader.uint().to_bytes(8, "big")
             topic = reader.text(topic_bytes_max)
             data = reader.bytes_(data_bytes_max)
@@ -367,10 +378,7 @@ class RealmCodec:
                 proof = reader.bytes_(PROOF_BYTES_MAX)
                 if not is_proof(proof):
                     raise ProtocolError("a message's proof has another form")
-            if len(signature) != SIGNATURE_BYTES or len(mac) != MAC_BYTES:
-                raise ProtocolError("a message's signature or MAC is too short")
-            if not topic or len(author) != _AUTHOR_BYTES or not author.startswith(_AUTHOR_PREFIX):
-                raise ProtocolError("a message has no topic, or an author that is no Ed25519 peer id")
+            check_parts(author, topic, signature, mac)
             message_id = hashlib.sha256(author + seqno).digest()[:16]
             wire = payload[start : reader.position]
             found.append(
@@ -401,7 +409,7 @@ class RealmCodec:
                 raise ProtocolError("a message has too few parts")
             signed_start = reader.position
             reader.exact_array(5)
-            author = reader.bytes_(_AUTHOR_BYTES)
+            author = reader.bytes_(AUTHOR_BYTES)
             seqno = reader.uint().to_bytes(8, "big")
             topic = reader.text(self._limits.topic_bytes_max)
             data = reader.bytes_(self._message_bytes_max)
@@ -414,10 +422,7 @@ class RealmCodec:
                 proof = reader.bytes_(PROOF_BYTES_MAX)
                 if not is_proof(proof):
                     raise ProtocolError("a message's proof has another form")
-            if len(signature) != SIGNATURE_BYTES or len(mac) != MAC_BYTES:
-                raise ProtocolError("a message's signature or MAC is too short")
-            if not topic or len(author) != _AUTHOR_BYTES or not author.startswith(_AUTHOR_PREFIX):
-                raise ProtocolError("a message has no topic, or an author that is no Ed25519 peer id")
+            check_parts(author, topic, signature, mac)
             if len(data) + headers.size_bytes > self._message_bytes_max:
                 raise ProtocolError(f"a message and its headers of over {self._message_bytes_max} bytes together")
             message_id = hashlib.sha256(author + seqno).digest()[:16]
@@ -440,6 +445,10 @@ class RealmCodec:
         count = reader.array(budget.left)
         budget.left -= count
         id_bytes_max = self._limits.id_bytes_max
+        data, start, end = reader.data, reader.position, reader.position + 17 * count
+        if end <= len(data) and data[start:end:17] == _ID_HEAD * count and id_bytes_max >= 16:
+            reader.position = end
+            return tuple([data[at : at + 16] for at in range(start + 1, end, 17)])
         return tuple([reader.bytes_(id_bytes_max) for _ in range(count)])
 
     def _ihave(self, reader: CborReader, budget: "_Budget") -> tuple[IHave, ...]:
@@ -477,11 +486,21 @@ class _Budget:
         self.left = left
 
 
+def _is_signed(message: RpcMessage, covered: bytes) -> bool:
+    try:
+        nacl.bindings.crypto_sign_open(message.signature + covered, message.author[len(AUTHOR_PREFIX) :])
+    except nacl.exceptions.BadSignatureError:
+        return False
+    return True
+
+
 def _has_control(rpc: Rpc) -> bool:
     return bool(rpc.subscriptions or rpc.ihave or rpc.iwant or rpc.graft or rpc.prune or rpc.idontwant)
 
 
 def _encode_ids(ids: tuple[bytes, ...]) -> bytes:
+    if set(map(len, ids)) == {16}:
+        return _ID_HEAD.join((head(ARRAY, len(ids)), *ids))
     return head(ARRAY, len(ids)) + b"".join([encode_bytes(message_id) for message_id in ids])
 
 

@@ -3,7 +3,7 @@
 Never before it is accepted: peers that believe it keep their copies back, so a forged copy would keep the true one out.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Final
 
@@ -28,9 +28,9 @@ class IDontWant:
         """Ids that `flush` announces, by the peers that hear of them."""
 
     def note(
-        self, topic: TopicState, message_id: bytes, sender: PeerId | None = None, others: Collection[PeerId] = ()
+        self, topic: TopicState, ids: Sequence[bytes], sender: PeerId | None = None, others: Collection[PeerId] = ()
     ) -> None:
-        """Note that a large message was accepted and is kept: `flush` tells the mesh, but for those that sent it."""
+        """Note that large messages were accepted and are kept: `flush` tells the mesh, but for their senders."""
         peers = tuple(
             [
                 peer
@@ -39,14 +39,14 @@ class IDontWant:
             ]
         )
         if peers:
-            self.pending.setdefault(peers, []).append(message_id)
+            self.pending.setdefault(peers, []).extend(ids)
 
-    def flush(self) -> None:
+    def flush(self, ids_per_rpc: int = IDS_PER_RPC) -> None:
         """Tell of everything noted."""
         pending, self.pending = self.pending, {}
         for peers, ids in pending.items():
-            for start in range(0, len(ids), IDS_PER_RPC):
-                self._core.out.send(peers, Rpc(idontwant=tuple(ids[start : start + IDS_PER_RPC])), Lane.CONTROL)
+            for start in range(0, len(ids), ids_per_rpc):
+                self._core.out.send(peers, Rpc(idontwant=tuple(ids[start : start + ids_per_rpc])), Lane.CONTROL)
 
     def on_idontwant(self, state: PeerState, ids: tuple[bytes, ...]) -> None:
         """Remember what a peer does not want, within its cap for a heartbeat."""

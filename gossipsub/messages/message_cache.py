@@ -1,6 +1,7 @@
 """Messages of the last heartbeats: for IHAVE, and to answer IWANT. Bounded in items and bytes."""
 
 from collections import deque
+from collections.abc import Iterable, Sequence
 
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.types import PeerId
@@ -54,6 +55,17 @@ class MessageCache:
         while len(entries) > self._items_max or self.payload_bytes > self._bytes_max:
             self._evict_oldest()
 
+    def put_all(self, messages: Sequence[RpcMessage]) -> None:
+        """Do `put` for messages of one topic."""
+        entries = self._entries
+        new = {message.id: message for message in messages if message.id not in entries}
+        if new:
+            entries.update(new)
+            self.payload_bytes += sum([len(message.data) + message.headers.size_bytes for message in new.values()])
+            self._windows[0].setdefault(messages[0].topic, deque()).extend(new)
+        while len(entries) > self._items_max or self.payload_bytes > self._bytes_max:
+            self._evict_oldest()
+
     def get(self, message_id: bytes) -> RpcMessage | None:
         """Return the message, or None when it is gone."""
         return self._entries.get(message_id)
@@ -78,24 +90,28 @@ class MessageCache:
         """Forget the oldest window, since a heartbeat has passed."""
         windows = self._windows
         oldest = windows[-1]
+        before = len(self._entries)
         for ids in oldest.values():
-            for message_id in ids:
-                self._remove(message_id)
+            self._remove(ids)
         if oldest:
             oldest.clear()
+            if before > 2 * len(self._entries) + 64:
+                self._entries = dict(self._entries.items())  # a dict keeps the table of its largest size
         windows.rotate(1)
 
     def _evict_oldest(self) -> None:
+        """Drop about a thousandth of the messages: one at a time would cost as much as keeping them."""
         for window in reversed(self._windows):
             for topic, ids in window.items():
-                self._remove(ids.popleft())
+                count = min(len(ids), 1 + len(self._entries) // 1_024)
+                self._remove([ids.popleft() for _ in range(count)])
                 if not ids:
                     del window[topic]
-                self.evicted += 1
+                self.evicted += count
                 return
 
-    def _remove(self, message_id: bytes) -> None:
-        message = self._entries.pop(message_id)
-        self.payload_bytes -= len(message.data) + message.headers.size_bytes
-        if self._transmissions:
-            self._transmissions.pop(message_id, None)
+    def _remove(self, message_ids: Iterable[bytes]) -> None:
+        for message in map(self._entries.pop, message_ids):
+            self.payload_bytes -= len(message.data) + message.headers.size_bytes
+            if self._transmissions:
+                self._transmissions.pop(message.id, None)

@@ -1,5 +1,8 @@
 """Which message ids came already: bounded in time and items, one dict look-up in the hot path."""
 
+from collections.abc import Sequence
+from itertools import islice
+
 
 class SeenCache:
     """Ids in the order of their time. `times` and `rejected` are read in the hot path; change them only here."""
@@ -36,6 +39,14 @@ class SeenCache:
         if rejected:
             self.rejected[message_id] = None
 
+    def add_all(self, message_ids: Sequence[bytes], now: float) -> None:
+        """Remember ids that are not there yet."""
+        if len(self.times) + len(message_ids) <= self._items_max:
+            self.times.update(dict.fromkeys(message_ids, now))
+        else:
+            for message_id in message_ids:
+                self.add(message_id, now)
+
     def touch(self, message_id: bytes, now: float) -> None:
         """Start the time of an id anew, since a duplicate came."""
         del self.times[message_id]
@@ -54,12 +65,7 @@ class SeenCache:
 
     def _evict(self) -> None:
         """Make room, a sixteenth at once: taking ids from a dict's front one by one would be quadratic."""
-        count = max(1, self._items_max // 16)
-        oldest: list[bytes] = []
-        for message_id in self.times:
-            oldest.append(message_id)
-            if len(oldest) >= count:
-                break
+        oldest = list(islice(self.times, max(1, self._items_max // 16)))
         self.evicted += len(oldest)
         self._forget(oldest)
 

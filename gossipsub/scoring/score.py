@@ -180,18 +180,18 @@ class PeerScorer:
         counts.in_mesh = False
         counts.is_active = False
 
-    def first(self, stats: PeerStats, topic: str) -> None:
-        """Count the first copy of a valid message (P2, P3)."""
+    def first(self, stats: PeerStats, topic: str, count: float = 1.0) -> None:
+        """Count first copies of valid messages (P2, P3)."""
         counts = stats.topics.get(topic) or self._topic(stats, topic)
         if counts is None:
             return
         if stats.is_quiet:
             self._wake(stats)
         params = counts.params
-        first = counts.first + 1.0
+        first = counts.first + count
         counts.first = first if first < params.first_cap else params.first_cap
         if counts.in_mesh and params.delivery_weight:
-            counts.delivered = min(counts.delivered + 1.0, params.delivery_cap)
+            counts.delivered = min(counts.delivered + count, params.delivery_cap)
 
     def near_first(self, stats: PeerStats, topic: str) -> None:
         """Count a copy that came soon after the first (P3)."""

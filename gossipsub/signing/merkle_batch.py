@@ -31,11 +31,7 @@ def make_proofs(covered: Sequence[bytes]) -> tuple[bytes, list[bytes]]:
     """
     if not 2 <= len(covered) <= BATCH_MAX:
         raise ValueError(f"a batch has between 2 and {BATCH_MAX} messages, not {len(covered)}")
-    sha256 = hashlib.sha256
-    levels = [[sha256(one).digest() for one in covered]]
-    while len(level := levels[-1]) > 1:
-        above = [sha256(_INNER + level[left] + level[left + 1]).digest() for left in range(0, len(level) - 1, 2)]
-        levels.append(above + level[2 * len(above) :])  # a hash without a sibling goes up as it is
+    levels = _levels([hashlib.sha256(one).digest() for one in covered])
     # From the root down, so that the upper part of a path is made once for all leaves below it.
     root, paths = levels.pop()[0], [(0, b"")]
     for level in reversed(levels):
@@ -44,6 +40,33 @@ def make_proofs(covered: Sequence[bytes]) -> tuple[bytes, list[bytes]]:
             below += ((directions << 1, right + steps), (directions << 1 | 1, left + steps))
         paths = below + paths[len(level) // 2 :]
     return root, [directions.to_bytes() + steps for directions, steps in paths]
+
+
+def _levels(leaves: list[bytes]) -> list[list[bytes]]:
+    sha256 = hashlib.sha256
+    levels = [leaves]
+    while len(level := levels[-1]) > 1:
+        above = [sha256(_INNER + level[left] + level[left + 1]).digest() for left in range(0, len(level) - 1, 2)]
+        levels.append(above + level[2 * len(above) :])  # a hash without a sibling goes up as it is
+    return levels
+
+
+def make_tree(leaves: list[bytes]) -> bytes:
+    """Return all hashes of the tree over these leaves, level by level; the root is the last."""
+    return b"".join(map(b"".join, _levels(leaves if len(leaves) > 1 else [*leaves, SINGLE_PROOF[1:]])))
+
+
+def proof_in(tree: bytes, count: int, index: int) -> bytes:
+    """Return the proof of one of the ``count`` leaves of a tree from `make_tree`."""
+    siblings: list[bytes] = []
+    directions, start, count = 0, 0, max(count, 2)
+    while count > 1:
+        if index ^ 1 < count:
+            directions |= (index & 1) << len(siblings)
+            at = (start + (index ^ 1)) * HASH_BYTES
+            siblings.append(tree[at : at + HASH_BYTES])
+        start, count, index = start + count, (count + 1) >> 1, index >> 1
+    return directions.to_bytes() + b"".join(siblings)
 
 
 def is_proof(proof: bytes) -> bool:

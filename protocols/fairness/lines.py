@@ -60,6 +60,10 @@ class PeerLines(Generic[T]):
             return len(self._run) if peer == self._peer else 0
         return self._waiting.get(peer, 0)
 
+    def has_author(self, author: Hashable) -> bool:
+        """Whether an item of this author waits."""
+        return author == self._author if self._run else author in self._authors
+
     def put(self, peer: PeerId, author: Hashable, item: T) -> None:
         """Add an item at the end of the peer's line, and behind all of its author."""
         run = self._run

@@ -24,6 +24,7 @@ from dep2p.errors import (
 from dep2p.gossipsub.codecs.interface import Codec
 from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
 from dep2p.gossipsub.codecs.realm import RealmCodec
+from dep2p.gossipsub.codecs.realm_batch import BATCH_START, encode_batch
 from dep2p.gossipsub.headers import message_headers
 from dep2p.gossipsub.messages.message_id import MessageIds
 from dep2p.gossipsub.params import GossipParams
@@ -93,7 +94,12 @@ def _member_record(data: bytes) -> None:
 def _rpc(codec: Codec) -> Callable[[bytes], None]:
     def run(data: bytes) -> None:
         with suppress(ProtocolError):
-            rpc = codec.decode(data)
+            if isinstance(codec, RealmCodec) and data.startswith(BATCH_START):
+                rpc = Rpc(codec.batches.decode(data))
+                assert b"".join(encode_batch(rpc.messages)) == data
+                codec.batches.separate(rpc.messages)
+            else:
+                rpc = codec.decode(data)
             for message in rpc.messages:
                 codec.authenticate(message)
             for payload in codec.encode(rpc):
@@ -107,7 +113,11 @@ def _rpcs(codec: Codec) -> list[bytes]:
     rng = random.Random(1)
     message = codec.compose("topic", b"data", bytes(8))
     with_headers: list[Rpc] = []
+    batches: list[bytes] = []
     if isinstance(codec, RealmCodec):
+        batch = [codec.compose("topic", bytes(size), (2**60 + size).to_bytes(8)) for size in range(3)]
+        codec.batches.sign(batch, _OWN.sign)
+        batches.append(b"".join(encode_batch(batch)))
         headers = message_headers({"text": "value", "raw": b"\x00\xff", "count": -3, "many": ["a", True]})
         with_headers = [Rpc(messages=(codec.compose_with_headers("topic", b"data", bytes(8), headers), message))]
     parts = (
@@ -117,7 +127,7 @@ def _rpcs(codec: Codec) -> list[bytes]:
         Rpc(ihave=(IHave("topic", ids),), iwant=ids, idontwant=ids),
         Rpc(graft=("topic",), prune=(Prune("topic", 60, (PeerInfo(rng.randbytes(38), b"record"),)),)),
     )
-    return [payload for part in parts for payload in codec.encode(part)]
+    return [payload for part in parts for payload in codec.encode(part)] + batches
 
 
 def _file(name: str, data: bytes) -> Path:

@@ -19,7 +19,7 @@ from dep2p.daemon.node_interface import NodeInterface
 from dep2p.daemon.problems import Problem, problem_of, problem_response
 from dep2p.errors import Dep2pError, TopicNotFoundError
 from dep2p.gossipsub.topic_types import TopicMessage
-from dep2p.pubsub.activity import TopicTap
+from dep2p.pubsub.topic import TopicTap
 
 SAMPLE_INTERVAL_S: Final = 0.5
 SAMPLE_ITEMS: Final = 10

@@ -1,0 +1,139 @@
+"""RPCs on their way from a neighbour's stream to the router.
+
+A whole batch that passes every check takes one pass. Any other batch becomes single messages, so the rules for
+refusals, forged copies and validators are in one place (docs/decisions/0094-whole-batches.md).
+"""
+
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+import trio
+from msgspec import structs
+
+from dep2p.errors import ProtocolError
+from dep2p.gossipsub.codecs.realm import RealmCodec
+from dep2p.gossipsub.codecs.realm_batch import BATCH_START
+from dep2p.gossipsub.effects import Effect
+from dep2p.gossipsub.params import GossipParams
+from dep2p.gossipsub.router import Router
+from dep2p.gossipsub.rpc import Rpc, RpcMessage
+from dep2p.pubsub.access import TopicAccess
+from dep2p.pubsub.peer_links import PubSubLinks
+from dep2p.pubsub.send_queue import PeerQueue
+from dep2p.pubsub.validation import Validation
+from dep2p.types import PeerId, RealmId
+
+_MEMBER_MESSAGE_WORK: Final = 1
+"""The cost of a member's message, for its turns: a quarter of the real one. Messages have turns of their own when they
+are validated, and a node that reads them late gets more copies: with the real cost, a burst among ten nodes brought
+twice as many."""
+_PUBLIC_MESSAGE_WORK: Final = 6
+_SIGNATURE_WORK: Final = 32
+_HASHED_BYTES_PER_WORK: Final = 4_096
+_MALFORMED_WORK: Final = 256
+_BUSY_MAX_S: Final = 1.5
+"""Seconds, of the three heartbeats that announce a message, in which a busy node may ignore IHAVE."""
+
+
+class ReceiverOwner(Protocol):
+    """The pub/sub that receives."""
+
+    realm_id: RealmId | None
+
+    def perform(self, effects: list[Effect], now: float) -> None: ...
+
+    def malformed(self, peer: PeerId, detail: str) -> None: ...
+
+    def has_ample_room(self, topic: str, items: int, size_bytes: int) -> bool: ...
+
+    def deliver_all(self, messages: Sequence[RpcMessage], bodies: list[bytes], peer: PeerId, now: float) -> None: ...
+
+
+class RpcReceiver:
+    """Decodes RPCs and gives them to the router."""
+
+    def __init__(
+        self,
+        owner: ReceiverOwner,
+        router: Router,
+        links: PubSubLinks,
+        validation: Validation,
+        access: TopicAccess | None,
+    ) -> None:
+        self._owner = owner
+        self._router = router
+        self._links = links
+        self._validation = validation
+        self._access = access
+        self._counters = links.counters
+        self._decode = links.wire.codec.decode
+        self._batch_codec = links.wire.batch_codec
+        self._message_work = _PUBLIC_MESSAGE_WORK if owner.realm_id is None else _MEMBER_MESSAGE_WORK
+        self._busy_since_s = self._busy_until_s = float("-inf")
+
+    def note_busy(self, params: GossipParams) -> None:
+        """Note that the node begins to hold its neighbours back."""
+        now = trio.current_time()
+        if now >= self._busy_until_s + params.mcache_windows * params.heartbeat_interval_s:
+            # Not sooner: else a message that three heartbeats announce could meet a pause each time.
+            self._busy_since_s = now
+        self._busy_until_s = now + params.heartbeat_interval_s
+
+    def receive(self, peer: PeerId, payload: bytes, is_old: bool) -> int:
+        """Take one RPC; ``is_old``: on a stream that another one has replaced. Returns its cost; see `Rpc.work`."""
+        now = trio.current_time()
+        batch_codec = self._batch_codec if payload.startswith(BATCH_START) else None
+        try:
+            rpc = self._decode(payload) if batch_codec is None else Rpc(batch_codec.batches.decode(payload))
+        except ProtocolError as error:
+            self._owner.malformed(peer, str(error))
+            return _MALFORMED_WORK
+        work = rpc.work(self._message_work)
+        queue = self._links.queue_of(peer)
+        if queue is not None:
+            if queue.has_messages:
+                self._spare(queue, rpc)
+            if rpc.iwant:
+                self._counters["messages_dropped_by_peer"] += queue.count_dropped(rpc.iwant)
+        if batch_codec is not None and not self._router.has_seen_all(rpc.messages):
+            work += _SIGNATURE_WORK + len(payload) // _HASHED_BYTES_PER_WORK
+            if self._accept_whole(batch_codec, peer, rpc, len(payload), now):
+                self._counters["batches_taken_whole"] += 1
+                return work
+            self._counters["batches_separated"] += 1
+            batch_codec.batches.separate(rpc.messages)
+        if rpc.ihave and now < self._busy_until_s and now - self._busy_since_s < _BUSY_MAX_S:
+            # Most of the announced messages wait here already; the next heartbeats announce the others again.
+            self._counters["ihave_passed_over_busy"] += len(rpc.ihave)
+            rpc = structs.replace(rpc, ihave=())
+        if is_old and (rpc.subscriptions or rpc.graft or rpc.prune):
+            # The new stream has said what holds now; messages are as good as ever.
+            self._counters["rpcs_of_replaced_streams"] += 1
+            rpc = structs.replace(rpc, subscriptions=(), graft=(), prune=())
+        effects = self._router.receive(peer, rpc, now)
+        if effects:
+            self._owner.perform(effects, now)
+        return work
+
+    def _accept_whole(self, codec: RealmCodec, peer: PeerId, rpc: Rpc, size_bytes: int, now: float) -> bool:
+        """Check, forward and deliver a batch. Returns False, with nothing done, unless each message passes."""
+        messages, owner = rpc.messages, self._owner
+        if not (
+            self._router.would_validate_all(peer, messages)
+            and owner.has_ample_room(messages[0].topic, len(messages), size_bytes)
+            and self._validation.may_pass(messages[0])
+            and codec.is_authentic_batch(messages)
+        ):
+            return False
+        bodies = [each.data for each in messages] if self._access is None else self._access.admitted_bodies(messages)
+        if bodies is None:
+            return False
+        owner.perform(self._router.accept_all(peer, rpc, now), now)
+        owner.deliver_all(messages, bodies, peer, now)
+        self._validation.note_passed(len(messages))
+        return True
+
+    def _spare(self, queue: PeerQueue, rpc: Rpc) -> None:
+        """Drop messages for a peer that sends or announces them itself: most copies of a burst end here."""
+        if spared := queue.discard([*[message.id for message in rpc.messages], *rpc.idontwant]):
+            self._counters["copies_spared"] += spared

@@ -1,0 +1,195 @@
+"""A whole batch is its messages: the codec and the router treat both forms alike."""
+
+import random
+from collections import defaultdict
+from pathlib import Path
+
+import cbor2
+import pytest
+
+from dep2p.errors import ProtocolError
+from dep2p.gossipsub import reasons
+from dep2p.gossipsub.codecs.realm import RealmCodec
+from dep2p.gossipsub.codecs.realm_batch import BATCH_START, encode_batch, whole_batch_at
+from dep2p.gossipsub.effects import Deliver, Effect, Lane, Send, Validate
+from dep2p.gossipsub.events import (
+    ConfigureTopic,
+    Event,
+    Join,
+    Leave,
+    Publish,
+    RpcReceived,
+    SetAppScore,
+    SetBlacklist,
+    SetDirect,
+    Verdict,
+)
+from dep2p.gossipsub.headers import message_headers
+from dep2p.gossipsub.params import GossipParams
+from dep2p.gossipsub.router import Router
+from dep2p.gossipsub.rpc import IHave, Prune, Rpc, RpcMessage
+from dep2p.gossipsub.scoring.params import standard_scores
+from tests.gossipsub.network import connect, identity, make_router, message_from, peer, run_until
+from tests.gossipsub.test_codec_realm import AUTHOR, IDENTITY, KEY
+
+SEQNO = 1_700_000_000_000_000_000
+
+
+def codec(*, keeps_whole: bool = True, key: bytes = KEY) -> RealmCodec:
+    return RealmCodec(AUTHOR, IDENTITY.sign, key, GossipParams(), sign_batch_max=256, keeps_whole=keeps_whole)
+
+
+def signed(by: RealmCodec, bodies: list[bytes]) -> list[RpcMessage]:
+    made = [by.compose("chat", body, (SEQNO + number).to_bytes(8)) for number, body in enumerate(bodies)]
+    by.sign_waiting()
+    return made
+
+
+def payload_of(bodies: list[bytes], key: bytes = KEY) -> bytes:
+    return b"".join(encode_batch(signed(codec(key=key), bodies)))
+
+
+def test_the_vectors_of_the_specification() -> None:
+    blocks = (Path(__file__).parents[2] / "docs/spec/pubsub.md").read_text().split("\n\n")
+    three, large = (bytes.fromhex(block.partition("\n")[2]) for block in blocks if "(key 9)\n" in block)
+    assert payload_of([b"a", b"b", b"c"]) == three
+    assert payload_of([bytes(4_096)]) == large + bytes(4_096)
+
+
+def test_a_separated_batch_is_byte_for_byte_what_version_1_0_sends() -> None:
+    rng, old = random.Random(1), codec(keeps_whole=False)
+    for count in range(1, 65):
+        bodies = [bytes(65_536), *(rng.randbytes(rng.choice((0, 23, 24, 255, 256))) for _ in range(count - 1))]
+        reader = codec()
+        came = reader.batches.decode(payload_of(bodies))
+        assert reader.is_authentic_batch(came)
+        reader.batches.separate(came)
+        assert [(each.id, each.wire) for each in came] == [(each.id, each.wire) for each in signed(old, bodies)]
+        assert not any(map(reader.authenticate, came))
+
+
+def test_no_changed_or_missing_byte_passes_in_either_form() -> None:
+    true, reader = payload_of([b"a", b"", b"bc"]), codec()
+    for at in range(len(BATCH_START), len(true)):
+        with pytest.raises(ProtocolError):
+            reader.batches.decode(true[:at])
+        try:
+            came = reader.batches.decode(true[:at] + bytes((true[at] ^ 1,)) + true[at + 1 :])
+        except ProtocolError:
+            continue
+        assert not reader.is_authentic_batch(came)
+        reader.batches.separate(came)
+        assert all(map(reader.authenticate, came))
+
+
+def test_a_node_gives_no_mac_to_the_batch_of_a_stranger() -> None:
+    reader = codec()
+    came = reader.batches.decode(payload_of([b"a", b"b"], key=bytes(32)))
+    reader.batches.separate(came)
+    assert [reader.authenticate(each) for each in came] == [reasons.INVALID_MAC] * 2
+
+
+@pytest.mark.parametrize(
+    ("seqno", "sizes", "data_bytes"),
+    [
+        (SEQNO, [], 0),
+        (SEQNO, [0] * 65, 0),
+        (SEQNO, [1, 1], 3),
+        (SEQNO, [2**20 + 1], 2**20 + 1),
+        (2**32 - 1, [0], 0),
+        (2**64 - 1, [0, 0], 0),
+    ],
+)
+def test_a_batch_out_of_bounds_is_refused(seqno: int, sizes: list[int], data_bytes: int) -> None:
+    packed = b"".join(size.to_bytes(4) for size in sizes)
+    with pytest.raises(ProtocolError):
+        codec().batches.decode(
+            cbor2.dumps({9: [AUTHOR, seqno, "chat", bytes(64), bytes(16), packed, bytes(data_bytes)]})
+        )
+
+
+@pytest.mark.parametrize("odd", ["topic", "seqno", "headers"])
+def test_messages_that_differ_share_a_signature_by_proofs(odd: str) -> None:
+    ours = codec()
+    first = ours.compose("chat", b"a", SEQNO.to_bytes(8))
+    parts = ("other" if odd == "topic" else "chat", b"b", (SEQNO + 1 + (odd == "seqno")).to_bytes(8))
+    second = ours.compose_with_headers(*parts, message_headers({"a": 1})) if odd == "headers" else ours.compose(*parts)
+    ours.sign_waiting()
+    assert first.batch is None and first.signature == second.signature and ours.authenticate(second) is None
+
+
+def test_only_all_messages_in_their_order_go_as_a_batch() -> None:
+    a, b, c = signed(codec(), [b"a", b"b", b"c"])
+    other_c = signed(codec(), [b"a", b"b", b"other"])[2]
+    assert whole_batch_at([c, a, b, c, a], 1) == [a, b, c]
+    assert not any(whole_batch_at(run, 0) for run in ([a, b], [b, c], [a, c, b], [a, b, other_c]))
+
+
+def router_of(seed: int, messages: tuple[RpcMessage, ...]) -> Router:
+    """A router to which some of the things have happened that bear on these messages."""
+    rng = random.Random(seed)
+    flood, emit, tell = (rng.random() < 0.1 for _ in range(3))
+    params = GossipParams(
+        flood_publish=flood, emit_self=emit, idontwant_on_publish=tell, publish_burst=rng.choice((1, 9))
+    )
+    router = make_router(is_external=True, scores=standard_scores(), params=params)
+    router.handle(Join("t"), 0)
+    for number in range(1, rng.randint(2, 8)):
+        connect(router, number, 0, "t")
+    ids = tuple(message.id for message in messages)
+    events: list[Event] = [
+        Publish("t", b""),
+        RpcReceived(peer(2), Rpc(idontwant=(*ids[1:3], message_from(0, 1_001).id))),
+        RpcReceived(peer(4), Rpc(idontwant=ids)),
+        RpcReceived(peer(2), Rpc(ihave=(IHave("t", ids),))),
+        RpcReceived(peer(2), Rpc(messages[2:3])),
+        RpcReceived(peer(2), Rpc(prune=(Prune("t"),))),
+        SetDirect(peer(5), True),
+        SetAppScore(peer(1), -1e9),
+        SetBlacklist(peer(3), identity(3), True),
+        ConfigureTopic("t", inline=lambda _peer, _message: Verdict.IGNORE),
+        Join("t", deliver=False),
+        Leave("t"),
+    ]
+    for event in events:
+        if rng.random() < 0.12:
+            router.handle(event, 0)
+    if rng.random() < 0.1:
+        router.mark_seen(ids[-1], 0)
+    return router
+
+
+def outcome(router: Router, effects: list[Effect]) -> object:
+    sent: dict[tuple[str, Lane], list[bytes]] = defaultdict(list)
+    for effect in effects:
+        if isinstance(effect, Send):
+            for to in effect.peers:
+                sent[to, effect.lane] += [*(message.id for message in effect.rpc.messages), *effect.rpc.idontwant]
+    return sent, router.sizes(), run_until(router, 5), router.scores(), router.counters()
+
+
+def test_the_router_does_for_a_whole_batch_what_it_does_for_each_message() -> None:
+    passed = 0
+    for seed in range(300):
+        batch = tuple(message_from((0, 1, 3, 3, 9)[seed % 5], number, data=bytes(400 * number)) for number in range(5))
+        whole, single = router_of(seed, batch), router_of(seed, batch)
+        asked = [each for each in single.receive(peer(1), Rpc(batch), 0) if isinstance(each, Validate)]
+        effects = [effect for each in asked for effect in single.verdict(each.ticket, Verdict.ACCEPT, 0)]
+        delivered = tuple(effect.message for effect in effects if isinstance(effect, Deliver))
+        assert whole.would_validate_all(peer(1), batch) == (delivered == batch), seed
+        if delivered == batch:
+            passed += 1
+            assert outcome(whole, whole.accept_all(peer(1), Rpc(batch), 0)) == outcome(single, effects), seed
+    assert 50 < passed < 250
+
+
+def test_a_publish_to_the_mesh_is_the_publish_event_or_nothing() -> None:
+    passed, others = 0, (message_from(9, 1),)
+    for seed in range(300):
+        short, long = router_of(seed, others), router_of(seed, others)
+        data = bytes(1_024 if seed % 10 else 2**20 + 1)
+        if (done := short.publish_to_mesh("t", data, 0)) is not None:
+            passed += 1
+            assert long.handle(Publish("t", data), 0) == [done, Send(done.peers, Rpc((done.message,)), Lane.MESSAGE)]
+        assert outcome(short, []) == outcome(long, []), seed
+    assert 50 < passed < 250

@@ -1,0 +1,111 @@
+"""Bursts travel as whole batches, and as single messages wherever a node needs these."""
+
+import pytest
+import trio
+import trio.testing
+
+from dep2p import GossipParams, Node, TopicMessage, Verdict
+from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
+from dep2p.gossipsub.codecs.realm_batch import encode_batch
+from dep2p.identity import Identity
+from dep2p.protocols.wire.frame import FrameType, encode_frame
+from dep2p.pubsub.wire_formats import pubsub_protocol
+from dep2p.types import peer_id_bytes
+from tests.pubsub.nodes import joined, pubsub_nodes, take
+from tests.pubsub.test_floods import member_at
+
+Clock = trio.testing.MockClock
+AUTHOR = Identity(bytes(range(32)))
+
+
+def frames(node: Node, numbers: range, *, forged: str = "") -> bytes:
+    """Messages of an author that is no neighbour, in batches of 64; a lone one in its single form."""
+    key = bytes(32) if forged == "mac" else derive_pubsub_key(node.realm().psk, node.realm().realm_id)
+    sign = node.identity.sign if forged == "signature" else AUTHOR.sign
+    codec = RealmCodec(peer_id_bytes(AUTHOR.peer_id), sign, key, GossipParams(), sign_batch_max=64, keeps_whole=True)
+    made = [codec.compose("chat", b"%d" % number + forged.encode(), (2**61 + number).to_bytes(8)) for number in numbers]
+    codec.sign_waiting()
+    if len(made) == 1:
+        return encode_frame(FrameType.GOSSIP, codec.encode_message(made[0]))
+    payloads = [b"".join(encode_batch(made[at : at + 64])) for at in range(0, len(made), 64)]
+    return b"".join(encode_frame(FrameType.GOSSIP, payload) for payload in payloads)
+
+
+def bodies(numbers: range) -> list[bytes]:
+    return [b"%d" % number for number in numbers]
+
+
+async def test_a_burst_stays_whole_and_apps_see_what_the_publisher_was_told(autojump_clock: Clock) -> None:
+    async with pubsub_nodes(2) as nodes:
+        a, b = await joined(nodes)
+        async with b.subscribe() as messages:
+            results = [await a.publish(bytes(3_000)) for _ in range(640)]
+            for result in results:
+                author = nodes[0].peer_id
+                assert await anext(messages) == TopicMessage(
+                    "chat", bytes(3_000), author, result.seqno, result.id, author
+                )
+        assert nodes[1].counters()["pubsub_batches_taken_whole"] == 10
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_a_node_forwards_a_batch_in_the_form_that_its_neighbour_reads(
+    autojump_clock: Clock, is_old: bool
+) -> None:
+    async with pubsub_nodes(3) as nodes:
+        *_, last = await joined(nodes)
+        if is_old:
+            nodes[2].host.remove_stream_handler(pubsub_protocol(nodes[2].realm().realm_id))
+            nodes[2].pubsub()._links.reset_inbound(nodes[1].peer_id)  # pyright: ignore[reportPrivateUsage]
+            await trio.sleep(5)
+        _, stream, _ = await member_at(nodes[0], nodes[1])
+        async with last.subscribe() as messages:
+            stream.write_nowait(frames(nodes[0], range(100)))
+            assert await take(messages, 100) == bodies(range(100))
+        assert nodes[2].counters().get("pubsub_batches_taken_whole", 0) == (0 if is_old else 2)
+
+
+@pytest.mark.parametrize("forged", ["mac", "signature"])
+async def test_a_forged_batch_costs_its_sender_and_keeps_no_true_one_out(autojump_clock: Clock, forged: str) -> None:
+    async with pubsub_nodes(3) as nodes:
+        *_, topic = await joined(nodes)
+        streams = [(await member_at(sender, nodes[2]))[1] for sender in nodes[:2]]
+        async with topic.subscribe() as messages:
+            streams[0].write_nowait(frames(nodes[0], range(3), forged=forged))
+            await trio.sleep(0.1)
+            streams[1].write_nowait(frames(nodes[0], range(3)))
+            assert await take(messages, 3) == bodies(range(3))
+        assert nodes[2].counters()[f"pubsub_rejected_invalid_{forged}"] == 3
+        assert topic.scores()[nodes[0].peer_id] < 0
+
+
+async def test_batches_overtake_no_single_message_and_soon_pass_whole_again(autojump_clock: Clock) -> None:
+    async with pubsub_nodes(2) as nodes:
+        _, topic = await joined(nodes)
+        _, stream, _ = await member_at(*nodes)
+        async with topic.subscribe() as messages:
+            stream.write_nowait(frames(nodes[0], range(1)) + frames(nodes[0], range(1, 1_921)) * 2)
+            assert await take(messages, 1_921) == bodies(range(1_921))
+            await trio.sleep(1)
+            assert len(messages) == 0
+        assert nodes[1].counters()["pubsub_batches_taken_whole"] >= 20
+
+
+@pytest.mark.parametrize("buffer_items", [100, 200, 2_000])
+async def test_batches_do_not_outrun_a_prompt_reader(autojump_clock: Clock, buffer_items: int) -> None:
+    async with pubsub_nodes(2) as nodes:
+        _, topic = await joined(nodes)
+        _, stream, _ = await member_at(*nodes)
+        async with topic.subscribe(buffer_items=buffer_items) as messages:
+            stream.write_nowait(frames(nodes[0], range(3_200)))
+            assert await take(messages, 3_200) == bodies(range(3_200))
+
+
+async def test_a_validator_judges_each_message_of_a_batch(autojump_clock: Clock) -> None:
+    async with pubsub_nodes(3) as nodes:
+        _, judging, last = await joined(nodes)
+        judging.add_validator(lambda message: Verdict.IGNORE if int(message.body) % 2 else Verdict.ACCEPT)
+        _, stream, _ = await member_at(nodes[0], nodes[1])
+        async with last.subscribe() as messages:
+            stream.write_nowait(frames(nodes[0], range(10)))
+            assert await take(messages, 5) == bodies(range(0, 10, 2))
