@@ -1,4 +1,4 @@
-"""pubsub: signed messages of 1 KiB among two and among ten processes, and bursts of 10,000."""
+"""pubsub: signed messages of 1 KiB among two, ten and thirty processes, and bursts of 10,000."""
 
 import importlib.util
 import os
@@ -57,6 +57,8 @@ class Plan:
     """Beside ours; the burst between two has them too, but for our other wire."""
     sides_ten: Sequence[str]
     ten: int
+    thirty: int
+    """0 leaves it out."""
     bursts: int
     burst_messages: int
     js_burst_messages: int
@@ -65,13 +67,14 @@ class Plan:
 
 
 def plan_of(effort: Effort) -> Plan:
-    """The whole ends within four minutes, the quick one within 25 seconds: 26 processes are half of that to start."""
+    """The whole ends within ten minutes, the quick one within 25 seconds: 26 processes are half of that to start."""
     whole = Plan(
         rounds_two=5,
         rounds_ten=5,
         sides_two=("js", "libp2p", _PUBLIC),
         sides_ten=("js", "libp2p"),
         ten=_MANY,
+        thirty=30,
         bursts=3,
         burst_messages=BURST_MESSAGES,
         js_burst_messages=BURST_MESSAGES,
@@ -83,6 +86,7 @@ def plan_of(effort: Effort) -> Plan:
             whole,
             rounds_two=3,
             rounds_ten=2,
+            thirty=0,
             sides_two=("js",),
             sides_ten=("js",),
             bursts=1,
@@ -97,6 +101,7 @@ def plan_of(effort: Effort) -> Plan:
             rounds_ten=1,
             sides_ten=("js",),
             ten=3,
+            thirty=2,
             bursts=1,
             burst_messages=200,
             js_burst_messages=200,
@@ -146,7 +151,7 @@ async def pubsub(run: Run) -> list[Result]:
     """pubsub/2, pubsub/10 and pubsub/burst, and the same against further peers and on libp2p's wire."""
     plan = plan_of(run.effort)
     slow = [await _slow(run, plan)] if plan.has_slow else []
-    return [*await _two_and_burst(run, plan), *await _ten(run, plan), *slow]
+    return [*await _two_and_burst(run, plan), *await _ten(run, plan), *await _thirty(run, plan), *slow]
 
 
 async def _two_and_burst(run: Run, plan: Plan) -> list[Result]:
@@ -192,6 +197,20 @@ async def _ten(run: Run, plan: Plan) -> list[Result]:
     if "libp2p" in groups:
         results.append(Result("pubsub/10/py", "1/s", _name(PY_PEER, groups["libp2p"]), samples[0], samples[2]))
     return results + burst
+
+
+async def _thirty(run: Run, plan: Plan) -> list[Result]:
+    """One side after the other: the heartbeats of thirty idle processes would take a good part of a small machine."""
+    if not plan.thirty:
+        return []
+    run.effort = replace(run.effort, rounds=min(3, plan.rounds_ten))
+    samples: list[list[Sample]] = []
+    groups: dict[str, Group] = {}
+    for side in (run.ours, "js"):
+        async with run.crew() as crew:
+            groups |= await start_groups(run, crew, [side], plan.thirty)
+            samples += await alternate(run, crew, [measure(run, groups[side])])
+    return [Result("pubsub/30", "1/s", _name(JS_PEER, groups["js"]), samples[0], samples[1])]
 
 
 async def _slow(run: Run, plan: Plan) -> Result:
@@ -275,9 +294,10 @@ async def _start_workers(crew: Crew, side: str, size: int) -> list[Worker]:
         else:
             workers[number] = await crew.start(side, "subscriber", "bench.pubsub.worker")
 
-    async with trio.open_nursery() as nursery:
-        for number in range(size):
-            nursery.start_soon(start_one, number)
+    for first in range(0, size, _MANY):  # more at once miss their time to start
+        async with trio.open_nursery() as nursery:
+            for number in range(first, min(size, first + _MANY)):
+                nursery.start_soon(start_one, number)
     return [workers[number] for number in range(size)]
 
 

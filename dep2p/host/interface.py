@@ -374,6 +374,10 @@ class Host(Protocol):
         """Known addresses of a peer."""
         ...
 
+    def peer_agent(self, peer: PeerId) -> str:
+        """The software that a connected peer named in identify; "" when it named none."""
+        ...
+
     def signed_record(self, peer: PeerId) -> bytes:
         """The signed peer record that a connected peer gave of itself; b"" when it gave none that holds."""
         ...

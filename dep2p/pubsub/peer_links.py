@@ -220,6 +220,7 @@ class PubSubLinks:
                 self._watch_words(known, stream)
                 self._owner.handle(self._peer_up(stream, self.wire.protocols[stream.protocol]))
                 self._owner.handle(StreamUp(peer, stream.protocol))
+                self._review_pace(known)
                 await known.queue.write_to(stream, self.wire.framing(stream.protocol))
         except ProtocolNotSupportedError:
             supported = False
@@ -397,10 +398,17 @@ class PubSubLinks:
                     return
                 inbound.process()
 
+    def _review_pace(self, known: Neighbour) -> None:
+        """A dep2p node holds its writers back and drops nothing. A peer that only claims the name harms itself."""
+        if self._host.peer_agent(known.peer).startswith("dep2p/"):
+            known.queue.end_pace()
+
     def take_bursts(self) -> list[tuple[PeerId, dict[str, list[bytes]]]]:
         """Ids by topic that neighbours may have dropped; see `PeerQueue.take_burst`. Called once in a heartbeat."""
         if self.wire.pace is None:
             return []
+        for known in self._known.values():
+            self._review_pace(known)  # identify may end after our stream has opened
         bursts = [(peer, known.queue.take_burst()) for peer, known in self._known.items()]
         return [burst for burst in bursts if burst[1]]
 

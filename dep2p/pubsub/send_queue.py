@@ -253,6 +253,10 @@ class PeerQueue:
             self.paced += 1
             await trio.sleep_until(self._next_s)
 
+    def end_pace(self) -> None:
+        """Write as fast as the peer reads from now on."""
+        self._pace = None
+
     def take_burst(self) -> dict[str, list[bytes]]:
         """Ids by topic of what was sent since the last call, if that was so much that the peer may have dropped some.
 

@@ -229,7 +229,7 @@ class PublicPubSub:
     protocols: tuple[str, ...] = (MESHSUB_1_2, MESHSUB_1_1)
     """The protocols that this node offers, the preferred one first."""
     pace: Pace | None = Pace()
-    """How fast messages go to one peer; None: as fast as it reads."""
+    """How fast messages go to one peer that is no dep2p node; None: as fast as it reads."""
     params: GossipParams | None = None
     """None: the node's."""
     scores: ScoreParams | None = None

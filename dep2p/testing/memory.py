@@ -625,6 +625,10 @@ class MemoryHost:
     def addrs(self, peer: PeerId) -> list[str]:
         return list(self._addrs.get(peer, {}))
 
+    def peer_agent(self, peer: PeerId) -> str:
+        """Return no name: hosts in memory do not identify."""
+        return ""
+
     def signed_record(self, peer: PeerId) -> bytes:
         """Return no record: hosts in memory have no keys for them."""
         return b""

@@ -115,6 +115,7 @@ def test_the_last_line_is_the_object_of_the_contract() -> None:
         "pubsub/burst/py",
         "pubsub/10",
         "pubsub/burst/10",
+        "pubsub/30",
         "pubsub/slow",
     ]
     for name, result in results.items():

@@ -14,7 +14,7 @@ from dep2p.gossipsub.scoring.peer_gater import GaterParams
 from dep2p.gossipsub.signing.policy import SigningPolicy
 from dep2p.gossipsub.subscriptions import allow_topics
 from dep2p.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2
-from dep2p.testing import MemoryNetwork
+from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId
 from tests.pubsub.nodes import host_of, joined, pubsub_nodes, take, until
 
@@ -205,3 +205,18 @@ async def test_a_peer_that_has_dropped_messages_of_a_burst_gets_them_again(autoj
         counters = a.counters()
         assert counters["public_pubsub_messages_dropped_by_peer"] == dropped == 60
         assert counters["public_pubsub_bursts_announced"] >= 1
+
+
+@pytest.mark.parametrize(("agent", "is_paced"), [("go-libp2p", True), ("dep2p/0.1.0", False)])
+async def test_only_peers_of_other_software_get_messages_at_a_pace(
+    autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch, agent: str, is_paced: bool
+) -> None:
+    monkeypatch.setattr(MemoryHost, "peer_agent", lambda _host, _peer: agent)
+    async with pubsub_nodes(2, public_pubsub=True) as nodes:
+        a, b = [await node.join("chat", public=True) for node in nodes]
+        await until(lambda: bool(a.mesh()))
+        async with b.subscribe() as messages:
+            for _ in range(50):
+                await a.publish(b"x")
+            await take(messages, 50)
+        assert bool(nodes[0].counters().get("public_pubsub_writes_paced")) == is_paced
