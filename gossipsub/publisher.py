@@ -132,7 +132,7 @@ class Publisher:
             return None
         message = self._compose(name, data, self.seqnos.next())
         core.seen.add(message.id, now)
-        core.mcache.put(message)
+        core.mcache.put_own(message)
         core.count("published")
         return PublishAccepted(0, message, _wanting(mesh, message.id) if core.has_unwanted else tuple(mesh))
 
@@ -178,7 +178,7 @@ class Publisher:
 
     def _send(self, message: RpcMessage, ref: int, targets: dict[PeerId, PeerState]) -> None:
         core = self._core
-        core.mcache.put(message)
+        core.mcache.put_own(message)
         message_id = message.id
         peers = _wanting(targets, message_id) if core.has_unwanted else tuple(targets)
         core.out.effects.append(PublishAccepted(ref, message, peers))

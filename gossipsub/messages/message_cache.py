@@ -1,10 +1,32 @@
 """Messages of the last heartbeats: for IHAVE, and to answer IWANT. Bounded in items and bytes."""
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from itertools import islice
+from typing import final
 
-from dep2p.gossipsub.rpc import RpcMessage
+from msgspec import Struct
+
+from dep2p.gossipsub.rpc import RpcMessage, SignedBatch
 from dep2p.types import PeerId
+
+
+@final
+class _FoldedBatch(Struct, gc=False):
+    """The messages of a whole batch without an object for each: CPython seldom returns the pages of small objects."""
+
+    batch: SignedBatch
+    author: bytes
+    first_seqno: int
+    topic: str
+    signature: bytes
+    data: list[bytes]
+    """The data of the messages that are still kept, the last message first: they leave in their order."""
+
+    def message(self, message_id: bytes) -> RpcMessage:
+        index = self.batch.ids.index(message_id)
+        seqno, data = (self.first_seqno + index).to_bytes(8), self.data[len(self.batch.ids) - 1 - index]
+        return RpcMessage(message_id, self.author, seqno, self.topic, data, self.signature, batch=self.batch)
 
 
 class MessageCache:
@@ -15,6 +37,7 @@ class MessageCache:
         "_entries",
         "_gossip_windows",
         "_items_max",
+        "_last_own",
         "_transmissions",
         "_windows",
         "evicted",
@@ -26,7 +49,8 @@ class MessageCache:
         self._gossip_windows = gossip_windows
         self._items_max = items_max
         self._bytes_max = bytes_max
-        self._entries: dict[bytes, RpcMessage] = {}
+        self._entries: dict[bytes, RpcMessage | _FoldedBatch] = {}
+        self._last_own: RpcMessage | None = None
         self._transmissions: dict[bytes, dict[PeerId, int]] = {}
         self.payload_bytes: int = 0
         """Bytes of payload and headers kept."""
@@ -55,20 +79,38 @@ class MessageCache:
         while len(entries) > self._items_max or self.payload_bytes > self._bytes_max:
             self._evict_oldest()
 
+    def put_own(self, message: RpcMessage) -> None:
+        """Do `put` for a message of this node, and fold the batch before it once that is signed."""
+        last, self._last_own = self._last_own, message
+        if last is not None and last.batch is not None and last.batch is not message.batch:
+            kept = [each for each in map(self._entries.get, last.batch.ids) if isinstance(each, RpcMessage)]
+            newest = list(islice(reversed(self._windows[0].get(last.topic, ())), len(kept)))
+            if tuple(reversed(newest)) == last.batch.ids:  # all of them, and in the order in which they leave
+                self._fold(last.batch, kept)
+        self.put(message)
+
     def put_all(self, messages: Sequence[RpcMessage]) -> None:
-        """Do `put` for messages of one topic."""
-        entries = self._entries
-        new = {message.id: message for message in messages if message.id not in entries}
-        if new:
-            entries.update(new)
-            self.payload_bytes += sum([len(message.data) + message.headers.size_bytes for message in new.values()])
-            self._windows[0].setdefault(messages[0].topic, deque()).extend(new)
+        """Do `put` for the messages of a whole batch."""
+        batch, entries = messages[0].batch, self._entries
+        if batch is None or not entries.keys().isdisjoint(batch.ids):
+            for message in messages:
+                self.put(message)
+            return
+        self.payload_bytes += sum(map(len, self._fold(batch, messages).data))
+        self._windows[0].setdefault(messages[0].topic, deque()).extend(batch.ids)
         while len(entries) > self._items_max or self.payload_bytes > self._bytes_max:
             self._evict_oldest()
 
+    def _fold(self, batch: SignedBatch, messages: Sequence[RpcMessage]) -> _FoldedBatch:
+        first, data = messages[0], [message.data for message in reversed(messages)]
+        folded = _FoldedBatch(batch, first.author, int.from_bytes(first.seqno), first.topic, first.signature, data)
+        self._entries.update(dict.fromkeys(batch.ids, folded))
+        return folded
+
     def get(self, message_id: bytes) -> RpcMessage | None:
         """Return the message, or None when it is gone."""
-        return self._entries.get(message_id)
+        kept = self._entries.get(message_id)
+        return kept.message(message_id) if isinstance(kept, _FoldedBatch) else kept
 
     def count_transmission(self, message_id: bytes, peer: PeerId) -> int:
         """Count one more answer to this peer's asking; returns how many that makes."""
@@ -110,8 +152,12 @@ class MessageCache:
                 self.evicted += count
                 return
 
-    def _remove(self, message_ids: Iterable[bytes]) -> None:
-        for message in map(self._entries.pop, message_ids):
-            self.payload_bytes -= len(message.data) + message.headers.size_bytes
-            if self._transmissions:
-                self._transmissions.pop(message.id, None)
+    def _remove(self, message_ids: Sequence[bytes]) -> None:
+        for kept in map(self._entries.pop, message_ids):
+            if type(kept) is _FoldedBatch:
+                self.payload_bytes -= len(kept.data.pop())
+            else:
+                self.payload_bytes -= len(kept.data) + kept.headers.size_bytes
+        if self._transmissions:
+            for message_id in message_ids:
+                self._transmissions.pop(message_id, None)

@@ -25,6 +25,7 @@ from dep2p.gossipsub.events import (
     Verdict,
 )
 from dep2p.gossipsub.headers import message_headers
+from dep2p.gossipsub.messages.message_cache import MessageCache
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import IHave, Prune, Rpc, RpcMessage
@@ -123,6 +124,22 @@ def test_only_all_messages_in_their_order_go_as_a_batch() -> None:
     other_c = signed(codec(), [b"a", b"b", b"other"])[2]
     assert whole_batch_at([c, a, b, c, a], 1) == [a, b, c]
     assert not any(whole_batch_at(run, 0) for run in ([a, b], [b, c], [a, c, b], [a, b, other_c]))
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_the_cache_keeps_and_evicts_the_messages_of_a_batch_one_by_one(is_own: bool) -> None:
+    batch = signed(codec(), [bytes(size) for size in range(1, 6)])
+    cache = MessageCache(1, 1, items_max=6, bytes_max=100)
+    if is_own:
+        for message in batch:
+            cache.put_own(message)
+    else:
+        cache.put_all(batch)
+    for gone in range(6):
+        cache.put_own(message_from(1, gone, "chat", b""))
+        assert [cache.get(message.id) for message in batch] == [*[None] * gone, *batch[gone:]]
+        assert cache.get(batch[-1].id) is not batch[-1], "the batch is folded"
+        assert cache.payload_bytes == sum(len(message.data) for message in batch[gone:])
 
 
 def router_of(seed: int, messages: tuple[RpcMessage, ...]) -> Router:

@@ -18,11 +18,11 @@ Clock = trio.testing.MockClock
 AUTHOR = Identity(bytes(range(32)))
 
 
-def frames(node: Node, numbers: range, *, forged: str = "") -> bytes:
+def frames(node: Node, numbers: range, *, forged: str = "", author: Identity = AUTHOR) -> bytes:
     """Messages of an author that is no neighbour, in batches of 64; a lone one in its single form."""
     key = bytes(32) if forged == "mac" else derive_pubsub_key(node.realm().psk, node.realm().realm_id)
-    sign = node.identity.sign if forged == "signature" else AUTHOR.sign
-    codec = RealmCodec(peer_id_bytes(AUTHOR.peer_id), sign, key, GossipParams(), sign_batch_max=64, keeps_whole=True)
+    sign = node.identity.sign if forged == "signature" else author.sign
+    codec = RealmCodec(peer_id_bytes(author.peer_id), sign, key, GossipParams(), sign_batch_max=64, keeps_whole=True)
     made = [codec.compose("chat", b"%d" % number + forged.encode(), (2**61 + number).to_bytes(8)) for number in numbers]
     codec.sign_waiting()
     if len(made) == 1:
@@ -109,3 +109,27 @@ async def test_a_validator_judges_each_message_of_a_batch(autojump_clock: Clock)
         async with last.subscribe() as messages:
             stream.write_nowait(frames(nodes[0], range(10)))
             assert await take(messages, 5) == bodies(range(0, 10, 2))
+
+
+async def test_gossip_brings_the_messages_of_batches_that_a_node_has_missed(autojump_clock: Clock) -> None:
+    async with pubsub_nodes(2, pubsub_params=GossipParams(d=0, d_lo=0, d_hi=0, d_score=0, d_out=0)) as nodes:
+        first = await nodes[0].join("chat")
+        for body in bodies(range(150)):
+            await first.publish(body, on_no_peers="ok")
+        async with nodes[1].subscribe("chat") as messages:
+            assert sorted(await take(messages, 150), key=int) == bodies(range(150))
+
+
+async def test_the_batch_of_a_removed_author_reaches_no_app(autojump_clock: Clock) -> None:
+    async with pubsub_nodes(3) as nodes:
+        topic, *_ = await joined(nodes)
+        _, stream, _ = await member_at(nodes[1], nodes[0])
+        before, after = (frames(nodes[0], numbers, author=nodes[2].identity) for numbers in (range(3), range(3, 6)))
+        async with topic.subscribe() as messages:
+            stream.write_nowait(before)
+            assert await take(messages, 3) == bodies(range(3))
+            await nodes[0].governance().remove(nodes[2].peer_id)
+            stream.write_nowait(after)
+            await trio.sleep(5)
+            assert len(messages) == 0
+        assert nodes[0].counters()["pubsub_messages_dropped_author_shut_out"] == 3
