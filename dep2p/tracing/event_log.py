@@ -175,7 +175,11 @@ class TraceLog:
 
     def published(self, message: RpcMessage, now: float) -> None:
         """Take a publish for which the router has made no effect."""
-        self.pubsub(PublishMessage(message), now)
+        if self.pending:
+            self.flush()
+        if self._sample_below == _ALL or zlib.crc32(message.id) < self._sample_below:
+            t = int((now + self._offset_s) * 1e6)
+            self._put(schema.PublishEvent(V, self.node, 0, t, message.id, message.topic, len(message.data)))
 
     def delivered_all(self, messages: Sequence[RpcMessage], sender: PeerId, now: float) -> None:
         """Take the deliveries of a whole batch."""
