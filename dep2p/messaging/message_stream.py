@@ -30,7 +30,7 @@ from dep2p.types import Headers, PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.io")
 
-_OUT_HIGH_BYTES: Final = 262_144
+_OUT_HIGH_BYTES: Final = 524_288
 _OUT_LOW_BYTES: Final = 65_536
 _IN_ITEMS_MAX: Final = 1_024
 _IN_BYTES_MAX: Final = 1_048_576

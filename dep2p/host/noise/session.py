@@ -1,11 +1,12 @@
 """`/noise` for py-libp2p connections: its XX handshake, then a session that works on the socket itself.
 
 py-libp2p's own session makes two exact reads, three locks and one write of every message. Here one receive takes up to
-256 KiB and decrypts every message in it, and one send carries as many messages as the socket takes.
+576 KiB and decrypts every message in it, and one send carries as many messages as the socket takes.
 """
 
 import fcntl
 import logging
+import mmap
 import os
 import socket
 import struct
@@ -44,9 +45,9 @@ from dep2p.host.scopes import shielded
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
 PROTOCOL_ID = "/noise"
-RECEIVE_BYTES_MAX = 262_144
-SEND_MESSAGES_MAX = 4
-"""Full Noise messages per send: about 256 KiB."""
+SEND_MESSAGES_MAX = 9
+"""Full Noise messages per send: 512 KiB of an app's data with their frames."""
+RECEIVE_BYTES_MAX = SEND_MESSAGES_MAX * WIRE_BYTES_MAX
 CLOSE_TIMEOUT_S = 1.0
 """Seconds for closing a connection that is not a plain TCP socket."""
 _TCP_INFO = struct.Struct("=100xI52xI")
@@ -64,10 +65,15 @@ class Scratch:
     __slots__ = ("plain", "received", "sealed", "to_seal")
 
     def __init__(self) -> None:
-        self.received: memoryview[int] = memoryview(bytearray(RECEIVE_BYTES_MAX))
-        self.plain: memoryview[int] = memoryview(bytearray(RECEIVE_BYTES_MAX))
-        self.to_seal: memoryview[int] = memoryview(bytearray(PLAINTEXT_BYTES_MAX))
-        self.sealed: memoryview[int] = memoryview(bytearray(SEND_MESSAGES_MAX * WIRE_BYTES_MAX))
+        self.received: memoryview[int] = _buffer(RECEIVE_BYTES_MAX)
+        self.plain: memoryview[int] = _buffer(RECEIVE_BYTES_MAX)
+        self.to_seal: memoryview[int] = _buffer(SEND_MESSAGES_MAX * PLAINTEXT_BYTES_MAX)
+        self.sealed: memoryview[int] = _buffer(SEND_MESSAGES_MAX * WIRE_BYTES_MAX)
+
+
+def _buffer(size_bytes: int) -> memoryview:
+    """Return a buffer whose pages take memory only once they are used."""
+    return memoryview(mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY))
 
 
 class NoiseSession(ISecureConn):
@@ -166,7 +172,7 @@ class NoiseSession(ISecureConn):
         return False
 
     async def send(self, fill: Fill) -> None:
-        """Send the waiting bytes, or else those that ``fill`` gives now, up to about 256 KiB; return when the
+        """Send the waiting bytes, or else those that ``fill`` gives now, up to about 576 KiB; return when the
         connection took them.
 
         Cancelling it tears nothing on TCP; on other transports the session closes.
@@ -176,24 +182,22 @@ class NoiseSession(ISecureConn):
             await self._send_generic(fill)
             return
         if not self._unsent:
-            scratch = self._scratch
-            sealed, size = scratch.sealed, 0
-            for _ in range(SEND_MESSAGES_MAX):
-                filled = fill(scratch.to_seal)
-                if not filled:
-                    break
-                if self.is_far and filled <= BURST_BYTES_MAX:
-                    burst = self._sealer.seal_in_packets(scratch.to_seal[:filled])
-                    sealed[size : size + len(burst)] = burst
-                    size += len(burst)
-                    continue
-                size += self._sealer.seal_into(scratch.to_seal[:filled], sealed[size:])
-            sent = self._write_some(sealed[:size])
-            if sent == size:
+            to_seal = self._scratch.to_seal
+            sealed = self._seal(to_seal[: fill(to_seal)])
+            sent = self._write_some(sealed)
+            if sent == len(sealed):
                 await trio.lowlevel.checkpoint()
                 return
-            self._unsent += sealed[sent:size]
+            self._unsent += sealed[sent:]
         await self._flush()
+
+    def _seal(self, plaintext: memoryview) -> bytes | memoryview:
+        if self.is_far and len(plaintext) <= BURST_BYTES_MAX:
+            return self._sealer.seal_in_packets(plaintext)
+        sealed, size = self._scratch.sealed, 0
+        for start in range(0, len(plaintext), PLAINTEXT_BYTES_MAX):
+            size += self._sealer.seal_into(plaintext[start : start + PLAINTEXT_BYTES_MAX], sealed[size:])
+        return sealed[:size]
 
     async def _flush(self) -> None:
         while self._unsent:
@@ -203,7 +207,7 @@ class NoiseSession(ISecureConn):
             del self._unsent[:sent]
 
     async def _send_generic(self, fill: Fill) -> None:
-        filled = fill(self._scratch.to_seal)
+        filled = fill(self._scratch.to_seal[:PLAINTEXT_BYTES_MAX])
         if filled:
             await self._write_generic(self._sealer.seal(bytes(self._scratch.to_seal[:filled])))
 
@@ -324,7 +328,7 @@ class NoiseSession(ISecureConn):
             if self.is_closed:
                 raise ConnectionClosedError("the connection is closed")
             try:
-                is_open = await self.receive(self._keep)
+                is_open = await self.receive(self._keep, WIRE_BYTES_MAX)
             except ProtocolError as error:
                 self.is_closed = True
                 raise ConnectionClosedError(str(error)) from error

@@ -62,6 +62,8 @@ RECEIVE_BYTES_UNPROVEN_MAX = 16_384
 UNSENT_HELD_BYTES_MAX = 262_144
 """Unsent bytes of an unproven peer's connection that its account holds at most: what the node itself wants to send it,
 such as public messages, has queues with bounds of their own and must not end the connection."""
+_SHORT_SEND_BYTES = 4 * PLAINTEXT_BYTES_MAX
+"""Bytes of one send to a far or unproven peer: those that the socket does not take wait in front of all streams."""
 FAR_RTT_S = 0.02
 """The round trip from which a peer counts as far: its packets cost more time than their encryption."""
 _RTTS_KEPT = 3
@@ -364,12 +366,15 @@ class YamuxConnection(IMuxedConn):
         while core.error is None:
             if send_queue.has_output or pipe.unsent_bytes:
                 self._hold()
-                await pipe.send(send_queue.fill)
+                await pipe.send(send_queue.fill if self.is_proven and not pipe.is_far else self._fill_short)
             else:
                 self._hold()
                 if self._flushed is not None:
                     self._flushed.set()
                 await self._writer.park()
+
+    def _fill_short(self, out: memoryview) -> int:
+        return self._core.send_queue.fill(out[:_SHORT_SEND_BYTES])
 
     async def _watch(self) -> None:
         """Ping the peer; end the connection when neither a pong nor anything else comes in time."""

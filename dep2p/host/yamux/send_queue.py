@@ -9,6 +9,8 @@ CONTROL_BYTES_MAX = 262_144
 """Control frames that wait because the peer does not read."""
 QUANTUM_BYTES = 65_507
 """Bytes that one stream may send before the next one's turn: with its header exactly one full Noise message."""
+ALONE_BYTES = 524_288
+"""Bytes of a frame while no other stream waits: each frame costs both ends a pass. rust-yamux takes 1 MiB."""
 FRESH_BYTES_MAX = 16_384
 """A stream that becomes ready with no more than this goes before the streams that have been sending all along."""
 _FRAGMENT_BYTES_MIN = 1_024  # a shorter rest of a buffer is left empty rather than filled with a fragment
@@ -119,7 +121,8 @@ class YamuxSendQueue:
             left = room - position - HEADER_BYTES
             queue = fresh if fresh and (position < fresh_until or not ring) else ring
             stream = queue[0]
-            size = min(stream.unsent_bytes, stream.send_window, QUANTUM_BYTES)
+            quantum = QUANTUM_BYTES if len(ring) + len(fresh) > 1 else ALONE_BYTES
+            size = min(stream.unsent_bytes, stream.send_window, quantum)
             if left < size:
                 if left < _FRAGMENT_BYTES_MIN:
                     break
