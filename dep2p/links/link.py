@@ -26,6 +26,7 @@ from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
 from dep2p.links.opening import open_member_stream
 from dep2p.links.writer import LinkOutput
+from dep2p.protocols.messaging.notify import NOTIFIES_BYTES_MAX, notifies_in
 from dep2p.protocols.wire.frame import Frame, FrameDecoder, FrameType, encode_error
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId
@@ -36,7 +37,7 @@ _PAUSED_BY_OUTPUT: Final = 1
 PAUSED_BY_INBOX: Final = 2
 _LEAVE_CHECK_S: Final = 0.1
 _PAUSED_BY_TURN: Final = 4
-_NOTIFY: Final = int(FrameType.NOTIFY)
+NOTIFY_TYPES: Final = frozenset({int(FrameType.NOTIFY), int(FrameType.NOTIFIES)})
 _UNITS_PER_FRAME: Final = 4
 """Work of a frame, in the units of turns: a notification is 1,"""
 _UNITS_SHIFT: Final = 12
@@ -44,7 +45,7 @@ _UNITS_SHIFT: Final = 12
 
 
 def _units_of(frame: Frame) -> int:
-    return (1 if frame[0] == _NOTIFY else _UNITS_PER_FRAME) + (len(frame[3]) >> _UNITS_SHIFT)
+    return (notifies_in(frame) if frame[0] in NOTIFY_TYPES else _UNITS_PER_FRAME) + (len(frame[3]) >> _UNITS_SHIFT)
 
 
 class Link(ABC):
@@ -80,7 +81,7 @@ class Link(ABC):
         """Whether the link was used since the last idle check, which clears it: no clock is read per frame."""
         self.error: Dep2pError | None = None
         """Why the link is over; None while it lives."""
-        self._decoder = FrameDecoder(payload_bytes_max)
+        self._decoder = FrameDecoder(payload_bytes_max, notifies_bytes_max=NOTIFIES_BYTES_MAX)
         self._paused = 0
         self._abort = False
         self._writing = trio.CancelScope()

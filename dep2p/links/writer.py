@@ -32,6 +32,7 @@ class LinkOutput:
     __slots__ = (
         "_bytes_max",
         "_closed",
+        "_finish_frame",
         "_items_max",
         "_on_low",
         "_pieces",
@@ -52,6 +53,7 @@ class LinkOutput:
         self._bytes_max = limits.link_out_bytes_max
         self._on_low = on_low
         self._pieces: list[bytes | memoryview] = []
+        self._finish_frame: Callable[[], bytes] | None = None
         self._waiters: deque[tuple[trio.lowlevel.Task, int]] = deque()
         self._promised_items = 0  # admitted callers that have not put their frames yet
         self._promised_bytes = 0
@@ -80,11 +82,35 @@ class LinkOutput:
         """Take one frame in pieces of ``size`` bytes together. Raises StreamClosedError."""
         if self._closed is not None:
             raise StreamClosedError(str(self._closed))
+        if self._finish_frame is not None:
+            self.close_frame()
         self._pieces += pieces
         self.items += 1
         self.waiting_bytes += size
         if self._sleeper.task is not None:
             self._sleeper.wake()
+
+    def open_frame(self, finish: Callable[[], bytes], items_max: int, bytes_max: int) -> bool:
+        """Keep a place behind the last `put` for a frame that still grows; False when it might pass a bound.
+
+        The owner adds to `items`. ``finish`` returns the frame when another one follows or the writer comes.
+        """
+        if (
+            self._waiters
+            or self._promised_items
+            or self.items + items_max > self._items_max
+            or self.waiting_bytes + bytes_max > self._bytes_max
+        ):
+            return False
+        self._finish_frame = finish
+        return True
+
+    def close_frame(self) -> None:
+        """Finish the open frame, if there is one."""
+        finish, self._finish_frame = self._finish_frame, None
+        if finish is not None:
+            self._pieces.append(frame := finish())
+            self.waiting_bytes += len(frame)
 
     def put_urgent(self, frame: bytes) -> None:
         """Send a small frame from this very step if nothing is in front of it, else like `put`."""
@@ -112,6 +138,7 @@ class LinkOutput:
     def close(self, error: StreamClosedError) -> None:
         """Take no more frames; `run` still writes the waiting ones, and then returns. Idempotent."""
         if self._closed is None:
+            self.close_frame()
             self._closed = error
             while self._waiters:
                 trio.lowlevel.reschedule(self._waiters.popleft()[0], Error(StreamClosedError(str(error))))
@@ -119,6 +146,7 @@ class LinkOutput:
 
     def discard(self) -> None:
         """Drop waiting frames: the link is over."""
+        self.close_frame()
         self._pieces = []
         self.items = self.waiting_bytes = 0
 
@@ -140,6 +168,7 @@ class LinkOutput:
                 self._on_low()
 
     async def _write_all(self) -> None:
+        self.close_frame()
         pieces, self._pieces = self._pieces, []
         self.items = 0
         if self.waiting_bytes <= _JOIN_BYTES:

@@ -2,9 +2,11 @@
 
 import logging
 from collections.abc import Awaitable, Mapping
+from functools import partial
 from typing import Final
 
 import trio
+from msgspec import Struct
 from outcome import Error, Value
 
 from dep2p.arguments import WrongTypeError, as_bytes, check_number, check_text
@@ -13,6 +15,13 @@ from dep2p.host.interface import ByteStream
 from dep2p.links.link import Link, LinkPool
 from dep2p.links.writer import YIELD_BYTES
 from dep2p.messaging.context import MessageCall, MessagingContext
+from dep2p.protocols.messaging.notify import (
+    NOTIFIES_BODY_BYTES_MAX,
+    NOTIFIES_BYTES_MAX,
+    NOTIFIES_FEATURE,
+    NOTIFIES_MAX,
+    encode_notifies,
+)
 from dep2p.protocols.messaging.request import Requester
 from dep2p.protocols.messaging.retry import RetryPolicy
 from dep2p.protocols.rights.right_set import RightKind
@@ -33,6 +42,10 @@ _REQUEST: Final = int(FrameType.REQUEST)
 _NOTIFY: Final = int(FrameType.NOTIFY)
 _CANCEL: Final = int(FrameType.CANCEL)
 _URGENT_BYTES: Final = 16_384
+_JOINED_BYTES_MAX: Final = 4_095
+"""Bytes of a notify that may share a frame."""
+_JOINED_BYTES_MIN: Final = NOTIFIES_BODY_BYTES_MAX // NOTIFIES_MAX
+"""A smaller one counts as so many bytes, so that one bound holds for both."""
 _LINKS_TRIED_MAX: Final = 4
 """Links that a request tries before it is sent over one."""
 
@@ -50,6 +63,9 @@ class OutboundLink(Link):
         )
         self._places = trio.lowlevel.ParkingLot()
         self._batch = 0
+        gate = context.gate
+        self.takes_notifies: bool = NOTIFIES_FEATURE in gate.features(self.connection) or self.peer == gate.rights.own
+        self.last_notify_head: bytes = b""
 
     @property
     def is_busy(self) -> bool:
@@ -137,6 +153,7 @@ class OutboundLink(Link):
 
     def collect_counts(self) -> None:
         """Move the requester's counts into the common counters."""
+        self.out.close_frame()
         self.counters["responses_unmatched"] += self.requester.unmatched
         self.requester.unmatched = 0
 
@@ -154,6 +171,17 @@ def _again(error: Dep2pError) -> Dep2pError:
     return StreamClosedError(str(error))
 
 
+class _OpenNotifies(Struct, eq=False):
+    """A NOTIFIES frame that still grows. The notify in front of it has passed the checks of name and right."""
+
+    link: OutboundLink
+    name: str
+    head: bytes
+    rights_version: int
+    bodies: list[bytes]
+    room_bytes: int = NOTIFIES_BODY_BYTES_MAX
+
+
 class Caller:
     """The methods that send over outbound links."""
 
@@ -166,6 +194,11 @@ class Caller:
         self._allowed_name, self._allowed_version = "", -1
         """The last notify that this node had the right to send, and the version of the rights then."""
         self._retry = RetryPolicy(context.limits, rng)
+        self._is_verified = context.gate.is_verified
+        self._open: dict[str, _OpenNotifies] = {}
+        """By peer."""
+        uncompressed_max = self._limits.compress_bytes_min - 1 if self._limits.compress_bytes_min else _JOINED_BYTES_MAX
+        self._joined_bytes_max = min(_JOINED_BYTES_MAX, uncompressed_max, self._limits.message_bytes_max)
 
     async def request(self, peer: PeerId, call: MessageCall) -> bytes:
         """See `Messaging.request`."""
@@ -236,8 +269,36 @@ class Caller:
             raise _again(error)
         raise RequestTimeoutError(f"nothing could be sent to {peer} within the deadline")
 
-    async def notify(self, peer: PeerId, name: str, data: bytes, headers: Mapping[str, object] | None) -> None:
-        """See `Messaging.notify`."""
+    def append_notify(self, peer: str, name: str, data: bytes) -> bool:
+        """Add a notify without headers to the peer's open frame. Returns False, with nothing done, if it cannot."""
+        frame = self._open.get(peer) if type(peer) is str else None
+        if frame is None or name != frame.name or type(data) is not bytes:
+            return False
+        size, link = len(data), frame.link
+        room_bytes = frame.room_bytes - (size if size > _JOINED_BYTES_MIN else _JOINED_BYTES_MIN)
+        if room_bytes < 0 or size > self._joined_bytes_max or frame.rights_version != self._rights.version:
+            return False
+        if not self._is_verified(link.connection) or link.connection.is_superseded:
+            return False
+        frame.room_bytes = room_bytes
+        frame.bodies.append(data)
+        link.out.items += 1
+        return True
+
+    def _open_notifies(self, link: OutboundLink, name: str, head: bytes, rights_version: int) -> None:
+        frame = _OpenNotifies(link, name, head, rights_version, [])
+        if link.out.open_frame(partial(self._finish_notifies, frame), NOTIFIES_MAX, NOTIFIES_BYTES_MAX):
+            self._open[link.peer] = frame
+
+    def _finish_notifies(self, frame: _OpenNotifies) -> bytes:
+        self._open.pop(frame.link.peer, None)
+        self._counters["notifies_sent"] += len(frame.bodies)
+        return encode_notifies(frame.head, frame.bodies) if frame.bodies else b""
+
+    async def notify(
+        self, peer: PeerId, name: str, data: bytes, headers: Mapping[str, object] | None, may_join: bool
+    ) -> None:
+        """See `Messaging.notify`. ``may_join``: whether `append_notify` may take the next ones."""
         if type(peer) is not str:
             check_text(peer, "the peer")
         if type(data) is not bytes:
@@ -249,6 +310,7 @@ class Caller:
             check_body(data, limits.message_bytes_max)
         head = self._encoder.encode(name, 0, False, headers)
         rights = self._rights
+        version = rights.version
         if (name != self._allowed_name or rights.version != self._allowed_version) and peer != rights.own:
             rights.require_own(RightKind.REQUEST, name)
             self._allowed_name, self._allowed_version = name, rights.version
@@ -265,6 +327,10 @@ class Caller:
         link.was_used = True
         out.put((encode_header(_NOTIFY, size, flags=flags), head, body), HEADER_BYTES + size)
         self._counters["notifies_sent"] += 1
+        if head is not link.last_notify_head:  # the encoder gives the same object for a name without headers
+            link.last_notify_head = head
+        elif out.items > 1 and may_join and link.takes_notifies and not headers and len(data) <= self._joined_bytes_max:
+            self._open_notifies(link, name, head, version)
         if out.waiting_bytes >= YIELD_BYTES:
             await trio.lowlevel.checkpoint()
         else:

@@ -11,7 +11,7 @@ import trio
 from dep2p.concurrency.wait_queue import Sleeper
 from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError
 from dep2p.host.interface import ByteStream
-from dep2p.links.link import PAUSED_BY_INBOX, Link
+from dep2p.links.link import NOTIFY_TYPES, PAUSED_BY_INBOX, Link
 from dep2p.messaging.context import MessagingContext
 from dep2p.messaging.handlers import Registry, RequestWork, start_waiting
 from dep2p.messaging.trace_events import TracedCall, trace_notify
@@ -19,7 +19,7 @@ from dep2p.messaging.worker_pool import Workers
 from dep2p.protocols.fairness.turns import UNITS_PER_TURN
 from dep2p.protocols.messaging.admission import PeerLoad, Refusal
 from dep2p.protocols.messaging.incoming import Notification
-from dep2p.protocols.messaging.notify import NotifyInbox
+from dep2p.protocols.messaging.notify import NotifyInbox, notifies_in
 from dep2p.protocols.messaging.request import Abandon, Begin, Job, Responder, ResponderEffect, SendAnswer
 from dep2p.protocols.wire.compression import Compression
 from dep2p.protocols.wire.frame import HEADER_BYTES, Frame, FrameType, encode_error, encode_header
@@ -30,7 +30,6 @@ from dep2p.types import Headers, RealmId
 
 logger: logging.Logger = logging.getLogger("dep2p.io")
 
-_NOTIFY: Final = int(FrameType.NOTIFY)
 _RESPONSE: Final = int(FrameType.RESPONSE)
 _URGENT_BYTES: Final = 16_384
 _NOTIFIES_PER_STEP: Final = 128
@@ -116,12 +115,12 @@ class InboundLink(Link):
 
     def receive(self, frames: list[Frame]) -> None:
         now = trio.current_time()
-        notifies = [frame for frame in frames if frame[0] == _NOTIFY]
+        notifies = [frame for frame in frames if frame[0] in NOTIFY_TYPES]
         if notifies:
             self._receive_notifies(notifies, now)
             if len(notifies) == len(frames):
                 return
-            frames = [frame for frame in frames if frame[0] != _NOTIFY]
+            frames = [frame for frame in frames if frame[0] not in NOTIFY_TYPES]
         self._batch = len(frames)
         self._perform(self.responder.handle(frames, now))
         if self.responder.violation is not None:
@@ -321,12 +320,12 @@ class InboundLink(Link):
 
     def _receive_notifies(self, frames: list[Frame], now: float) -> None:
         if self.responder.is_draining:
-            self.counters["notifies_dropped_draining"] += len(frames)
+            self.counters["notifies_dropped_draining"] += sum(map(notifies_in, frames))
             return
-        inbox = self.inbox
+        inbox, before = self.inbox, len(self.inbox)
         inbox.handle(frames, now)
         self._notified_s = now
-        self.counters["notifies_received"] += len(frames)
+        self.counters["notifies_received"] += len(inbox) - before
         self._notify_sleeper.wake()
         if not self._has_notify_task:
             self._has_notify_task = True
@@ -362,26 +361,25 @@ class InboundLink(Link):
         name = ""
         headers: Headers = {}
         rights, checked_version, is_allowed = self.gate.rights, -1, False
-        left = _NOTIFIES_PER_STEP
+        left, following = _NOTIFIES_PER_STEP, inbox.following
         while True:
             if left <= 0:
                 await self._turns.wait_turn(self.peer)
                 left = UNITS_PER_TURN if self._turns.is_shared(self.peer) else _NOTIFIES_PER_STEP
-            if self._paused and inbox.may_resume:
-                self.resume(PAUSED_BY_INBOX)
-            item = inbox.take()
-            if item is None:
-                self._end_if_violated()
-                if self._inbox_closed:
-                    return
-                await self._notify_sleeper.wait()
-                continue
-            left -= 1 + (len(item[1]) >> _NOTIFY_BYTES_SHIFT)
-            if item[0] is not known:
-                known = item[0]
-                name = required_name(known)
-                headers = app_headers(known)
-                checked_version = -1
+            if following:
+                body = following.popleft()
+            else:
+                item = self._take_notify()
+                if item is None:
+                    self._end_if_violated()
+                    if self._inbox_closed:
+                        return
+                    await self._notify_sleeper.wait()
+                    continue
+                body = item[1]
+                if item[0] is not known:
+                    known, name, headers, checked_version = item[0], required_name(item[0]), app_headers(item[0]), -1
+            left -= 1 + (len(body) >> _NOTIFY_BYTES_SHIFT)
             entry = notifies.get(name)
             if entry is None:
                 self.counters["notifies_dropped_no_handler"] += 1
@@ -400,15 +398,20 @@ class InboundLink(Link):
                 # A verdict ends with its connection. Notifies that a member sent before it hung up still count; `ended`
                 # drops those of a member that was expelled.
                 elif self._inbox_closed or is_verified(connection):
-                    await entry.fn(Notification(self.peer, name, item[1], dict(headers) if headers else {}, realm))
+                    await entry.fn(Notification(self.peer, name, body, dict(headers) if headers else {}, realm))
                     if self.trace_log is not None:
-                        trace_notify(self.trace_log, TracedCall(self.peer, name, "in", len(item[1])), "ok")
+                        trace_notify(self.trace_log, TracedCall(self.peer, name, "in", len(body)), "ok")
                 else:
                     self.counters["notifies_dropped_not_member"] += 1
             except Exception:
-                self._notify_failed(name, len(item[1]))
+                self._notify_failed(name, len(body))
             finally:
                 entry.release()
+
+    def _take_notify(self) -> tuple[HeaderMap, bytes] | None:
+        if self._paused and self.inbox.may_resume:
+            self.resume(PAUSED_BY_INBOX)
+        return self.inbox.take()
 
     def _end_if_violated(self) -> None:
         if self.inbox.violation is not None:

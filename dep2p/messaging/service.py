@@ -113,6 +113,8 @@ class Messaging:
         self._workers = Workers()
         self._pool: LinkPool[OutboundLink] = LinkPool(gate, self._protocol, limits, self._counters, self._outbound_link)
         self._caller = Caller(self._pool, context, rng)
+        self.append_notify: Callable[[str, str, bytes], bool] = self._caller.append_notify
+        """Does `notify` at once for a further message of a burst; False when it has done nothing."""
         self._inbound: dict[InboundLink, None] = {}
         self._loads: dict[PeerId, PeerLoad] = {}
         self._streams = StreamService(context, realm_id, self._registry, self._load)
@@ -383,7 +385,10 @@ class Messaging:
         PeerNotFoundError, NotMemberError, ProtocolNotSupportedError, StreamClosedError, RequestTimeoutError (no link
         within ``Limits.request_timeout_s``), MessageTooLargeError or ``ValueError``; nothing was sent then.
         """
-        await self._caller.notify(peer, name, body, headers)
+        if not headers and self.append_notify(peer, name, body):
+            await trio.lowlevel.checkpoint_if_cancelled()
+        else:
+            await self._caller.notify(peer, name, body, headers, self._trace_log is None)
         if self._trace_log is not None:
             trace_notify(self._trace_log, TracedCall(peer, name, "out", len(body)), "ok")
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Literal, TypeVar, Unpack, overload
 
 import trio
+from trio.lowlevel import checkpoint_if_cancelled
 
 from dep2p.arguments import (
     WrongTypeError,
@@ -512,8 +513,11 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         self, peer: str, name: str, body: bytes, *, headers: Headers | None = None, realm: RealmChoice = None
     ) -> None:
         """Send without an answer; see :meth:`Messaging.notify`."""
-        # Each call that these two lines save costs a fortieth of a notify.
+        # Each call that these lines save costs a twentieth of a notify.
         messaging = (self._only_messaging if realm is None else None) or self.messaging(realm)
+        if headers is None and messaging.append_notify(peer, name, body):
+            await checkpoint_if_cancelled()
+            return
         to = PeerId(peer) if type(peer) is str and len(peer) > NAME_LENGTH_MAX else self.roster.resolve(peer, realm)
         await messaging.notify(to, name, body, headers=headers)
 

@@ -36,6 +36,7 @@ class FrameType(IntEnum):
     STREAM_END = 0x05
     ERROR = 0x06
     CANCEL = 0x07
+    NOTIFIES = 0x09
     ACK = 0x10
     ACK_REQUEST = 0x11
     ACK_REQUESTS = 0x12
@@ -85,6 +86,7 @@ def encode_header(type_: int, payload_bytes: int, *, flags: int = 0, req_id: int
 
 
 _LARGE_BYTES: Final = 4_096
+_OWN_COPY_BYTES: Final = 32_768
 _TEXT_BYTES_MAX: Final = 1_024
 """Bytes of an error's text. Every receiver takes a longer one for a violation, whatever this side's limit is."""
 _new_frame = tuple[object, ...].__new__  # NamedTuple's own constructor costs twice as much
@@ -101,6 +103,7 @@ class FrameDecoder:
         "_large",
         "_large_bytes",
         "_large_header",
+        "_notifies_bytes_max",
         "_payload_bytes_max",
         "_rest",
         "_skip_bytes",
@@ -109,7 +112,9 @@ class FrameDecoder:
         "skipped_frames",
     )
 
-    def __init__(self, payload_bytes_max: int) -> None:
+    def __init__(self, payload_bytes_max: int, *, notifies_bytes_max: int = 0) -> None:
+        """``notifies_bytes_max``: a higher cap for NOTIFIES, whose sender does not know the receiver's limits."""
+        self._notifies_bytes_max = notifies_bytes_max
         self._payload_bytes_max = payload_bytes_max
         self._rest: bytes = b""  # the start of a frame; less than a small frame
         self._large = BytesIO()  # the start of a large payload; unlike a bytearray it becomes bytes without a copy
@@ -150,9 +155,25 @@ class FrameDecoder:
             skipped = min(self._skip_bytes, len(data))
             self._skip_bytes -= skipped
             data = memoryview(data)[skipped:]
+        if len(data) > _LARGE_BYTES and not self._rest:
+            data = self._take_large(memoryview(data), frames)
         if len(data):
             self._parse(data, frames)
         return frames
+
+    def _take_large(self, view: memoryview, frames: list[Frame]) -> memoryview:
+        """Take the large frames in front with one copy of each, where `_parse` makes two; return the rest."""
+        while len(view) >= HEADER_BYTES:
+            version, type_, flags, req_id, length = HEADER.unpack_from(view)
+            if length <= _OWN_COPY_BYTES or type_ >= 0x80 or self._header_error(version, type_, flags, length):
+                break
+            payload, view = view[HEADER_BYTES : HEADER_BYTES + length], view[HEADER_BYTES + length :]
+            if len(payload) == length:
+                frames.append(Frame(type_, flags, req_id, bytes(payload)))
+            else:
+                self._large.write(payload)
+                self._large_header, self._large_bytes = (type_, flags, req_id), length
+        return view
 
     def _parse(self, data: bytes | bytearray | memoryview, frames: list[Frame]) -> None:
         # One copy of all, then slices of bytes: cheaper than a memoryview per frame, and frames keep no buffer alive.
@@ -175,13 +196,13 @@ class FrameDecoder:
                     if error.code == ErrorCode.MESSAGE_TOO_LARGE:
                         self.error_req_id = req_id
                     return
-                # An extension type: skip its payload without buffering it.
-                self.skipped_frames += 1
-                if end > size:
-                    self._skip_bytes = end - size
-                    return
-                position = end
-                continue
+                if type_ >= 0x80:  # an extension: skip its payload without buffering it
+                    self.skipped_frames += 1
+                    if end > size:
+                        self._skip_bytes = end - size
+                        return
+                    position = end
+                    continue
             if end > size:
                 if length > _LARGE_BYTES:
                     self._large.write(memoryview(data)[start:])
@@ -200,7 +221,7 @@ class FrameDecoder:
     def _header_error(self, version: int, type_: int, flags: int, length: int) -> ProtocolError | None:
         if version != VERSION:
             return ProtocolError(f"frame version {version}: this side speaks {VERSION}", ErrorCode.UNSUPPORTED_VERSION)
-        if length > self._payload_bytes_max:
+        if length > self._payload_bytes_max and (type_ != FrameType.NOTIFIES or length > self._notifies_bytes_max):
             return ProtocolError(
                 f"frame of {length} bytes: at most {self._payload_bytes_max} are taken here",
                 ErrorCode.MESSAGE_TOO_LARGE,

@@ -25,7 +25,7 @@ REALM = RealmId("ab" * 32)
 class FakeGate:
     """Everybody is a member until said otherwise."""
 
-    def __init__(self, host: MemoryHost, features: frozenset[str] = frozenset({"zstd"})) -> None:
+    def __init__(self, host: MemoryHost, features: frozenset[str] = frozenset({"zstd", "notifies"})) -> None:
         self._host = host
         self.sealer = sealer_of()
         self.rights = MemberRights(host.peer_id)
@@ -124,7 +124,7 @@ async def sides(
     count: int = 2,
     *,
     limits: Limits | Sequence[Limits] | None = None,
-    features: frozenset[str] = frozenset({"zstd"}),
+    features: frozenset[str] = frozenset({"zstd", "notifies"}),
     network: MemoryNetwork | None = None,
 ) -> AsyncGenerator[list[Side], None]:
     """That many nodes, running, each able to dial the others."""

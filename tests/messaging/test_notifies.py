@@ -6,7 +6,7 @@ import tracemalloc
 import pytest
 import trio
 
-from dep2p.errors import MessageTooLargeError, PeerNotFoundError
+from dep2p.errors import MessageTooLargeError, NotMemberError, PeerNotFoundError
 from dep2p.limits import Limits
 from dep2p.messaging.service import Notification, Request
 from dep2p.testing.memory import MemoryNetwork
@@ -376,3 +376,38 @@ async def test_a_few_compressed_bytes_do_not_hold_up_the_others(autojump_clock: 
         with trio.fail_after(60):
             await other_task()
         assert max(held_up) <= 8
+
+
+@pytest.mark.parametrize("is_offered", [False, True])
+async def test_a_burst_shares_frames_where_the_peer_offers_it(autojump_clock: trio.abc.Clock, is_offered: bool) -> None:
+    async with sides(features=frozenset({"notifies"} if is_offered else ())) as (a, b):
+        got, others = await collect(b), await collect(b, "other")
+        sent = [
+            ("n" if index % 333 else "other", b"%04d" % index, {} if index % 401 else {"a": 1})
+            for index in range(2_000)
+        ]
+        for name, body, headers in sent:
+            await a.messaging.notify(b.peer, name, body, headers=headers)
+        assert a.count("notifies_sent") == 2_000
+        await settled()
+        assert [(each.name, each.body, each.headers) for each in got + others] == sorted(sent)
+        assert b.count("notifies_received") == 2_000
+        assert (a.link_to(b).stream.sent_bytes < 12 * 2_000) == is_offered
+
+
+async def test_a_small_cap_of_the_receiver_holds_for_each_body_of_a_burst(autojump_clock: trio.abc.Clock) -> None:
+    async with sides(limits=[Limits(), Limits(message_bytes_max=1_024)]) as (a, b):
+        got = await collect(b)
+        for size in [1_024] * 50 + [1_025, 1]:
+            await a.messaging.notify(b.peer, "n", bytes(size))
+        await settled()
+        assert len(got) == 50 and b.count("links_refused_message_too_large") == 1
+
+
+async def test_a_burst_ends_when_its_peer_is_no_member_any_more(autojump_clock: trio.abc.Clock) -> None:
+    async with sides() as (a, b):
+        for _ in range(5):
+            await a.messaging.notify(b.peer, "n", b"")
+        a.gate.expel(b.peer, tell=False)
+        with pytest.raises(NotMemberError):
+            await a.messaging.notify(b.peer, "n", b"")

@@ -36,7 +36,7 @@ class OpenGate:
         return True
 
     def features(self, connection: Connection) -> frozenset[str]:
-        return frozenset({"zstd"})
+        return frozenset({"zstd", "notifies"})
 
     def verified_connection(self, peer: PeerId) -> Connection | None:
         return next(iter(self._host.connections(peer)), None)

@@ -1,12 +1,14 @@
 """The inbox of notifies: order, bounds, and what may not come."""
 
+from pathlib import Path
+
 import pytest
 
 from dep2p.errors import ErrorCode, ProtocolError
 from dep2p.limits import Limits
-from dep2p.protocols.messaging.notify import NotifyInbox
+from dep2p.protocols.messaging.notify import NotifyInbox, encode_notifies
 from dep2p.protocols.wire.compression import Zstd
-from dep2p.protocols.wire.frame import COMPRESSED, FINAL, HEADERS, Frame, FrameType
+from dep2p.protocols.wire.frame import COMPRESSED, FINAL, HEADERS, Frame, FrameDecoder, FrameType
 from dep2p.protocols.wire.headers import encode_headers
 from dep2p.protocols.wire.payload import PayloadReader
 
@@ -98,3 +100,32 @@ def test_a_malformed_notify_is_a_violation_that_keeps_earlier_ones(frame: Frame)
     assert core.violation is None
     assert core.take() is None
     assert isinstance(core.violation, ProtocolError)
+
+
+def test_a_frame_of_several_counts_as_all_of_them() -> None:
+    data = encode_notifies(encode_headers({1: "seen"}), [b"4", b"22"])
+    assert data.hex() in (Path(__file__).parents[3] / "docs/spec/messaging.md").read_text()
+    core = inbox(items_max=4)
+    core.handle(FrameDecoder(100).feed(data * 2), 0.0)
+    assert core.must_pause
+    assert [core.take() for _ in range(3)] == [({1: "seen"}, body) for body in (b"4", b"22", b"4")]
+    assert core.clear() == 1 and core.take() is None
+
+
+@pytest.mark.parametrize(
+    ("flags", "count", "name", "rest"),
+    [
+        (0, 0, "n", b""),
+        (0, 129, "n", bytes(258)),
+        (0, 2, "n", bytes(3)),
+        (0, 1, "n", b"\0\2x"),
+        (0, 1, "n", b"\0\0x"),
+        (0, 1, "", bytes(2)),
+        (COMPRESSED, 1, "n", bytes(2)),
+    ],
+    ids=["none", "too many", "cut sizes", "cut body", "a rest", "no name", "compressed"],
+)
+def test_a_malformed_frame_of_several_is_a_violation(flags: int, count: int, name: str, rest: bytes) -> None:
+    core = inbox()
+    core.handle([Frame(FrameType.NOTIFIES, HEADERS | flags, count, encode_headers({1: name}) + rest)], 0.0)
+    assert core.take() is None and core.violation is not None and len(core) == 0

@@ -183,3 +183,14 @@ def test_a_malformed_error_payload_is_a_violation(body: bytes) -> None:
 def test_no_limit_of_this_side_makes_an_error_that_receivers_refuse() -> None:
     (frame,) = FrameDecoder(10_000).feed(encode_error(3, "x" * 5_000, req_id=3, text_bytes_max=4_096))
     assert decode_error(frame.payload) == (3, "x" * 1_024)
+
+
+@pytest.mark.parametrize("last", [(1, 0, 50_001), (8, 0, 40_000), (1, ENCRYPTED, 40_000)])
+def test_large_frames_and_their_violations_are_the_same_in_large_and_small_reads(last: tuple[int, int, int]) -> None:
+    frames = [Frame(1, 0, size, bytes([size % 251]) * size) for size in (40_000, 50_000, 9, 33_000)]
+    data = extension(bytes(40_000)) + encoded([*frames, Frame(last[0], last[1], 1, bytes(last[2]))])
+    for step in (1_000, 20_006, 40_012, 40_015, 65_536, 130_000, len(data)):
+        decoder, got = FrameDecoder(50_000), list[Frame]()
+        for at in range(0, len(data), step):
+            got += decoder.feed(data[at : at + step]) if decoder.error is None else []
+        assert got == frames and decoder.error is not None
