@@ -28,9 +28,9 @@ class PublishRate:
                 wait_ms,
             )
 
-    def try_take(self, now: float) -> bool:
-        """Do `check` and `take`; return False in place of the error."""
-        return self._bucket is None or not self._bucket.take(now)
+    def allows(self, now: float) -> bool:
+        """Whether `check` passes."""
+        return self._bucket is None or not self._bucket.wait_s(now)
 
     def take(self) -> None:
         """One publish went out."""

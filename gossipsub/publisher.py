@@ -117,24 +117,28 @@ class Publisher:
         if topic is not None and topic.delivers and core.params.emit_self:
             core.out.effects.append(Deliver(message, None))
 
-    def publish_to_mesh(self, name: str, data: bytes, now: float) -> PublishAccepted | None:
-        """Do the usual `publish`, whose only effect is a message for the mesh: the caller sends and traces it.
+    def publish_at_once(self, name: str, data: bytes, now: float) -> PublishAccepted | None:
+        """Do the usual `publish`, whose only effect is a message for its peers: the caller sends and traces it.
 
         Returns None, with nothing done, in any other case. For networks whose ids come from seqnos.
         """
         core = self._core
         topic = core.topics.get(name)
-        if topic is None or topic.extra or self._has_options or core.traces_implied or core.traces_rpcs:
+        if topic is None or self._has_options or core.traces_implied or core.traces_rpcs:
             return None
-        mesh, params = topic.mesh, core.params
-        is_thin = not mesh or (len(mesh) < params.d_lo and len(mesh) != len(topic.peers))
-        if is_thin or len(data) > params.message_bytes_max or not self._rate.try_take(now):
+        if not topic.joined and len(core.patterns):  # a fanout may have further effects then
             return None
+        if len(data) > core.params.message_bytes_max or not self._rate.allows(now):
+            return None
+        targets = self._targets(topic, now)
+        if not targets:
+            return None
+        self._rate.take()
         message = self._compose(name, data, self.seqnos.next())
         core.seen.add(message.id, now)
         core.mcache.put_own(message)
         core.count("published")
-        return PublishAccepted(0, message, _wanting(mesh, message.id) if core.has_unwanted else tuple(mesh))
+        return PublishAccepted(0, message, _wanting(targets, message.id) if core.has_unwanted else tuple(targets))
 
     def _new_topic(self, name: str) -> TopicState | None:
         """Check the name of a topic that no peer is in; return the topic when peers' patterns match it."""
@@ -151,30 +155,34 @@ class Publisher:
         everything."""
         core = self._core
         params = core.params
-        threshold = core.thresholds.publish
+        mesh = topic.mesh
         if params.flood_publish:
-            if not topic.joined:
-                topic.fanout_last = now
-                if topic.implied != core.patterns_version:
-                    self._fanout.imply(topic, now)
-            return {
-                peer: state
-                for peer, state in topic.peers.items()
-                if state.writable and (state.direct or state.stats.score >= threshold)
-            }
+            return self._flooded(topic, now)
         if not topic.joined:
-            return {**self._fanout.use(topic, now), **topic.extra}
-        targets = {**topic.mesh, **topic.extra}
-        missing = params.d - len(topic.mesh)
-        if len(topic.mesh) < params.d_lo or not targets:
-            others = [
-                state
-                for peer, state in topic.peers.items()
-                if peer not in targets and state.writable and state.is_gossip and state.stats.score >= threshold
-            ]
-            for state in sample(others, max(missing, 1), core.rng):
-                targets[state.peer] = state
+            return self._fanout.use(topic, now) | topic.extra
+        targets = mesh | topic.extra if topic.extra else mesh
+        if (len(mesh) >= params.d_lo and targets) or len(targets) == len(topic.peers):
+            return targets
+        targets, threshold = targets.copy(), core.thresholds.publish
+        others: list[PeerState] = []
+        for state in topic.peers.values():
+            if state.peer not in targets and state.writable and state.is_gossip and state.stats.score >= threshold:
+                others.append(state)
+        for state in sample(others, max(params.d - len(mesh), 1), core.rng):
+            targets[state.peer] = state
         return targets
+
+    def _flooded(self, topic: TopicState, now: float) -> dict[PeerId, PeerState]:
+        core = self._core
+        if not topic.joined:
+            topic.fanout_last = now
+            if topic.implied != core.patterns_version:
+                self._fanout.imply(topic, now)
+        return {
+            peer: state
+            for peer, state in topic.peers.items()
+            if state.writable and (state.direct or state.stats.score >= core.thresholds.publish)
+        }
 
     def _send(self, message: RpcMessage, ref: int, targets: dict[PeerId, PeerState]) -> None:
         core = self._core

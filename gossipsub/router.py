@@ -73,12 +73,12 @@ class Router:
         "_publisher",
         "_streams",
         "_subscriptions",
-        "publish_to_mesh",
+        "publish_at_once",
         "receive",
     )
 
-    publish_to_mesh: Callable[[str, bytes, float], PublishAccepted | None]
-    """See :meth:`Publisher.publish_to_mesh`."""
+    publish_at_once: Callable[[str, bytes, float], PublishAccepted | None]
+    """See :meth:`Publisher.publish_at_once`."""
     receive: Callable[[PeerId, Rpc, float], list[Effect]]
     """`receive(peer, rpc, now)` is `handle(RpcReceived(peer, rpc), now)` without the event object."""
 
@@ -125,7 +125,7 @@ class Router:
             self._publisher.seqnos,
             signing,
         )
-        self.publish_to_mesh = self._publisher.publish_to_mesh
+        self.publish_at_once = self._publisher.publish_at_once
         self.receive = self._inbound.receive
         self._has_graylisted = False
         self._heartbeat_at = now + params.heartbeat_initial_delay_s

@@ -26,7 +26,7 @@ from dep2p.protocols.messaging.request import Requester
 from dep2p.protocols.messaging.retry import RetryPolicy
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.wire.compression import Compression
-from dep2p.protocols.wire.frame import HEADER_BYTES, HEADERS, Frame, FrameType, encode_header
+from dep2p.protocols.wire.frame import HEADER, HEADER_BYTES, HEADERS, VERSION, Frame, FrameType, encode_header
 from dep2p.protocols.wire.payload import (
     TIMEOUT_MS_MAX,
     PayloadReader,
@@ -325,7 +325,7 @@ class Caller:
         size = len(head) + len(body)
         out = link.out
         link.was_used = True
-        out.put((encode_header(_NOTIFY, size, flags=flags), head, body), HEADER_BYTES + size)
+        out.put((HEADER.pack(VERSION, _NOTIFY, flags, 0, size), head, body), HEADER_BYTES + size)
         self._counters["notifies_sent"] += 1
         if head is not link.last_notify_head:  # the encoder gives the same object for a name without headers
             link.last_notify_head = head

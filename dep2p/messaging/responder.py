@@ -369,7 +369,7 @@ class InboundLink(Link):
             if following:
                 body = following.popleft()
             else:
-                item = self._take_notify()
+                item = self._take_while_paused() if self._paused else inbox.take()
                 if item is None:
                     self._end_if_violated()
                     if self._inbox_closed:
@@ -408,8 +408,8 @@ class InboundLink(Link):
             finally:
                 entry.release()
 
-    def _take_notify(self) -> tuple[HeaderMap, bytes] | None:
-        if self._paused and self.inbox.may_resume:
+    def _take_while_paused(self) -> tuple[HeaderMap, bytes] | None:
+        if self.inbox.may_resume:
             self.resume(PAUSED_BY_INBOX)
         return self.inbox.take()
 

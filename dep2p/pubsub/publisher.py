@@ -139,12 +139,12 @@ class Publishing:
             await self.let_writers_run()
         return result
 
-    def publish_to_mesh(self, topic: str, body: bytes, origin: object | None) -> PublishResult | None:
+    def publish_at_once(self, topic: str, body: bytes, origin: object | None) -> PublishResult | None:
         """Do the usual `publish` in a realm, which waits for nothing. Returns None, with nothing done, for others."""
         if self._links.pressed and not self._fits_all(len(body)):
             return None
         now = trio.current_time()
-        published = self._router.publish_to_mesh(topic, body, now)
+        published = self._router.publish_at_once(topic, body, now)
         if published is None:
             return None
         if self._trace.log is not None:

@@ -410,7 +410,7 @@ class PubSub:
             body = self._access.outgoing(topic, body)
         publishing = self._publishing
         if self._access is not None and headers is None and on_no_peers in ("error", "queue", "ok"):
-            if (result := publishing.publish_to_mesh(topic, body, origin)) is not None:
+            if (result := publishing.publish_at_once(topic, body, origin)) is not None:
                 if publishing.bytes_to_yield > 0:
                     await checkpoint_if_cancelled()
                 else:

@@ -200,12 +200,12 @@ def test_the_router_does_for_a_whole_batch_what_it_does_for_each_message() -> No
     assert 50 < passed < 250
 
 
-def test_a_publish_to_the_mesh_is_the_publish_event_or_nothing() -> None:
+def test_a_publish_at_once_is_the_publish_event_or_nothing() -> None:
     passed, others = 0, (message_from(9, 1),)
     for seed in range(300):
         short, long = router_of(seed, others), router_of(seed, others)
         data = bytes(1_024 if seed % 10 else 2**20 + 1)
-        if (done := short.publish_to_mesh("t", data, 0)) is not None:
+        if (done := short.publish_at_once("t", data, 0)) is not None:
             passed += 1
             assert long.handle(Publish("t", data), 0) == [done, Send(done.peers, Rpc((done.message,)), Lane.MESSAGE)]
         assert outcome(short, []) == outcome(long, []), seed
