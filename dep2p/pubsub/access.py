@@ -76,12 +76,16 @@ class TopicAccess:
         return self._last_opened
 
     def admitted_bodies(self, messages: Sequence[RpcMessage]) -> list[bytes] | None:
-        """Return the opened payloads of an authentic batch if `admission` would admit each; else None."""
+        """Return the opened payloads of an authentic batch that `admission` would admit; None when in doubt."""
         author, topic = messages[0].author, messages[0].topic
         if (author, topic) not in self._admitted and not self._admit(author, topic):
             return None
+        bodies = [message.data for message in messages]
+        sealed = [body[:MARK_BYTES] for body in bodies].count(MARK)
+        if sealed < len(bodies):
+            return None if sealed else bodies
         try:
-            return [self.opened(each) if each.data[:MARK_BYTES] == MARK else each.data for each in messages]
+            return self._sealer.open_all("topic", topic, bodies)
         except SealedContentError:
             return None
 

@@ -120,6 +120,8 @@ class Sealer:
         self._rng = rng
         self._sending: dict[Role, _SendingKey] = {}
         self._opening: dict[bytes, ChaCha20Poly1305] = {}
+        self._last_sent: tuple[str, str, Role | None, bytes] = ("", "", None, b"")
+        """Kind, name, audience and associated data: a burst repeats them."""
 
     def audience_of(self, kind: SealedKind, name: str) -> Role | None:
         """Return the audience for which this node seals that name; None when no rule matches."""
@@ -134,7 +136,9 @@ class Sealer:
         An app's bytes that begin with the mark are sealed without a rule, so that they arrive as they are. A node
         of no audience passes them on: so a queue host can put back the messages that it has exported.
         """
-        audience = self.audience_of(kind, name)
+        last_kind, last_name, audience, associated = self._last_sent
+        if name != last_name or kind != last_kind:
+            audience, associated = self.audience_of(kind, name), b""
         if payload[:MARK_BYTES] == MARK:
             if kind == "queue" and not self._keys.is_in_audience(Role.READER):
                 return payload
@@ -144,9 +148,12 @@ class Sealer:
         sending = self._sending.get(audience)
         if sending is None or sending.is_in_doubt:
             sending = self._sending[audience] = self._present_key(audience, sending)
+        if not associated:
+            associated = f"{kind}:{name}".encode()
+            self._last_sent = (kind, name, self.audience_of(kind, name), associated)
         nonce = sending.sealed_count.to_bytes(_NONCE_BYTES, "big")
         sending.sealed_count += 1
-        return sending.head + nonce + sending.cipher.encrypt(nonce, payload, f"{kind}:{name}".encode())
+        return sending.head + nonce + sending.cipher.encrypt(nonce, payload, associated)
 
     def _present_key(self, audience: Role, before: _SendingKey | None) -> _SendingKey:
         key = self._keys.sealing_key(audience)
@@ -166,12 +173,22 @@ class Sealer:
 
     def open(self, kind: SealedKind, name: str, sealed: bytes) -> bytes:
         """Return the payload inside a sealed one. Raises SealedContentError."""
-        head = sealed[:_NONCE_AT]
+        return self.open_all(kind, name, (sealed,))[0]
+
+    def open_all(self, kind: SealedKind, name: str, payloads: Sequence[bytes]) -> list[bytes]:
+        """Return the payloads inside sealed ones of one name. Raises SealedContentError."""
+        associated = f"{kind}:{name}".encode()
+        opened: list[bytes] = []
+        head, cipher = b"", None
         try:
-            if not _has_valid_form(sealed):
-                raise InvalidTag
-            cipher = self._opening.get(head) or self._learn(head)
-            return cipher.decrypt(sealed[_NONCE_AT:_TEXT_AT], sealed[_TEXT_AT:], f"{kind}:{name}".encode())
+            for sealed in payloads:
+                if cipher is None or sealed[:_NONCE_AT] != head or len(sealed) < SEAL_BYTES:
+                    if not _has_valid_form(sealed):
+                        raise InvalidTag
+                    head = sealed[:_NONCE_AT]
+                    cipher = self._opening.get(head) or self._learn(head)
+                opened.append(cipher.decrypt(sealed[_NONCE_AT:_TEXT_AT], sealed[_TEXT_AT:], associated))
+            return opened
         except InvalidTag:
             raise SealedContentError(f"the sealed payload is damaged, or is of another {kind}") from None
 

@@ -8,6 +8,7 @@ from dep2p import GossipParams, Node, TopicMessage, Verdict
 from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
 from dep2p.gossipsub.codecs.realm_batch import encode_batch
 from dep2p.identity import Identity
+from dep2p.protocols.rights.sealing import MARK
 from dep2p.protocols.wire.frame import FrameType, encode_frame
 from dep2p.pubsub.wire_formats import pubsub_protocol
 from dep2p.types import peer_id_bytes
@@ -133,3 +134,13 @@ async def test_the_batch_of_a_removed_author_reaches_no_app(autojump_clock: Cloc
             await trio.sleep(5)
             assert len(messages) == 0
         assert nodes[0].counters()["pubsub_messages_dropped_author_shut_out"] == 3
+
+
+@pytest.mark.parametrize("sent", [[MARK + b"a", MARK + b"b"], [MARK + b"a", b"b"], [b"a", MARK + b"b"]])
+async def test_the_sealed_messages_of_a_batch_are_opened(autojump_clock: Clock, sent: list[bytes]) -> None:
+    async with pubsub_nodes(2) as nodes:
+        a, b = await joined(nodes)
+        async with b.subscribe() as messages:
+            for body in sent:
+                await a.publish(body)  # a node seals a body that begins with the mark
+            assert await take(messages, 2) == sent
