@@ -283,6 +283,7 @@ async def test_a_flood_of_control_frames_ends_the_connection_and_reports_why(two
         await eventually(lambda: not host.connections(stranger.peer_id))
         await eventually(lambda: connection.is_closed)
         assert host.counters()["mux_control_rate_exceeded"] == 1
+        await stranger.dial(host.peer_id, host.listen_addrs())  # the flood may have come before identify
         assert await stranger.ping(host.peer_id) > 0  # a new connection begins anew
 
 
