@@ -60,6 +60,7 @@ class PeerQueue:
         "_gossip",
         "_gossip_items_max",
         "_is_closed",
+        "_is_overrun",
         "_messages",
         "_next_s",
         "_on_gossip_dropped",
@@ -116,6 +117,8 @@ class PeerQueue:
         self._next_s = 0.0
         self._sent: deque[tuple[str, bytes]] = deque(maxlen=_SENT_MAX)
         self._announced: dict[bytes, None] = {}
+        self._is_overrun = False
+        """The peer has just had a burst, or has dropped messages: it may drop even a few more."""
         self.paced: int = 0
         """How often the writer waited since the peer could not take more messages at once."""
         self.writes: int = 0
@@ -263,7 +266,8 @@ class PeerQueue:
         Announced to the peer, they let it ask for those that it does not have. Empty without a pace.
         """
         sent, found = self._sent, dict[str, list[bytes]]()
-        if len(sent) <= _BURST_MIN:
+        was_overrun, self._is_overrun = self._is_overrun, len(sent) > _BURST_MIN
+        if not (was_overrun or self._is_overrun):
             sent.clear()
             self._announced = {}
             return found
@@ -275,7 +279,9 @@ class PeerQueue:
 
     def count_dropped(self, asked: Iterable[bytes]) -> int:
         """Count the ids that the peer asks for although they were sent to it: it had no room for them."""
-        return sum(1 for message_id in asked if self._announced.pop(message_id, 0) is None)
+        dropped = sum(1 for message_id in asked if self._announced.pop(message_id, 0) is None)
+        self._is_overrun |= dropped > 0
+        return dropped
 
     def _take(self, frame: FrameMessages) -> bytes | None:
         """Take all that waits, up to the size of one write; None when there is nothing."""

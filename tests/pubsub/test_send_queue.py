@@ -181,3 +181,15 @@ def test_many_messages_go_in_together_only_when_all_are_new_and_fit() -> None:
     assert not put_all(range(1, 3), 10) and not put_all(range(2, 5), 10) and not put_all(range(2, 4), 41)
     assert queue.put_message(message(1, bytes(10)))
     assert (queue.items, queue.waiting_bytes) == (2, 20)
+
+
+def test_the_short_end_of_a_burst_and_its_repeats_are_announced_too() -> None:
+    queue = Recorder(pace=Pace()).queue
+
+    def announced(count: int) -> int:
+        for number in range(count):
+            queue.put_message(message(number, b"x"))
+            queue._take(as_data)  # pyright: ignore[reportPrivateUsage]
+        return len(queue.take_burst().get("t", ()))
+
+    assert [announced(25), announced(3), queue.count_dropped([b"id0"]), announced(1), announced(1)] == [25, 3, 1, 1, 0]
