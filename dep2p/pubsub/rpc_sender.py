@@ -7,7 +7,7 @@ from dep2p.gossipsub.codecs.split import RPC_BYTES, message_bytes
 from dep2p.gossipsub.effects import Lane, Send
 from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.pubsub.peer_links import PubSubLinks
-from dep2p.pubsub.send_queue import QueuedMessage
+from dep2p.pubsub.send_queue import UnsentMessage
 from dep2p.pubsub.wire_formats import Wire
 from dep2p.types import PeerId
 
@@ -57,7 +57,7 @@ class RpcSender:
         """Queue a message; return the peers whose queues did not take it."""
         dropped: tuple[PeerId, ...] = ()
         links = self._links
-        entry = QueuedMessage(message, message_bytes(message) + RPC_BYTES)
+        entry = UnsentMessage(message, message_bytes(message) + RPC_BYTES)
         for peer in peers:
             queue = links.queue_of(peer)
             if queue is None or not queue.put_message(entry):
@@ -69,7 +69,7 @@ class RpcSender:
 
     def _put_messages(self, peers: tuple[PeerId, ...], messages: tuple[RpcMessage, ...]) -> None:
         links = self._links
-        entries = {message.id: QueuedMessage(message, message_bytes(message) + RPC_BYTES) for message in messages}
+        entries = {message.id: UnsentMessage(message, message_bytes(message) + RPC_BYTES) for message in messages}
         size_bytes = sum([entry.size_bytes for entry in entries.values()])
         for peer in peers:
             queue = links.queue_of(peer)

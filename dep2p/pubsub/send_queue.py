@@ -31,7 +31,7 @@ _ANNOUNCED_MAX: Final = 3_000
 """go reads ten IHAVE in a heartbeat; one RPC holds some 340 ids."""
 
 
-class QueuedMessage(Struct, eq=False, gc=False):
+class UnsentMessage(Struct, eq=False, gc=False):
     """A message in the queues of its recipients. The writer encodes it, so that those that wait share a signature."""
 
     message: RpcMessage
@@ -100,7 +100,7 @@ class PeerQueue:
         self._on_gossip_dropped = on_gossip_dropped
         self._on_low = on_low
         self._control: deque[_QueuedRpc] = deque()
-        self._messages: dict[bytes, QueuedMessage] = {}
+        self._messages: dict[bytes, UnsentMessage] = {}
         """By id, the oldest first."""
         self._gossip: deque[_QueuedRpc] = deque()
         self.bytes_by_lane: list[int] = [0, 0, 0]
@@ -160,7 +160,7 @@ class PeerQueue:
             self._sleeper.wake()
         return True
 
-    def put_message(self, entry: QueuedMessage) -> bool:
+    def put_message(self, entry: UnsentMessage) -> bool:
         """Queue a message, unless it waits already. Returns False, and does nothing, when the lane is full."""
         message_id = entry.message.id
         if message_id not in self._messages:
@@ -170,7 +170,7 @@ class PeerQueue:
             self._grown(entry.size_bytes)
         return True
 
-    def put_all(self, entries: Mapping[bytes, QueuedMessage], size_bytes: int) -> bool:
+    def put_all(self, entries: Mapping[bytes, UnsentMessage], size_bytes: int) -> bool:
         """Queue messages by their ids. Returns False, and does nothing, unless all of them are new and fit."""
         lane = self._messages
         if len(lane) + len(entries) > self.items_max or self.bytes_by_lane[_MESSAGE] + size_bytes > self.bytes_max:

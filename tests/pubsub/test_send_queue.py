@@ -9,7 +9,7 @@ from dep2p import Limits
 from dep2p.gossipsub.effects import Lane
 from dep2p.gossipsub.rpc import IHave, Rpc, RpcMessage
 from dep2p.host.interface import ByteStream
-from dep2p.pubsub.send_queue import PeerQueue, QueuedMessage
+from dep2p.pubsub.send_queue import PeerQueue, UnsentMessage
 from dep2p.pubsub.wire_formats import Pace
 from dep2p.testing import MemoryNetwork
 from dep2p.types import PeerId
@@ -18,8 +18,8 @@ CONTROL = Rpc(graft=("t",))
 GOSSIP = Rpc(ihave=(IHave("t", (b"1",)),))
 
 
-def message(number: int, data: bytes) -> QueuedMessage:
-    return QueuedMessage(RpcMessage(b"id%d" % number, b"", b"", "t", data, wire=data), len(data))
+def message(number: int, data: bytes) -> UnsentMessage:
+    return UnsentMessage(RpcMessage(b"id%d" % number, b"", b"", "t", data, wire=data), len(data))
 
 
 def as_data(messages: Sequence[RpcMessage]) -> list[bytes]:
