@@ -27,8 +27,8 @@ _JS_DIRECTORY = _ROOT / "tests" / "interop"
 _MANY = 10
 _MESH_MIN = 4
 """Peers in each mesh before a round: D_lo of every side."""
-_MESH_TIMEOUT_S = 150.0
-"""Full meshes prune the last of thirty nodes, which then waits for a minute."""
+_MESH_TIMEOUT_S = 90.0
+"""Longer than a backoff: full meshes may prune the last of thirty nodes."""
 _ROUND_TIMEOUT_S = 120.0
 _QUIET_S = 5.0
 _QUIET_LOSSY_S = 1.0
@@ -324,7 +324,7 @@ async def _connect(run: Run, workers: Sequence[Worker], *, is_limited: bool) -> 
         for number, worker in enumerate(workers):
             nursery.start_soon(open_one, number, worker)
 
-    dialing = trio.CapacityLimiter(_MANY - 1)  # with more at once, handshakes of js-libp2p time out on two cores
+    dialing = trio.CapacityLimiter(2)  # with more at once, handshakes of js-libp2p time out on two cores
 
     async def dial_those_before(number: int, worker: Worker) -> dict[str, float]:
         for other in range(number):

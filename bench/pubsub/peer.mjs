@@ -65,7 +65,11 @@ const commands = {
       connectionMonitor: { enabled: false },
       // Its defaults refuse the connections of ten nodes of one address.
       connectionManager: { inboundConnectionThreshold: Infinity, maxIncomingPendingConnections: 1_000 },
-      services: { identify: identify(), pubsub: gossipsub({ allowPublishToZeroTopicPeers: true }) }
+      services: {
+        identify: identify(),
+        // Its default score keeps more than ten peers of one address out of the mesh. dep2p exempts loopback.
+        pubsub: gossipsub({ allowPublishToZeroTopicPeers: true, scoreParams: { IPColocationFactorWeight: 0 } })
+      }
     })
     node.services.pubsub.addEventListener('gossipsub:message', (event) => receive(event.detail.msg.data))
     node.services.pubsub.subscribe(TOPIC)
