@@ -92,6 +92,7 @@ def hub_costs(size: int) -> dict[tuple[str, str], float]:
             )
     finally:
         gc.enable()
+        gc.collect()  # now, and not within the next measurement
 
 
 async def _measure(size: int, meter: _HubTime) -> dict[tuple[str, str], float]:
