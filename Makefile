@@ -4,7 +4,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup services run test check quick demo fuzz interop-peer spark bench lock linters tour docs release release-check clean
+.PHONY: help setup services run test check quick demo fuzz interop-peer spark bench simulator-compiled lock linters tour docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -51,6 +51,9 @@ spark: setup  ## PySpark, a Java runtime (950 MB) and the benchmark's peer, for 
 
 bench: setup  ## the benchmarks against their peers, quick form
 	$(PY) -m bench all --quick
+
+simulator-compiled: setup  ## build/simulator/simulate: `dep2p simulate`, compiled by mypyc; needs a C compiler
+	$(PY) packaging/compile_simulator.py
 
 lock: setup  ## make requirements.lock anew, with the hashes of all files
 	.venv/bin/python -m pip install -q uv
