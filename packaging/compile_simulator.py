@@ -17,8 +17,8 @@ TARGET = ROOT / "build" / "simulator"
 PATTERNS = (
     "gossipsub/*.py",
     *(f"gossipsub/{name}/*.py" for name in ("gossip", "mesh", "messages", "scoring", "state")),
+    *(f"testing/simulator/{name}.py" for name in ("calendar", "metrics", "uplink", "world")),
 )
-PATTERNS += tuple(f"testing/simulator/{name}.py" for name in ("calendar", "metrics", "uplink", "world"))
 NOT_FOR_MYPYC = re.compile(r"^class \w+\(Struct|\bfields\(|_HANDLERS", re.MULTILINE)
 """It cannot make a msgspec struct or a table of methods in a class body, and it erases the types of fields."""
 
