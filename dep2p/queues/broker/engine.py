@@ -384,6 +384,8 @@ class QueueEngine:
                 await joined.done.wait()
                 if joined.points is not None:
                     return [joined.points[at]] if joined.points else []
+                if at in joined.alone:
+                    return await joined.alone[at].wait()
                 # The message of another task may be the reason: then each task gets its own answer.
                 error = joined.error
                 if error is not None and not (isinstance(error, StoreError) and error.is_about_batch):
@@ -399,7 +401,7 @@ class QueueEngine:
             self._take_joined()
 
     def _take_joined(self) -> None:
-        """Give the joined publishes to their queues. The tasks of one that is refused go on alone."""
+        """Give the joined publishes to their queues. The messages of one that is refused go on alone."""
         if not self._joined:
             return
         waiting, self._joined = self._joined, {}
@@ -416,6 +418,13 @@ class QueueEngine:
                 with contextlib.suppress(Exception):  # the task that has caused it meets it again
                     self._take(queue, messages, joined.finish, is_joined=True)
                     continue
+            # Now, not when the tasks wake: they wake in any order, and later calls would overtake them.
+            for at, message in enumerate(messages):
+                if not queue.is_deleted and not queue.is_full(1, len(message.body)):
+                    alone = WaitedPublish()
+                    with contextlib.suppress(Exception):
+                        self._take(queue, (message,), alone.finish)
+                        joined.alone[at] = alone
             joined.done.set()
 
     async def _publish_alone(

@@ -48,11 +48,13 @@ class WaitedPublish:
     """Messages that go to a queue as one publish, and the tasks that wait for its outcome. When a wait is cancelled,
     the publish goes on."""
 
-    __slots__ = ("done", "error", "messages", "points")
+    __slots__ = ("alone", "done", "error", "messages", "points")
 
     def __init__(self) -> None:
         self.messages: list[NewMessage] = []
         """One message of each task, while tasks may join."""
+        self.alone: dict[int, WaitedPublish] = {}
+        """By their places in `messages`, those that the queue took one by one after it had refused the whole."""
         self.done: Latch = Latch()
         self.points: Sequence[tuple[int, int]] | None = None
         """The ids, when the messages are durable."""

@@ -1,5 +1,6 @@
 """Messages that travel together keep their own outcomes: joined publishes, and runs of deliveries."""
 
+import contextlib
 import logging
 import random
 
@@ -73,6 +74,26 @@ async def test_a_joined_publish_fails_alone(autojump_clock: MockClock) -> None:
         assert list((await _at_once(engine, [b"e", b"f", b"g"])).values()) == [QueueFullError]
         queue = engine.registry.find("", "jobs")
         assert (queue.items, queue.counts["refused_full"], engine.statistics()["pending_items"]) == (6, 1, 0)
+
+
+@pytest.mark.parametrize(
+    ("options", "stored"), [(QueueOptions(message_bytes_max=1), b"abcd"), (QueueOptions(items_max=2), b"a--")]
+)
+async def test_a_refusal_among_joined_publishes_keeps_the_order_of_the_calls(
+    options: QueueOptions, stored: bytes
+) -> None:
+    async with running_engine() as engine:
+        await engine.create_queue("", "jobs", options)
+        calls = [[b"a"], [b"--"], [b"b"], [b"c", b"d"]]
+
+        async def publish() -> None:
+            with contextlib.suppress(MessageTooLargeError, QueueFullError):
+                await engine.publish("", "jobs", [NewMessage(body) for body in calls.pop(0)], timeout_s=0)
+
+        async with trio.open_nursery() as nursery:
+            for _ in calls:
+                nursery.start_soon(publish)
+        assert b"".join(row.body for row in engine.store.get(1, list(range(1, 9)))) == stored
 
 
 async def test_a_cancelled_publish_is_not_overtaken_by_the_next_one_of_its_task() -> None:
