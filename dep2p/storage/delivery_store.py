@@ -177,7 +177,8 @@ create table if not exists inboxes(
 """
 
 
-_COLUMNS: Final = "realm, peer, number, created_us, name, topic, head, flags, body, ttl_ms, following, followers"
+_MESSAGE_COLUMNS: Final = "realm, peer, number, created_us, name, topic, head, flags, body, ttl_ms"
+_COLUMNS: Final = f"{_MESSAGE_COLUMNS}, following, followers"
 _ROWS_AT_ONCE: Final = (64, 16, 4, 1)
 _INSERT: Final = {
     count: f"insert into outbox({_COLUMNS}) values " + ",".join(["(?,?,?,?,?,?,?,?,?,?,?,?)"] * count)
@@ -246,6 +247,8 @@ class SqliteDeliveryStore:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.location: str = str(path)
+        self._is_schema_4 = False
+        """Whether the next commit converts the file. A start does not, so that it works on a full disk."""
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):
@@ -284,12 +287,17 @@ class SqliteDeliveryStore:
             db.execute("alter table outbox add column ttl_ms integer not null default 0")
         if "may_have_been_taken" not in {row[1] for row in db.execute("pragma table_info(lost)")}:  # of schema 3
             db.execute("alter table lost add column may_have_been_taken integer not null default 1")
-        if "following" not in {row[1] for row in db.execute("pragma table_info(outbox)")}:  # of schema 4
+        self._is_schema_4 = version == 4
+        if version < 4:  # a start writes nothing else, and so works on a full disk
+            self._convert_to_runs()
+        db.execute("commit")
+
+    def _convert_to_runs(self) -> None:
+        db = self._db
+        if "following" not in {row[1] for row in db.execute("pragma table_info(outbox)")}:
             db.execute("alter table outbox add column following integer not null default 0")
             db.execute("alter table outbox add column followers blob not null default x''")
-        if version != SCHEMA_VERSION:  # a start writes nothing else, and so works on a full disk
-            db.execute(f"pragma user_version={SCHEMA_VERSION}")
-        db.execute("commit")
+        db.execute(f"pragma user_version={SCHEMA_VERSION}")
 
     def _explain(self, error: sqlite3.Error) -> StoreError:
         name = getattr(error, "sqlite_errorname", "")
@@ -308,7 +316,8 @@ class SqliteDeliveryStore:
         """Return the state of a realm."""
         found = StoredDelivery()
         try:
-            query = f"select {_COLUMNS} from outbox where realm = ? order by peer, number"
+            columns = f"{_MESSAGE_COLUMNS}, 0, x''" if self._is_schema_4 else _COLUMNS
+            query = f"select {columns} from outbox where realm = ? order by peer, number"
             found.rows += _messages(self._db.execute(query, (realm,)))
             for peer, epoch, next_number in self._db.execute(
                 "select peer, epoch, next_number from lanes where realm = ?", (realm,)
@@ -336,6 +345,7 @@ class SqliteDeliveryStore:
     def commit(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction."""
         self._write(batch, "commit")
+        self._is_schema_4 = False
 
     def check(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction that is undone."""
@@ -346,6 +356,8 @@ class SqliteDeliveryStore:
         try:
             db.execute("begin immediate")
             try:
+                if self._is_schema_4:
+                    self._convert_to_runs()
                 # Removals come first: an earlier batch accepted those messages, and their numbers may be used anew.
                 self._remove(batch.removed)
                 self._add(batch.added)

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import sqlite3
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.types import SubscribeOptions
+from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SqliteDeliveryStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.cli.test_real_daemons import Person
 from tests.queues.nodes import running_engine
@@ -142,3 +144,23 @@ def test_a_full_redis_refuses_only_publishes() -> None:
             trio.run(main, client)
     finally:
         server.remove()
+
+
+def test_an_outbox_of_schema_4_opens_with_no_byte_free_and_is_converted_when_there_is_room(disk: Path) -> None:
+    path = disk / "outbox.sqlite"
+    first, *later = rows = [OutboxRow("r", "p", number, 0, "news", "", b"", 0, b"x") for number in (1, 2, 3)]
+    with contextlib.closing(SqliteDeliveryStore(path)) as store:
+        store.commit(DeliveryBatch(added=[first]))
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        db.executescript("alter table outbox drop following; alter table outbox drop followers; pragma user_version=4")
+    fill(disk)
+    with contextlib.closing(SqliteDeliveryStore(path)) as store:
+        with pytest.raises(StoreFullError):
+            store.commit(DeliveryBatch(added=later))
+        (disk / "other").unlink()
+        store.check(DeliveryBatch(added=later))
+        assert store.load("r").rows == [first]
+        store.commit(DeliveryBatch(added=later))
+        assert store.load("r").rows == rows
+    with contextlib.closing(SqliteDeliveryStore(path)) as store:
+        assert store.load("r").rows == rows
