@@ -234,7 +234,10 @@ class PeerPublisher:
                 link = await self.broker_route.get(now + self._limits.dial_timeout_s)
                 await link.out.wait_for_space(self._waiting[0].bytes if self._waiting else 0)
                 batch = self._next()
-                if batch is not None:  # otherwise it was withdrawn meanwhile
+                if self._would_overtake(link):
+                    self._wake = trio.Event()
+                    await self._wake.wait()
+                elif batch is not None:  # otherwise it was withdrawn meanwhile
                     self._send(link, batch)
                 failures = 0
             except _FATAL as error:
@@ -255,6 +258,10 @@ class PeerPublisher:
     def _backoff(self) -> Backoff:
         return _BACKOFF_OF_SET if self.broker_route.is_set else _BACKOFF
 
+    def _would_overtake(self, link: QueueLink) -> bool:
+        """Whether a batch is under way on an older link to the same node, which refuses a number that comes late."""
+        return any(each is not link and each.peer == link.peer for each in self._in_flight.values())
+
     def _next(self) -> _PublishBatch | None:
         """Return the first batch that may be sent."""
         ordered = {batch.queue: None for batch in self._in_flight if batch.has_keys}
@@ -270,7 +277,7 @@ class PeerPublisher:
         link, route, now = self._link, self.broker_route, trio.current_time()
         if link is None or link.error is not None or link.out.is_full or route.is_set or now < self._paused_until_s:
             return
-        if len(self._waiting) == 1 and len(self._in_flight) < _BATCHES_IN_FLIGHT:
+        if len(self._waiting) == 1 and len(self._in_flight) < _BATCHES_IN_FLIGHT and not link.connection.is_superseded:
             route.used_s, link.was_used = now, True
             with contextlib.suppress(StreamClosedError):  # the link's end sends the batch again
                 link.out.put_urgent(self._send(link, batch, put=False))
