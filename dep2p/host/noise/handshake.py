@@ -35,6 +35,10 @@ class HandshakeResult(Struct, frozen=True):
     send_key: bytes
     receive_key: bytes
 
+    def __repr__(self) -> str:
+        """Leave the keys out."""
+        return f"HandshakeResult({self.remote_peer})"
+
 
 class BothDialedError(ProtocolError):
     """The peer has dialed as well, at the same time, from and to the same ports: both are initiators."""

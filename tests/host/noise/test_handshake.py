@@ -46,6 +46,7 @@ def test_both_sides_learn_the_identity_and_crossed_keys() -> None:
     assert (one.result.remote_peer, other.result.remote_peer) == (OTHER_PEER, PEER)
     assert one.result.remote_public_key == OTHER_KEYS.public_key
     assert one.result.send_key == other.result.receive_key != other.result.send_key == one.result.receive_key
+    assert repr(one.result.send_key) not in repr((one.result, other.result))
 
 
 def test_another_peer_than_the_expected_one_is_refused() -> None:
