@@ -30,6 +30,7 @@ class Neighbour:
     __slots__ = (
         "inbound",
         "is_moving",
+        "old_stream",
         "opening",
         "opening_on",
         "peer",
@@ -49,7 +50,15 @@ class Neighbour:
         self.is_moving: bool = False
         """Our stream goes to another connection of the peer: it is opened again without a pause."""
         self.stream: ByteStream | None = None
+        self.old_stream: ByteStream | None = None
+        """Our stream before its last move. The peer may still read it."""
         self.quick_ends: int = 0
+
+    def reset_old_stream(self) -> None:
+        """Give up the unread rest of `old_stream`."""
+        stream, self.old_stream = self.old_stream, None
+        if stream is not None:
+            stream.reset()
 
     @property
     def reopen_pause_s(self) -> float:

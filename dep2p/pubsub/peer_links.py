@@ -124,6 +124,7 @@ class PubSubLinks:
             for known in self._known.values():
                 for inbound in list(known.inbound):
                     inbound.reset()
+                known.reset_old_stream()
                 if known.stream is not None:
                     known.stream.reset()
 
@@ -163,11 +164,14 @@ class PubSubLinks:
                     inbound.reset()
                 else:
                     inbound.refuse()
+        if known.old_stream is not None and known.old_stream.connection.id == connection.id:
+            known.reset_old_stream()
         if self.neighbours.connection(connection.peer) is not None:
             if known.stream is not None and known.stream.connection.id == connection.id:
                 known.stream.reset()
             return
         self._known.pop(connection.peer)
+        known.reset_old_stream()
         if known.opening is not None:
             known.opening.cancel()
         for inbound in list(known.inbound):
@@ -234,7 +238,7 @@ class PubSubLinks:
         finally:
             stream_or_none, known.stream = known.stream, None
             if stream_or_none is not None:
-                self._end(stream_or_none, is_moving=known.is_moving)
+                self._end(known, stream_or_none)
             known.opening = known.opening_on = None
             is_moving, known.is_moving = known.is_moving, False
         if self._known.get(peer) is not known or self._nursery is None:
@@ -249,22 +253,26 @@ class PubSubLinks:
         if supported or known.inbound:
             self._owner.handle(StreamDown(peer))
 
-    def _end(self, stream: ByteStream, *, is_moving: bool) -> None:
-        """End our stream. When it moves from a connection that still works, what was written arrives."""
-        if is_moving and self._nursery is not None and not stream.connection.is_closed:
+    def _end(self, known: Neighbour, stream: ByteStream) -> None:
+        """End our stream. When it moves from a connection that still works, what was written arrives.
+
+        The peer may hold us back for any time, so the bound is one old stream for a neighbour, and no timeout.
+        """
+        works = not stream.connection.is_closed and self.neighbours.is_admitted(stream.connection)
+        if known.is_moving and self._nursery is not None and works:
+            known.reset_old_stream()
+            known.old_stream = stream
             self._nursery.start_soon(self._close, stream)
         else:
             stream.reset()
 
     async def _close(self, stream: ByteStream) -> None:
         try:
-            with trio.move_on_after(self._limits.close_timeout_s):
-                await stream.drain()
-                await stream.close()
-                return
+            await stream.drain()
+            await stream.close_write()
         except StreamClosedError:
             self.counters["streams_moved_from_dead"] += 1
-        stream.reset()
+            stream.reset()
 
     async def _open(self, known: Neighbour) -> ByteStream:
         connection = self.neighbours.connection(known.peer)
