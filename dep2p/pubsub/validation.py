@@ -10,6 +10,7 @@ import trio
 
 from dep2p.concurrency.wait_queue import Sleeper
 from dep2p.errors import PublishRefusedError
+from dep2p.gossipsub.codecs.realm_batch import WHOLE_BATCH_MAX
 from dep2p.gossipsub.events import Verdict
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
@@ -111,10 +112,12 @@ class Validation:
         """Take a message for judgement, behind those of its peer and its author: peers take turns, and messages of one
         author keep their order.
 
-        Above ``items_max`` of one peer, which one large RPC can bring, it is not judged.
+        Above ``items_max`` of one peer, which one large RPC can bring, it is not judged. A whole batch may go above
+        that: its sender does not know the bound, and is held back behind it.
         """
         waiting = len(self._waiting)
-        if waiting >= self._items_max and self._waiting.waiting(peer) >= self._items_max:
+        share = self._items_max + WHOLE_BATCH_MAX if message.root else self._items_max
+        if waiting >= share and self._waiting.waiting(peer) >= share:
             self._counters["messages_dropped_peer_over_share"] += 1
             self._say_dropped(peer)
             self._judge.judged(ticket, Verdict.THROTTLED)

@@ -8,6 +8,7 @@ from dep2p import GossipParams, Node, TopicMessage, Verdict
 from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
 from dep2p.gossipsub.codecs.realm_batch import encode_batch
 from dep2p.identity import Identity
+from dep2p.limits import Limits
 from dep2p.protocols.rights.sealing import MARK
 from dep2p.protocols.wire.frame import FrameType, encode_frame
 from dep2p.pubsub.wire_formats import pubsub_protocol
@@ -110,6 +111,16 @@ async def test_a_validator_judges_each_message_of_a_batch(autojump_clock: Clock)
         async with last.subscribe() as messages:
             stream.write_nowait(frames(nodes[0], range(10)))
             assert await take(messages, 5) == bodies(range(0, 10, 2))
+
+
+async def test_a_batch_above_the_bound_of_the_validation_loses_no_message(autojump_clock: Clock) -> None:
+    async with pubsub_nodes(2, limits=Limits(pubsub_validating_max=16)) as nodes:
+        a, b = await joined(nodes)
+        b.add_validator(lambda _message: Verdict.ACCEPT)
+        async with b.subscribe() as messages:
+            for body in bodies(range(200)):
+                await a.publish(body)
+            assert await take(messages, 200) == bodies(range(200))
 
 
 async def test_gossip_brings_the_messages_of_batches_that_a_node_has_missed(autojump_clock: Clock) -> None:
