@@ -4,6 +4,7 @@ import importlib.util
 import os
 import shutil
 import signal
+import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -324,12 +325,16 @@ async def _connect(run: Run, workers: Sequence[Worker], *, is_limited: bool) -> 
         for number, worker in enumerate(workers):
             nursery.start_soon(open_one, number, worker)
 
-    dialing = trio.CapacityLimiter(2)  # with more at once, handshakes of js-libp2p time out on two cores
+    dialing = trio.CapacityLimiter(4)  # with more at once, handshakes of js-libp2p time out on two cores
 
     async def dial_those_before(number: int, worker: Worker) -> dict[str, float]:
         for other in range(number):
             async with dialing:
-                await worker.call("connect", address=addresses[other])
+                try:
+                    await worker.call("connect", address=addresses[other])
+                except WorkerError as error:  # the set-up is not measured, and thirty processes can starve one
+                    sys.stderr.write(f"dialing once more after: {error}\n")
+                    await worker.call("connect", address=addresses[other])
         return {}
 
     await _each(workers, dial_those_before)
