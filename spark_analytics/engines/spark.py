@@ -17,12 +17,13 @@ from dep2p.spark_analytics import kernels
 from dep2p.spark_analytics.engines import compact
 from dep2p.spark_analytics.engines.compact import WRITTEN_DDL, finisher, foreign_in, foreign_of, scratch_of, writer
 from dep2p.spark_analytics.engines.interface import Advance, FileStream
+from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.ingest import decode, keys, screen
 from dep2p.spark_analytics.ingest.decode import decoder, local_path
 from dep2p.spark_analytics.ingest.silver import GLOB, is_local, layout, pattern_of, place_url, silver_ddl, silver_files
 from dep2p.spark_analytics.kernels.exchange import DDL, map_stage, reduce_stage, unpacked
 from dep2p.spark_analytics.kernels.partials import Tables, merged
-from dep2p.spark_analytics.kernels.stages import FAN_IN, SilverPass, splits_of
+from dep2p.spark_analytics.kernels.stages import FAN_IN, SilverPass, splits_of, survey_path
 
 MERGED_HERE_MAX: Final = 8
 """Tasks whose partial results the driver merges itself. Workers merge the results of more, in a tree."""
@@ -53,6 +54,13 @@ class SparkEngine:
         splits = splits_of((path, path) for path in paths)
         if not splits:
             return {}
+        if (
+            work.is_survey
+            and local
+            and len(splits) <= MERGED_HERE_MAX
+            and all(os.path.exists(survey_path(path)) for path in paths)
+        ):
+            return LocalEngine().run(silver, work)  # a job would only carry the stored tables here
         slots = int(self.session.conf.get("spark.sql.shuffle.partitions"))
         partitions = max(work.partitions, min(len(splits), slots))
         if local:

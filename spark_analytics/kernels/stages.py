@@ -93,7 +93,7 @@ def splits_of(files: Iterable[tuple[str, object]]) -> list[dict[str, object]]:
 class SilverPass:
     """``mapper`` makes partial results and shuffled rows of a split; ``reducer`` makes partial results of the shuffled
     rows of a partition. ``partitions``: so many at least, so that each fits into a worker's memory.
-    ``rows_max``: groups of each result.
+    ``rows_max``: groups of each result. ``is_survey``: the mapper reads no events of a split with a stored survey.
     """
 
     schema: pa.Schema
@@ -101,6 +101,7 @@ class SilverPass:
     rows_max: int
     reducer: Callable[[Tables], Tables] | None = None
     partitions: int = 1
+    is_survey: bool = False
 
     def map(self, files: Mapping[str, object], number: int, partitions: int) -> Iterator[tuple[int, str, pa.Table]]:
         """Yield (partition, name, table) of the split with this number. Only split 0 yields tables without rows, from

@@ -67,7 +67,7 @@ class RunningSurvey:
     def update(self, engine: AnalysisEngine, silver: Sequence[str], rows_max: int) -> Tables:
         """Add the places that are new, and return the results of all."""
         if new := [place for place in silver if place not in self._places]:
-            work = SilverPass(layout().schema(encoded=True), partial(survey, rows_max), rows_max=rows_max)
+            work = SilverPass(layout().schema(encoded=True), partial(survey, rows_max), rows_max, is_survey=True)
             self._tables = merged([*self._tables.items(), *engine.run(new, work).items()], rows_max)
             self._places.update(new)
         return self._tables
