@@ -86,6 +86,9 @@ class RpcReceiver:
         try:
             rpc = self._decode(payload) if batch_codec is None else Rpc(batch_codec.batches.decode(payload))
         except ProtocolError as error:
+            # An author with a higher limit must not lose the small messages that share a batch with a large one.
+            if batch_codec is not None and (others := batch_codec.batches.within_limit(payload)):
+                self._owner.perform(self._router.receive(peer, Rpc(others), now), now)
             self._owner.malformed(peer, str(error))
             return _MALFORMED_WORK
         work = rpc.work(self._message_work)

@@ -59,6 +59,18 @@ class BatchCodec:
 
         It hashes no data, since most batches in a mesh are duplicates. `check_mac` comes before any other use.
         """
+        return self._decode(payload, self._message_bytes_max)
+
+    def within_limit(self, payload: bytes) -> tuple[RpcMessage, ...]:
+        """Return, as single messages, those of a refused batch that are not too large; none after any other fault."""
+        try:
+            messages = self._decode(payload, len(payload))
+        except ProtocolError:
+            return ()
+        self.separate(messages)
+        return tuple([message for message in messages if len(message.data) <= self._message_bytes_max])
+
+    def _decode(self, payload: bytes, message_bytes_max: int) -> tuple[RpcMessage, ...]:
         reader = CborReader(payload)
         reader.position = len(BATCH_START)
         author = reader.bytes_(AUTHOR_BYTES)
@@ -76,8 +88,8 @@ class BatchCodec:
         ends = list(accumulate(sizes, initial=reader.position + len(data_head)))
         if ends[-1] != len(payload) or not payload.startswith(data_head, reader.position):
             raise ProtocolError("a batch has other data than its sizes say")
-        if max(sizes) > self._message_bytes_max:
-            raise ProtocolError(f"a batch has a message of over {self._message_bytes_max} bytes")
+        if max(sizes) > message_bytes_max:
+            raise ProtocolError(f"a batch has a message of over {message_bytes_max} bytes")
         seqnos, ids = _numbered(author, first, count)
         batch = SignedBatch(ids, mac)
         return tuple(

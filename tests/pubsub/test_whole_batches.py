@@ -155,3 +155,15 @@ async def test_the_sealed_messages_of_a_batch_are_opened(autojump_clock: Clock, 
             for body in sent:
                 await a.publish(body)  # a node seals a body that begins with the mark
             assert await take(messages, 2) == sent
+
+
+@pytest.mark.parametrize("forged", ["", "mac", "signature"])
+async def test_a_message_over_the_limit_takes_no_other_of_its_batch_along(autojump_clock: Clock, forged: str) -> None:
+    async with pubsub_nodes(2, pubsub_params=GossipParams(message_bytes_max=1 + len(forged))) as nodes:
+        _, topic = await joined(nodes)
+        _, stream, _ = await member_at(*nodes)
+        async with topic.subscribe() as messages:
+            stream.write_nowait(frames(nodes[0], range(-1, 11), forged=forged))  # the first and the last are too long
+            await trio.sleep(1)
+            assert await take(messages, len(messages)) == ([] if forged else bodies(range(10)))
+        assert nodes[1].counters()["pubsub_rpcs_malformed"] == 1
