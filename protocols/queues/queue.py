@@ -312,6 +312,10 @@ class Queue:
         publish = PendingPublish(on_done)
         if not self.channels and not self.options.hold_without_channel:
             self.counts["dropped_no_channel"] += len(messages)
+            publish.answers = [Run(self.partition_ids[0], 0, 1)] * len(given)  # no stored message has the number 0
+            if messages is not given:  # a repeat keeps its first id
+                publish.answers, dropped = self.dedup_window.take(given, publish.points(), wall_us)
+                self.dedup_window.release(dropped)
             publish.finish()
             return publish
         ttl_s = self.options.ttl_s

@@ -383,7 +383,7 @@ class QueueEngine:
                     await self._take_joined_soon()
                 await joined.done.wait()
                 if joined.points is not None:
-                    return [joined.points[at]] if joined.points else []
+                    return [joined.points[at]]
                 if at in joined.alone:
                     return await joined.alone[at].wait()
                 # The message of another task may be the reason: then each task gets its own answer.

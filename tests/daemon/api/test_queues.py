@@ -288,3 +288,18 @@ def test_further_bodies_of_a_publish_come_as_items(queues: Served) -> None:
     assert post(first + encode_item(b"b"))["ids"] == post(first + encode_item(b"b"))["ids"]
     stored = queues.http.get("/v1/queues/jobs/messages").json()["messages"]
     assert [(each["key"], each["body"]) for each in stored] == [("k", "YQ=="), ("k", "Yg==")]
+
+
+def test_a_publish_of_too_many_items_is_not_split_to_its_end(queues: Served) -> None:
+    content = encode_item(b'{"messages": [{"body": ""}]}') + encode_item(b"") * 20_000 + encode_item(b"cut")[:-1]
+    headers = {"content-type": "application/octet-stream"}
+    answer = queues.http.post("/v1/queues/jobs/publishes", content=content, headers=headers)
+    assert "at most 4096 messages" in answer.text
+
+
+def test_messages_that_a_queue_drops_have_ids(queues: Served) -> None:
+    _post(queues, "/v1/queues", name="drops", options={"hold_without_channel": False})
+    one, two = _post(queues, "/v1/queues/drops/publishes", messages=[{"body": "", "key": "k"}] * 2)["ids"]
+    assert one == two == _post(queues, "/v1/queues/drops/messages", body="")["id"]
+    for _ in range(2):
+        assert not _post(queues, "/v1/queues/drops/messages", body="", dedup_id="a").get("already")

@@ -56,6 +56,7 @@ def test_what_is_published_before_the_first_channel_is_kept_for_it_and_only_for_
     assert third.bodies() == [b"3"]
     dropping = world.create("dropping", hold_without_channel=False)
     publish = world.publish(dropping, b"x")
+    assert publish.points() == [(dropping.partition_ids[0], 0)]
     assert publish.is_done
     assert publish.error is None
     assert world.consumer(world.channel(dropping)).got == []

@@ -54,6 +54,8 @@ from dep2p.queues.types import SubscribeOptions
 _ITEMS: Final = "application/octet-stream"
 _BATCH_ITEMS: Final = 512
 _BATCH_BYTES: Final = 262_144
+_SPLIT_BYTES: Final = 16_384
+"""Bytes of a body between two counts of its items: a whole body of empty items would hold up the event loop."""
 _KINDS: Final[dict[Do, Settle]] = {
     "finish": Settle.FINISH,
     "requeue": Settle.REQUEUE,
@@ -435,6 +437,11 @@ def _has_items(request: Request) -> bool:
     return request.headers.get("content-type", "").partition(";")[0].strip().lower() == _ITEMS
 
 
+def _check_batch_size(items: int) -> None:
+    if items > BATCH_ITEMS_MAX:
+        raise Problem("D1005", f"a batch has at most {BATCH_ITEMS_MAX} messages", field="messages")
+
+
 async def _with_bodies(control: Control, request: Request) -> tuple[Queues, Fields, list[bytes]]:
     """Do as `_whole`, also for a body of items: the first is the JSON, and the others are returned."""
     if not _has_items(request):
@@ -443,7 +450,12 @@ async def _with_bodies(control: Control, request: Request) -> tuple[Queues, Fiel
     queues = _queues(control, query)
     query.finish()
     body = await read_body(request, bounds.json_bytes_max, bounds.body_timeout_s)
-    first, *bodies = _items(ItemSplitter(bounds.json_bytes_max), body, last=True) or [b""]
+    splitter, items = ItemSplitter(bounds.json_bytes_max), list[bytes]()
+    for start in range(0, len(body), _SPLIT_BYTES):
+        end = start + _SPLIT_BYTES
+        items += _items(splitter, body[start:end], last=end >= len(body))
+        _check_batch_size(len(items) - 1)
+    first, *bodies = items or [b""]
     if (size := max(map(len, bodies), default=0)) > bounds.message_bytes_max:
         raise MessageTooLargeError(f"the body has {size} bytes; the most is {bounds.message_bytes_max}")
     return queues, parse_json(first), bodies
@@ -487,8 +499,7 @@ async def publish_own(control: Control, request: Request) -> ASGIApp:
     """Publish messages with attributes of their own, all or none; under a publisher's number once."""
     queues, fields, bodies = await _with_bodies(control, request)
     batch = fields.struct(NewQueueBatch, "messages")
-    if len(batch.messages) + len(bodies) > BATCH_ITEMS_MAX:
-        raise Problem("D1005", f"a batch has at most {BATCH_ITEMS_MAX} messages", field="messages")
+    _check_batch_size(len(batch.messages) + len(bodies))
     if (batch.publisher is None) != (batch.number is None):
         raise Problem("D1005", "publisher and number go together", field="number")
     if batch.publisher is None and batch.destination:
