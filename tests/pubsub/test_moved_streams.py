@@ -1,6 +1,7 @@
 """A second connection takes over while a subscriber holds its neighbour back."""
 
-from unittest.mock import patch
+from itertools import chain, repeat
+from unittest.mock import DEFAULT, patch
 
 import trio
 from trio.testing import MockClock
@@ -18,8 +19,8 @@ async def test_messages_on_the_old_stream_arrive(autojump_clock: MockClock) -> N
                 await trio.sleep(0.001)
             host = host_of(nodes[1])
             [old] = host.connections()
-            connections, answers = host.connections, [list[object]()]
-            with patch.object(host, "connections", lambda *peer: answers.pop() if answers else connections(*peer)):
+            none_at_first = chain([list[object]()], repeat(DEFAULT))
+            with patch.object(host, "connections", wraps=host.connections, side_effect=none_at_first):
                 await host.dial(nodes[0].peer_id)
             await trio.sleep(8)
             assert nodes[1].counters()["pubsub_streams_moved"] == 1

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -211,7 +212,7 @@ async def test_a_peer_that_has_dropped_messages_of_a_burst_gets_them_again(autoj
 async def test_only_peers_of_other_software_get_messages_at_a_pace(
     autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch, agent: str, is_paced: bool
 ) -> None:
-    monkeypatch.setattr(MemoryHost, "peer_agent", lambda _host, _peer: agent)
+    monkeypatch.setattr(MemoryHost, "peer_agent", Mock(return_value=agent))
     async with pubsub_nodes(2, public_pubsub=True) as nodes:
         a, b = [await node.join("chat", public=True) for node in nodes]
         await until(lambda: bool(a.mesh()))
