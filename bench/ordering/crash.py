@@ -9,6 +9,7 @@ current one may be repeated. ``python -m bench.ordering.crash --help``; the repo
 
 import argparse
 import contextlib
+import fcntl
 import json
 import os
 import sys
@@ -127,7 +128,10 @@ class CrashRun:
 
     def _pause_consumer(self) -> None:
         self._paused = self._busiest()
-        self._paused.stop()
+        with (self._directory / "log").open("rb") as log:
+            fcntl.flock(log, fcntl.LOCK_EX)  # no handler is between its check and its write
+            self._paused.stop()
+            os.waitid(os.P_PID, self._paused.popen.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         self._go_on_s = time.monotonic() + self._options.pause_s
         self._note("paused a consumer")
 

@@ -5,6 +5,7 @@ Each writes JSON objects to its output, and reads commands from its input, a lin
 
 import argparse
 import contextlib
+import fcntl
 import json
 import os
 import signal
@@ -103,9 +104,13 @@ async def consume(arguments: argparse.Namespace) -> None:
 
     async def handle(message: PushedMessage) -> None:
         await trio.lowlevel.checkpoint()  # one that was paused for longer than its lease ends here
-        if message.expired:  # or was paused behind its checkpoint, while others of the same turn wrote
-            raise RetryMessage("its lease is over")
-        os.write(log, message.body + b" %d\n" % process)
+        fcntl.flock(log, fcntl.LOCK_SH)  # no lease covers a pause between the check and the write: the run makes none
+        try:
+            if message.expired:  # it was paused behind its checkpoint, while others of the same turn wrote
+                raise RetryMessage("its lease is over")
+            os.write(log, message.body + b" %d\n" % process)
+        finally:
+            fcntl.flock(log, fcntl.LOCK_UN)
 
     async with Node.open(_realm(arguments.secret), bootstrap=_known(arguments)) as node:
         queues = await _queues_at(node, arguments.address)
