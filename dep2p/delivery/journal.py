@@ -28,11 +28,11 @@ class _PendingCommit:
     """One commit, and the tasks that wait for it."""
 
     def __init__(self) -> None:
-        self.batch = DeliveryBatch()
+        self.batch: DeliveryBatch = DeliveryBatch()
         self.additions: list[Addition] = []
         """One entry for each row of ``batch.added``."""
         self.removed: list[Callable[[], None]] = []
-        self.done = Latch()
+        self.done: Latch = Latch()
         self.error: Exception | None = None
 
 

@@ -33,7 +33,7 @@ class SilverSplit:
         self._given = files
         self._opened: dict[str, pq.ParquetFile] = {}
         surveys = (survey_path(file) for file in files.values() if isinstance(file, str))
-        self.survey_file = next(filter(os.path.exists, surveys), None)
+        self.survey_file: str | None = next(filter(os.path.exists, surveys), None)
 
     @property
     def _files(self) -> dict[str, pq.ParquetFile]:

@@ -119,4 +119,4 @@ def test_every_public_name_has_a_complete_type(tmp_path: Path) -> None:
         for symbol in symbols
         if not symbol["isTypeKnown"] and not symbol["name"].startswith(unchecked)
     }
-    assert not incomplete
+    assert not incomplete, "\n".join(f"{name}: {why}" for name, why in incomplete.items() if why)

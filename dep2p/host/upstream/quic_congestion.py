@@ -30,6 +30,9 @@ COPY_RTT_MIN_S: Final = 0.01
 class LossTolerantControl(RenoCongestionControl):
     """NewReno that tells random losses from congestion by the round trip, and lends unused window to copies."""
 
+    congestion_window: int
+    ssthresh: int | None
+
     def __init__(self, *, max_datagram_size: int) -> None:
         super().__init__(max_datagram_size=max_datagram_size)
         self.large_losses: int = 0
