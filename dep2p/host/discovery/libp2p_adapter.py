@@ -163,9 +163,7 @@ class FacadeHost:
         return self._network
 
     def get_addrs(self) -> list[Multiaddr]:
-        return [Multiaddr(text) for text in addrs_for_others(self._host.listen_addrs())]
-
-    def get_transport_addrs(self) -> list[Multiaddr]:
+        """Return the addresses for records, without ``/p2p/<peer>``: a record names its peer beside them."""
         return [Multiaddr(text.rsplit("/p2p/", 1)[0]) for text in addrs_for_others(self._host.listen_addrs())]
 
     def get_connected_peers(self) -> list[ID]:

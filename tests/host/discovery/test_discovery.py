@@ -62,6 +62,24 @@ async def test_dht_names_the_others_of_a_namespace(open_host: Any, event_log: An
             await second.dial(first.peer_id)
 
 
+async def test_records_hold_addresses_without_the_peer_id(open_host: Any) -> None:
+    """go-libp2p hands the addresses of a record to its user as they come."""
+    async with open_host(discovery=[RendezvousServer(), asked := DhtDiscovery("y")]) as point:
+        announcing, listing = RendezvousDiscovery(point.listen_addrs()), RendezvousDiscovery(point.listen_addrs())
+        async with (
+            open_host(discovery=[announcing, DhtDiscovery("x")]) as node,
+            open_host(discovery=[listing]) as other,
+        ):
+            for each in (node, other):
+                await each.dial(point.peer_id, point.listen_addrs())
+            await announcing.advertise("x")
+            expected = [addr.removesuffix(f"/p2p/{node.peer_id}") for addr in node.listen_addrs()]
+            assert await listing.find("x") == {node.peer_id: expected}
+            while not (found := await asked.find("x")):  # noqa: ASYNC110 - no event tells of a stored record
+                await trio.sleep(0.05)
+            assert found == {node.peer_id: expected}
+
+
 async def test_mdns_names_hosts_of_the_local_network(open_host: Any, event_log: Any) -> None:
     try:
         async with open_host(discovery=[MdnsDiscovery()]) as first, open_host(discovery=[MdnsDiscovery()]) as second:
