@@ -350,7 +350,7 @@ class YamuxConnection(IMuxedConn):
         more, self._held_bytes = size - self._held_bytes, size
         if more < 0:
             account.release(-more)
-        elif more and not account.reserve(more):
+        elif more and not account.is_closed and not account.reserve(more):  # a closed account: the host says goodbye
             self.fail("no memory is left for what the peer sends")
 
     async def _write_all(self) -> None:
