@@ -1,5 +1,6 @@
 """Honest members that ask the node under attack: a process driven by JSON lines as :mod:`bench.messaging.worker` is."""
 
+import gc
 import json
 import os
 import time
@@ -72,6 +73,7 @@ class BystanderCommands:
 
         A latency counts from the time at which the request was due. A failed request counts as ``give_up_s``.
         """
+        gc.freeze()  # a walk through this process's modules takes 80 ms, which would count as the node's latency
         node, peer = self._nodes[0], self._peer
         latencies_s: list[float] = []
         failed = 0
