@@ -3,6 +3,7 @@
 import logging
 from collections import deque
 from collections.abc import AsyncIterator
+from functools import cache
 from types import TracebackType
 from typing import Final, Self
 
@@ -36,6 +37,15 @@ _IN_ITEMS_MAX: Final = 1_024
 _IN_BYTES_MAX: Final = 1_048_576
 _ITEM_OVERHEAD_BYTES: Final = 64
 _OWN_WRITE_BYTES: Final = 16_384
+
+
+@cache
+def _keep_freed_items() -> None:
+    """Let glibc use the memory of freed items again, in place of new pages for each.
+
+    It keeps up to twice the largest block that the process has freed (mallopt(3), M_MMAP_THRESHOLD). So free one.
+    """
+    bytes(2 * _IN_BYTES_MAX)
 
 
 class MessageStream:
@@ -224,6 +234,7 @@ class MessageStream:
 
     def start(self) -> None:
         """Begin to receive."""
+        _keep_freed_items()
         self._stream.set_receiver(self._on_data, self._on_end)
 
     def _on_data(self, data: bytes | memoryview) -> None:
