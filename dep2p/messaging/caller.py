@@ -351,4 +351,7 @@ class Caller:
 
 
 def _timeout_ms(timeout_s: float) -> int:
-    return int(min(max(1.0, timeout_s * 1000), TIMEOUT_MS_MAX))
+    timeout_ms = timeout_s * 1000
+    if timeout_ms < 1:
+        return 1
+    return int(timeout_ms) if timeout_ms < TIMEOUT_MS_MAX else TIMEOUT_MS_MAX

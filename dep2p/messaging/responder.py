@@ -20,7 +20,7 @@ from dep2p.protocols.fairness.turns import UNITS_PER_TURN
 from dep2p.protocols.messaging.admission import PeerLoad, Refusal
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.messaging.notify import NotifyInbox, notifies_in
-from dep2p.protocols.messaging.request import Abandon, Begin, Job, Responder, ResponderEffect, SendAnswer
+from dep2p.protocols.messaging.request import Abandon, Begin, Job, Responder, ResponderEffect
 from dep2p.protocols.wire.compression import Compression
 from dep2p.protocols.wire.frame import HEADER_BYTES, Frame, FrameType, encode_error, encode_header
 from dep2p.protocols.wire.headers import HeaderMap, app_headers
@@ -128,14 +128,12 @@ class InboundLink(Link):
 
     def _perform(self, effects: list[ResponderEffect]) -> None:
         for effect in effects:
-            match effect:
-                case Begin(job):
-                    self._begin(job)
-                case SendAnswer(frame):
-                    if self.error is None:
-                        self.out.put((frame,), len(frame))
-                case Abandon(job):
-                    self._abandon(job)
+            if isinstance(effect, Begin):  # a class pattern of `match` takes ten times as long
+                self._begin(effect.job)
+            elif isinstance(effect, Abandon):
+                self._abandon(effect.job)
+            elif self.error is None:
+                self.out.put((effect.frame,), len(effect.frame))
 
     def _begin(self, job: Job) -> None:
         self.counters["requests_received"] += 1

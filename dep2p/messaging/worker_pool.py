@@ -7,8 +7,6 @@ from typing import Final, Protocol
 import trio
 from outcome import Value
 
-from dep2p.concurrency.wait_queue import suspend
-
 logger: logging.Logger = logging.getLogger("dep2p.io")
 
 _IDLE_MAX: Final = 128
@@ -19,6 +17,8 @@ class Work(Protocol):
 
     scope: trio.CancelScope | None
     """Set while it runs: cancel it to stop the work. The scope outlives the work, so never keep it."""
+    is_cancelled: bool
+    """The owner of the work sets this when it cancels the scope."""
 
     async def run(self) -> None:
         """Do the work. It must handle its own exceptions; only cancellation leaves it."""
@@ -49,40 +49,35 @@ class Workers:
             self.spawned += 1
             self._context.run(self._nursery.start_soon, self._serve, work)
 
-    async def _serve(self, work: Work) -> None:
-        box = [work]  # emptied when the work begins: an idle worker keeps no request in memory
-        del work
-        while box:
+    async def _serve(self, first: Work) -> None:
+        box = [first]  # emptied when the work begins: an idle worker keeps no request in memory
+        del first
+        while box or len(self._idle) < _IDLE_MAX:
             try:
-                await self._serve_in_one_scope(box)
+                with trio.CancelScope() as scope:
+                    await self._run_works(scope, box)
             except Exception:  # a handler's own nursery failed while it was cancelled
                 logger.exception("a cancelled handler failed")
-                await self._next(box)
 
-    async def _serve_in_one_scope(self, box: list[Work]) -> None:
-        """Run works until one is cancelled or the worker is not needed any more. One scope serves many works."""
-        with trio.CancelScope() as scope:
-            while box:
-                await self._run(box.pop(), scope)
-                if scope.cancel_called:
-                    break
-                await self._next(box)
-                if not box:
-                    return
-        await self._next(box)
+    async def _run_works(self, scope: trio.CancelScope, box: list[Work]) -> None:
+        """Run works until one is cancelled or enough workers are idle. One scope serves many works."""
+        idle, task = self._idle, trio.lowlevel.current_task()
 
-    async def _run(self, work: Work, scope: trio.CancelScope) -> None:
-        work.scope = scope
-        try:
-            await work.run()
-        finally:
-            work.scope = None
+        def leave(_raise_cancel: object) -> trio.lowlevel.Abort:
+            idle.remove(task)
+            return trio.lowlevel.Abort.SUCCEEDED
 
-    async def _next(self, box: list[Work]) -> None:
-        """Wait for work and put it into ``box``; nothing when there are idle workers enough."""
-        if len(self._idle) >= _IDLE_MAX:
-            return
-        task = trio.lowlevel.current_task()
-        self._idle.append(task)
-        work: Work = await suspend(lambda: self._idle.remove(task))
-        box.append(work)
+        while box or len(idle) < _IDLE_MAX:
+            if box:
+                work = box.pop()
+            else:
+                idle.append(task)
+                work = await trio.lowlevel.wait_task_rescheduled(leave)
+            work.scope = scope
+            try:
+                await work.run()
+            finally:
+                work.scope = None
+            if work.is_cancelled:
+                return
+            del work

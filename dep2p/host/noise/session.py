@@ -232,7 +232,15 @@ class NoiseSession(ISecureConn):
                 await turn()
             view = memoryview(data)
         else:
-            size = await self._read_some(self._scratch.received[:bytes_max], turn)
+            try:
+                await trio.lowlevel.wait_readable(self._fd())
+                if turn is not None:
+                    await turn()
+                size = os.readv(self._fd(), [self._scratch.received[:bytes_max]])
+            except BlockingIOError:
+                return True  # woken for nothing: the caller comes again, as after a part of a message
+            except (OSError, trio.ClosedResourceError) as error:
+                raise ConnectionClosedError(f"receiving failed: {error}", transport="tcp") from error
             view = self._scratch.received[:size]
         if not view:
             return False
@@ -274,19 +282,6 @@ class NoiseSession(ISecureConn):
             raise ConnectionClosedError(f"sending failed: {error}", transport="tcp") from error
         self._written_bytes += sent
         return sent
-
-    async def _read_some(self, into: memoryview, turn: Turn | None) -> int:
-        while True:
-            fd = self._fd()
-            try:
-                await trio.lowlevel.wait_readable(fd)
-                if turn is not None:
-                    await turn()
-                return os.readv(self._fd(), [into])
-            except BlockingIOError:
-                continue
-            except (OSError, trio.ClosedResourceError) as error:
-                raise ConnectionClosedError(f"receiving failed: {error}", transport="tcp") from error
 
     async def _wait_writable(self) -> None:
         try:

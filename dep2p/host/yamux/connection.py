@@ -315,8 +315,9 @@ class YamuxConnection(IMuxedConn):
                     break
                 if core.error is not None:
                     return
-                self._weight = 1 + (core.frames_in - seen) // TURN_FRAMES
-                self._hold()
+                if self._held_bytes or not core.resources.is_proven:
+                    self._weight = 1 + (core.frames_in - seen) // TURN_FRAMES
+                    self._hold()
         finally:
             self._read_ended.set()
         self.fail("the peer closed the connection")
