@@ -424,7 +424,10 @@ class _QuicMuxer(UpstreamMuxer):
         drop_held(aioquic_of(self._quic))  # which lives on for a while, to answer late packets
 
     def counters(self) -> dict[str, int]:
-        return stream_bytes(self._quic) | {"datagrams_copied": self._sender.datagrams_copied}
+        return stream_bytes(self._quic) | {
+            "datagrams_copied": self._sender.datagrams_copied,
+            "datagrams_too_large": self._sender.datagrams_too_large,
+        }
 
     def _peer_closed(self) -> None:
         if self._connection is not None:

@@ -78,20 +78,6 @@ def widen(sock: trio.socket.SocketType) -> None:
             sock.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BYTES)
 
 
-def _send_each(sock: socket.socket, batch: list[bytes], addr: NetworkAddress) -> bool:
-    """Send datagrams and take them out of ``batch``. Return False when one was lost as too large to send."""
-    all_fit = True
-    while batch:
-        try:
-            sock.sendto(batch[0], addr)
-        except OSError as error:
-            if error.errno != errno.EMSGSIZE:
-                raise
-            all_fit = False
-        del batch[0]
-    return all_fit
-
-
 class OneSender:
     """Sends for all tasks of a connection. A turn of sending never waits, so none can overtake another."""
 
@@ -100,6 +86,7 @@ class OneSender:
 
     def __init__(self, connection: QUICConnection) -> None:
         self.datagrams_copied: int = 0
+        self.datagrams_too_large: int = 0
         self._connection = connection
         self._quic: QuicConnection = connection._quic
         self._control = tolerate_loss(self._quic)
@@ -188,16 +175,29 @@ class OneSender:
         while self._unsent:
             batch, addr = self._unsent[0]
             if len(batch) == 1 or not OneSender.segments:
-                _send_each(sock, batch, addr)
+                self._send_each(sock, batch, addr)
             else:
                 try:
                     sock.sendmsg(batch, [(socket.IPPROTO_UDP, _UDP_SEGMENT, struct.pack("=H", len(batch[0])))], 0, addr)
                 except OSError as error:
                     if error.errno not in _NO_SEGMENTS:
                         raise
-                    if _send_each(sock, batch, addr):  # else their size was the cause
+                    if self._send_each(sock, batch, addr):  # else their size was the cause
                         OneSender.segments = False
             self._unsent.popleft()
+
+    def _send_each(self, sock: socket.socket, batch: list[bytes], addr: NetworkAddress) -> bool:
+        """Send datagrams and take them out of ``batch``. Return False when one was lost as too large to send."""
+        before = self.datagrams_too_large
+        while batch:
+            try:
+                sock.sendto(batch[0], addr)
+            except OSError as error:
+                if error.errno != errno.EMSGSIZE:
+                    raise
+                self.datagrams_too_large += 1
+            del batch[0]
+        return self.datagrams_too_large == before
 
     # Timers
 

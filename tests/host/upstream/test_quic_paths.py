@@ -8,6 +8,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from random import Random
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -185,6 +186,7 @@ async def test_datagrams_take_the_size_that_passes_also_when_it_shrinks(
     for _ in range(40):
         assert path.send(5_000) < 2
     assert max(path.sizes[-20:]) == found_bytes and OneSender.segments
+    assert bool(path.sender.datagrams_too_large) == (at == "interface" and mtu_bytes < max(PROBES_BYTES))
     if not before_bytes:
         assert sum(size > found_bytes for size in path.sizes) <= len(PROBES_BYTES)
         assert path.sender._control.ssthresh is None, "a lost probe is no congestion"
@@ -218,3 +220,17 @@ def test_a_load_is_heavy_until_a_whole_period_was_light() -> None:
             load.add((period + 0.5) * LIGHT_PERIOD_S)
         found.append(load.is_light)
     assert found == [True, False, False, True, False, True]
+
+
+@pytest.mark.real
+async def test_hosts_send_an_urgent_write_in_its_step_and_measure_their_load(
+    two_hosts: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Load, "add", added := Mock())
+    async with two_hosts(listen=["/ip4/127.0.0.1/udp/0/quic-v1"]) as (one, other):
+        connection = await one.dial(other.peer_id, other.listen_addrs())
+        stream = await connection.open_stream("/echo/1")
+        stream.write_nowait(b"x", urgent=True)
+        assert stream.unsent_bytes == 0
+        assert await stream.read() == b"x"
+    assert added.called
