@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dep2p.cli.framework.errors import EXIT_MEANINGS
 from dep2p.cli.framework.manual import sections, walk
-from dep2p.cli.main import root_command
+from dep2p.cli.tree import root_command
 
 _HEADER = """# Command line reference
 

@@ -5,7 +5,6 @@ sequences that drive a terminal, line ends that forge log lines, path separators
 `tests/test_outside_text.py` finds uses that go around this module.
 """
 
-import hashlib
 import re
 from collections.abc import Mapping
 from typing import Final
@@ -58,6 +57,8 @@ def file_name(text: str) -> str:
     """
     if _PLAIN_FILE_NAME.fullmatch(text):
         return text
+    import hashlib  # it loads OpenSSL, which most commands do not need
+
     return "x-" + hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:32]
 
 

@@ -54,10 +54,15 @@ class PublicKey(Struct, frozen=True):
 
     @property
     def peer_id_bytes(self) -> bytes:
-        """The multihash that is the peer id of this key: the key itself when it is short, else its SHA-256."""
-        if len(self.encoded) <= _INLINE_KEY_BYTES_MAX:
-            return bytes((0, len(self.encoded))) + self.encoded
-        return b"\x12\x20" + hashlib.sha256(self.encoded).digest()
+        """The peer id of this key."""
+        return key_multihash(self.encoded)
+
+
+def key_multihash(encoded: bytes) -> bytes:
+    """The multihash that is the peer id of an encoded key: the key itself when it is short, else its SHA-256."""
+    if len(encoded) <= _INLINE_KEY_BYTES_MAX:
+        return bytes((0, len(encoded))) + encoded
+    return b"\x12\x20" + hashlib.sha256(encoded).digest()
 
 
 def parse_public_key(encoded: bytes) -> PublicKey:

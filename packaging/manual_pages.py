@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dep2p import __version__
 from dep2p.cli.framework.manual import sections, walk
-from dep2p.cli.main import root_command
+from dep2p.cli.tree import root_command
 
 
 def escaped(text: str) -> str:

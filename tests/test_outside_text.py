@@ -91,7 +91,7 @@ _MAY_WRITE = {
     "cli/reference.py": "the manual",
     "cli/commands/reply.py": "the name of the user's own function",
     "cli/commands/simulate.py": "its own line of figures",
-    "cli/main.py": "the version, and errors before a command is known",
+    "cli/tree.py": "the version, and errors before a command is known",
 }
 _NAMES_FROM_OUTSIDE = {"name", "topic", "key", "reason", "text", "agent", "queue", "channel", "label", "tag", "title"}
 _MAY_LOG = {

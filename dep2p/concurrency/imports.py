@@ -4,12 +4,16 @@ import atexit
 import gc
 import importlib
 import sys
-from collections.abc import Generator
+from collections import Counter
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from types import ModuleType
 from typing import Final
 
 _YOUNG_OBJECTS: Final = 100_000
 """New objects after which the garbage collector runs. With Python's 700 it takes a sixth of the time of imports."""
+_loading: Final = Counter[str]()
+"""The tasks that wait for each module."""
 
 
 def raise_gc_threshold() -> None:
@@ -29,6 +33,36 @@ def lasting_objects() -> Generator[None, None, None]:
         gc.enable()
 
 
+class _DeferredModule(ModuleType):
+    """Stands for a module in those that import it, and loads it for the first name that they use."""
+
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("__"):  # the import system asks for such
+            raise AttributeError(name)
+        self.withdraw()
+        return vars(self).setdefault(name, getattr(importlib.import_module(self.__name__), name))
+
+    def withdraw(self) -> None:
+        """Let later imports find the real module."""
+        if sys.modules.get(self.__name__) is self:
+            del sys.modules[self.__name__]
+
+
+@contextmanager
+def deferred_modules(*modules: str) -> Generator[Sequence[ModuleType], None, None]:
+    """Give the imports of the block placeholders for these modules, unless they are loaded; yield the placeholders.
+
+    It is for libraries that import much at their top. `importlib.util.LazyLoader` would stay in `sys.modules`.
+    """
+    placeholders = [_DeferredModule(module) for module in modules if module not in sys.modules]
+    sys.modules.update({each.__name__: each for each in placeholders})
+    try:
+        yield placeholders
+    finally:
+        for each in placeholders:
+            each.withdraw()
+
+
 async def import_in_thread(module: str) -> None:
     """Load a large module while other tasks go on; an ``import`` statement then finds it at once.
 
@@ -36,5 +70,9 @@ async def import_in_thread(module: str) -> None:
     """
     import trio  # commands that use the function above need none
 
-    if module not in sys.modules:
-        await trio.to_thread.run_sync(importlib.import_module, module)
+    if module not in sys.modules or _loading[module]:  # a module is in sys.modules from its first line on
+        _loading[module] += 1
+        try:
+            await trio.to_thread.run_sync(importlib.import_module, module)
+        finally:
+            _loading[module] -= 1

@@ -5,7 +5,6 @@ import fcntl
 import os
 import re
 import stat
-import tempfile
 from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import Final
@@ -221,6 +220,8 @@ class ContextsFile:
                 fcntl.flock(directory, fcntl.LOCK_EX)
                 stored = self._load()
                 yield stored
+                import tempfile  # most commands only read
+
                 descriptor, temporary = tempfile.mkstemp(prefix=".contexts.", suffix=".tmp", dir=self.path.parent)
                 with os.fdopen(descriptor, "wb") as file:  # mkstemp makes it with mode 0600
                     file.write(msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n")

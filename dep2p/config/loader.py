@@ -5,7 +5,6 @@ them are the documentation that `dep2p config example` and docs/reference/config
 process's environment: it comes in as a mapping.
 """
 
-import hashlib
 import re
 import tomllib
 from collections.abc import Mapping
@@ -251,6 +250,8 @@ def control_socket_path(data_dir: Path, runtime_dir: Path | None = None) -> Path
     path = directory / "control.sock"
     if len(bytes(path)) <= SOCKET_PATH_BYTES_MAX:
         return path
+    import hashlib  # it loads OpenSSL, which most commands do not need
+
     digest = hashlib.sha256(bytes(directory)).hexdigest()[:24]
     if runtime_dir is not None:
         short = runtime_dir / "dep2p" / f"{digest}.sock"

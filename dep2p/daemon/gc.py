@@ -16,6 +16,7 @@ SURVIVORS_STEPS: Final = 1_200
 """Steps after which their survivors are looked through once more: a minute."""
 _TRIM_STEPS: Final = 200
 """Steps after which free memory goes back to the system: ten seconds."""
+_LIBC: Final = ctypes.CDLL(None)
 
 
 def tune_gc() -> None:
@@ -29,6 +30,13 @@ def tune_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS, _YOUNG_ROUNDS, _ALL_ROUNDS)
+    _trim()
+
+
+def _trim() -> None:
+    """Return free memory to the system, where the C library can."""
+    if (trim := getattr(_LIBC, "malloc_trim", None)) is not None:
+        trim(0)
 
 
 async def collect_in_steps() -> None:
@@ -40,11 +48,10 @@ async def collect_in_steps() -> None:
 
     It also returns free memory: glibc keeps all below its highest block in use, 100 MB after a burst of messages.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     step = 0
     while True:
         await trio.sleep(STEP_S)
         step += 1
         gc.collect(0 if step % SURVIVORS_STEPS else 1)
-        if trim is not None and not step % _TRIM_STEPS:
-            trim(0)
+        if not step % _TRIM_STEPS:
+            _trim()

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from dep2p.control_api.network import NetworkReport, NetworkSummary
 from dep2p.control_api.replies import (
@@ -28,14 +28,16 @@ from dep2p.protocols.fairness.ledger import MemberUsage
 from dep2p.protocols.realm.statement import ServiceOffer
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.pubsub.topic import SharedTopic
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.realm.credentials import Realm
 from dep2p.realm.interface import MemberEvent
 from dep2p.realm.ledger.governance import Governance
 from dep2p.rights.block_list import BlockList
 from dep2p.rights.roster import NodeRoster
 from dep2p.types import Headers, PeerId, RealmId
+
+if TYPE_CHECKING:
+    from dep2p.queues.api.queues import Queues
+    from dep2p.queues.broker.ownership import StoreOwnership
 
 
 class MemberInfo(Protocol):
@@ -215,11 +217,18 @@ class QueuesInterface(Protocol):
     """The durable queues that a node can reach."""
 
     @property
-    def ownership(self) -> StoreOwnership: ...
+    def ownership(self) -> "StoreOwnership": ...
 
-    def of(self) -> Queues: ...
-    def select(self, realm: str | None, /, *peers: PeerId) -> Queues: ...
+    def of(self) -> "Queues": ...
+    def select(self, realm: str | None, /, *peers: PeerId) -> "Queues": ...
     def distributed_values(self, realm: str, /) -> dict[str, int]: ...
+
+
+class QueueStoreInterface(Protocol):
+    """The state of the store of queues. Its calls load no queues."""
+
+    def status(self) -> dict[str, object]: ...
+    def problem(self) -> str: ...
 
 
 class HostInterface(Protocol):
@@ -241,6 +250,8 @@ class NodeInterface(Protocol):
     def unreached_bootstrap(self) -> tuple[str, ...]: ...
     @property
     def queues(self) -> QueuesInterface: ...
+    @property
+    def queue_store(self) -> QueueStoreInterface: ...
 
     @property
     def sessions(self) -> Sessions: ...

@@ -5,9 +5,9 @@ from collections.abc import Mapping
 
 import msgspec
 from msgspec import Struct
-from starlette.responses import Response
 
 from dep2p.control_api.errors import code_of
+from dep2p.daemon.asgi import HttpResponse
 from dep2p.error_codes import ERRORS
 from dep2p.errors import Dep2pError, NotOwnerError, RateLimitedError
 
@@ -50,7 +50,7 @@ def problem_of(error: BaseException) -> dict[str, object]:
     }
 
 
-def problem_response(error: BaseException, **extra: object) -> Response:
+def problem_response(error: BaseException, **extra: object) -> HttpResponse:
     """Return the whole answer for an error, with further fields."""
     problem = problem_of(error) | extra
     status = int(str(problem["status"]))
@@ -59,9 +59,9 @@ def problem_response(error: BaseException, **extra: object) -> Response:
         headers["www-authenticate"] = "Bearer"
     if "allow" in problem:
         headers["allow"] = str(problem["allow"])
-    return Response(msgspec.json.encode(problem), status, headers, "application/problem+json")
+    return HttpResponse(msgspec.json.encode(problem), "application/problem+json", status, headers)
 
 
-def json_response(value: Struct | Mapping[str, object], status: int = 200) -> Response:
+def json_response(value: Struct | Mapping[str, object], status: int = 200) -> HttpResponse:
     """Return an answer in JSON."""
-    return Response(msgspec.json.encode(value), status, None, "application/json")
+    return HttpResponse(msgspec.json.encode(value), "application/json", status)

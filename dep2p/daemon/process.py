@@ -176,7 +176,7 @@ class _Daemon:
             raise Problem("D1003", str(error)) from error
 
     async def _serve(self, control: Control, started_s: float) -> None:
-        from dep2p.daemon.api.app import ControlApp, build_app
+        from dep2p.daemon.api.app import ControlApp
         from dep2p.daemon.http.listeners import load_token, open_tcp, open_unix
 
         config, server, remote_server = self._config, HttpServer(control.bounds), HttpServer(control.bounds)
@@ -184,26 +184,25 @@ class _Daemon:
         servers = (server, remote_server, browser_server)
         control.connections = lambda: sum(each.connection_count for each in servers)
         control.refused = lambda: sum(each.refused for each in servers)
-        app = build_app(control)
         if config.nsq != NsqConfig():
             from dep2p.daemon.nsq.server import nsq_server
 
             control.nsq = nsq_server(config.nsq, control.node, control.tokens, config.data_dir)
         nsq = control.nsq
         control_apps: list[tuple[ControlApp, trio.SocketListener]] = [
-            (ControlApp(app, control), open_unix(config.socket_path))
+            (ControlApp(control), open_unix(config.socket_path))
         ]
         if config.control.tcp:
-            control_apps.append((ControlApp(app, control, load_token(config.token_file)), open_tcp(config.control.tcp)))
+            control_apps.append((ControlApp(control, load_token(config.token_file)), open_tcp(config.control.tcp)))
         remote = await trio.to_thread.run_sync(_open_remote, config, control, remote_server)
         async with trio.open_nursery() as nursery:
             if config.dashboard.enabled:
                 control.dashboard = DashboardServer(
-                    config, control.node.peer_id, ControlApp(app, control), browser_server, nursery, control.counts
+                    config, control.node.peer_id, ControlApp(control), browser_server, nursery, control.counts
                 )
                 await control.dashboard.start()
             if remote is not None:
-                nursery.start_soon(remote[0].serve, ControlApp(app, control), remote[1])
+                nursery.start_soon(remote[0].serve, ControlApp(control), remote[1])
             for control_app, listener in control_apps:
                 nursery.start_soon(server.serve, control_app, [listener])
             if nsq is not None:

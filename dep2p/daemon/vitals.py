@@ -34,7 +34,7 @@ def serve_vitals(node: NodeInterface, data_dir: Path) -> Callable[[], None]:
                 free_bytes=await free_bytes(data_dir),
                 descriptors=await _in_thread(lambda: len(os.listdir("/proc/self/fd"))),
                 descriptors_max=None if most == resource.RLIM_INFINITY else most,
-                store_works=not store_problem(node),
+                store_works=not node.queue_store.problem(),
                 epoch=ledger.epoch,
                 ledger=ledger.digest,
                 lacks=tuple(peer for peer in asked if peer != node.peer_id and membership.member(PeerId(peer)) is None),
@@ -57,13 +57,6 @@ def serve_seen(node: NodeInterface) -> Callable[[], None]:
         return messaging.on_request(SEEN_NAME, answer, concurrency=4, rate_per_s=_SEEN_PER_S, service=None)
 
     return node.handle(None, register)
-
-
-def store_problem(node: NodeInterface) -> str:
-    """Return why the store of the queues fails; empty while it works."""
-    ownership = node.queues.ownership
-    engine = ownership.engine_if_here
-    return str((engine and engine.statistics()["problem"]) or ownership.status().get("problem") or "")
 
 
 async def free_bytes(path: Path) -> int | None:

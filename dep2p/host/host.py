@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import trio
 from libp2p.crypto.ed25519 import create_new_key_pair
@@ -38,7 +38,6 @@ from dep2p.host.connections.upgrade import new_upgrader
 from dep2p.host.counters import Counters
 from dep2p.host.discovery.bootstrap import BootstrapDiscovery
 from dep2p.host.discovery.interface import Discovery, run_source
-from dep2p.host.discovery.libp2p_adapter import FacadeHost
 from dep2p.host.discovery.named_peers import NamedPeers
 from dep2p.host.hole_punching.dials import DirectDials
 from dep2p.host.hole_punching.service import HolePunching
@@ -80,6 +79,9 @@ from dep2p.protocols.relay.bounds import CircuitBounds, ReservationBounds, unpro
 from dep2p.protocols.relay.duties import RelayMode, relay_duties
 from dep2p.protocols.timing.reconnect import ReconnectPolicy
 from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.host.discovery.libp2p_adapter import FacadeHost
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -619,9 +621,11 @@ class LibP2PHost:
         """The software that the peer named in identify; "" before that."""
         return self._peer_store.agent(peer)
 
-    def facade(self) -> FacadeHost:
+    def facade(self) -> "FacadeHost":
         """This host as py-libp2p's protocols want it."""
         if self._facade is None:
+            from dep2p.host.discovery.libp2p_adapter import FacadeHost
+
             self._facade = FacadeHost(self, self._key_pair)
         return self._facade
 

@@ -7,32 +7,42 @@ An app that imports libp2p itself, before or after, gets all of it. Why so: docs
 
 import importlib
 import logging
+import socket
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Final
 
-_DEFERRED: Final = {
+from multiaddr.codecs import CODEC_CACHE, CodecBase
+
+from dep2p.concurrency.imports import deferred_modules
+
+_DEFERRED: Final[dict[str, tuple[str, ...]]] = {
     "libp2p.transport.quic.stream": ("QUICStream",),
     "libp2p.crypto.rsa": ("RSAPublicKey", "RSAPrivateKey"),
     "libp2p.crypto.secp256k1": ("Secp256k1PublicKey", "Secp256k1PrivateKey"),
+    "anyio": (),
+    "anyio.streams.memory": ("MemoryObjectSendStream",),
+    "cid": (),
+    "multibase": (),
+    "multihash": (),
+    "google.protobuf.internal.python_message": (),
 }
-"""Classes, by module, that load aioquic, PyCryptodome and coincurve."""
-_USERS_OF_DEFERRED: Final = (
-    "libp2p.crypto.serialization",
-    "libp2p.custom_types",
-    "libp2p.peer.envelope",
-    "libp2p.records.pubkey",
+"""Modules that py-libp2p imports and members do not need. With each the classes that its importers take from it, to
+name them as a type or to call their ``from_bytes``, nothing else."""
+_HOST_MODULES: Final = (
+    "libp2p.abc",
+    # multiaddr would import these at the first address with such a part, which may come when no descriptor is free.
+    "multiaddr.codecs.cid",
+    "multiaddr.codecs.domain",
+    "multiaddr.codecs.uint16be",
 )
-"""Modules that name those classes in a type alias or call their ``from_bytes``, nothing else."""
 _HOMES: Final = {
     "libp2p.utils.decode_uvarint_from_stream": "libp2p.utils.varint",
     "libp2p.utils.encode_varint_prefixed": "libp2p.utils.varint",
 }
 """Names that Noise takes from a package whose ``__init__`` loads psutil, and the modules that define them."""
-_ADDRESS_CODECS: Final = ("cid", "domain", "ip4", "ip6", "uint16be")
-"""multiaddr imports these at the first address with such a part, which may come when no descriptor is free."""
 
 
 class _LazyPackageLoader(SourceFileLoader):
@@ -79,24 +89,43 @@ def _deferred_class(module: str, name: str) -> type:
     return type(name, (), {"from_bytes": staticmethod(from_bytes)})
 
 
+def import_lean(*modules: str) -> None:
+    """Import modules of py-libp2p without those of `_DEFERRED`."""
+    if all(module in sys.modules for module in modules):  # a second node: the first one may import in a thread now
+        return
+    with deferred_modules(*_DEFERRED) as placeholders:
+        for each in placeholders:
+            vars(each).update({name: _deferred_class(each.__name__, name) for name in _DEFERRED[each.__name__]})
+        for module in modules:
+            importlib.import_module(module)
+
+
+class IpCodec(CodecBase):  # type: ignore[misc]  # multiaddr has no types for mypy
+    """multiaddr's codec of IP addresses, by the calls of the system that its netaddr makes: that takes 1 MB."""
+
+    IS_PATH = False
+
+    def __init__(self, family: socket.AddressFamily) -> None:
+        self._family = family
+        self.SIZE = 32 if family == socket.AF_INET else 128
+
+    def to_bytes(self, proto: object, string: str) -> bytes:
+        return socket.inet_pton(self._family, string)
+
+    def to_string(self, proto: object, buf: bytes) -> str:
+        return socket.inet_ntop(self._family, buf)
+
+
 def import_libp2p() -> None:
     """Import libp2p lean, unless it is imported already."""
     if "libp2p" not in sys.modules:
         sys.meta_path.insert(0, _LazyPackageFinder())
-        for module, names in _DEFERRED.items():
-            placeholder = sys.modules[module] = ModuleType(module)
-            vars(placeholder).update({name: _deferred_class(module, name) for name in names})
-        try:
-            for module in _USERS_OF_DEFERRED:
-                importlib.import_module(module)
-        finally:
-            for module in _DEFERRED:
-                del sys.modules[module]
-        from libp2p.utils.logging import setup_logging
-
-        setup_logging()  # the one effect of upstream's own __init__
-    for codec in _ADDRESS_CODECS:
-        importlib.import_module(f"multiaddr.codecs.{codec}")
+        logger = logging.getLogger("libp2p")  # the one effect of upstream's own __init__
+        logger.setLevel(logging.WARNING)
+        logger.propagate = False
+    import_lean(*_HOST_MODULES)
+    CODEC_CACHE.setdefault("ip4", IpCodec(socket.AF_INET))
+    CODEC_CACHE.setdefault("ip6", IpCodec(socket.AF_INET6))
     _quiet()
 
 

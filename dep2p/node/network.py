@@ -7,7 +7,6 @@ from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
 from dep2p.control_api.network import NetworkReport, NetworkSummary
 from dep2p.host.interface import Host
 from dep2p.node.joined_realm import Joined
-from dep2p.node.network_check import NetworkCheck
 from dep2p.node.summaries import network_summary
 from dep2p.realm.credentials import RealmChoice
 
@@ -39,4 +38,6 @@ class NodeNetwork:
         fails is in the report. A large message is sent to each, so on a path that drops full packets the connection to
         that member may end, and is opened again. Raises NotInRealmError for a realm that this node is not in.
         """
+        from dep2p.node.network_check import NetworkCheck
+
         return await NetworkCheck(self.host, self.joined_realms(realm), timeout_s).run()

@@ -5,7 +5,7 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Literal, TypeVar, Unpack, overload
 
 import trio
 from trio.lowlevel import checkpoint_if_cancelled
@@ -52,7 +52,7 @@ from dep2p.node.members import NodeMembers
 from dep2p.node.network import NodeNetwork
 from dep2p.node.outbox import Outbox
 from dep2p.node.pubsub_networks import PubSubs
-from dep2p.node.queues_api import NodeQueues
+from dep2p.node.queue_store import NodeQueueStore
 from dep2p.node.services import NodeServices, OutboxKind, RealmParts, RealmServices
 from dep2p.node.sessions import Sessions
 from dep2p.node.summaries import (
@@ -84,6 +84,9 @@ from dep2p.rights.block_list import BlockList
 from dep2p.rights.roster import NodeRoster
 from dep2p.tracing.settings import TraceSettings
 from dep2p.types import Headers, PeerId, RealmId, parse_peer_id
+
+if TYPE_CHECKING:
+    from dep2p.node.queues_api import NodeQueues
 
 _logger = logging.getLogger("dep2p.node")
 
@@ -134,15 +137,15 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         it."""
         self.sessions: Sessions = Sessions(self, services.session_registry, limits)
         """Ordered sessions: pushes to a client in strict order across reconnects."""
-        self.queues: NodeQueues = NodeQueues(self, services)
-        """Durable queues. Its own calls reach the queues of this process; see :class:`NodeQueues` for others."""
+        self._queues: NodeQueues | None = None
+        self.queue_store: NodeQueueStore = services.queue_store
         self.blocks: BlockList = services.blocks
         """The peers that this node blocks."""
         self.roster: NodeRoster = services.roster
         self.roster.follow(lambda realm: [each.membership for each in self.joined_realms(realm)])
         self.outbox: Outbox = Outbox(self)
         """Reliable messages that wait, and those that were lost."""
-        self.tracer: Tracer = make_tracer(self, services.queue_ownership, limits)
+        self.tracer: Tracer = make_tracer(self, self.queue_store, limits)
         """Starts and stops the trace of this node."""
         self._draining = False
         self._drained = trio.Event()
@@ -248,6 +251,15 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
                     node._is_open = False
                     node._realms_changed()
                     nursery.cancel_scope.cancel()
+
+    @property
+    def queues(self) -> "NodeQueues":
+        """Durable queues. Its own calls reach the queues of this process; see :class:`NodeQueues` for others."""
+        if self._queues is None:
+            from dep2p.node.queues_api import NodeQueues
+
+            self._queues = NodeQueues(self, self._services)
+        return self._queues
 
     # Realms
 

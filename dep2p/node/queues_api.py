@@ -36,12 +36,12 @@ class NodeQueues(LocalQueues):
     """
 
     def __init__(self, node: HasRealms, services: NodeServices) -> None:
-        super().__init__(services.queue_ownership, services.queue_rights, "")
+        super().__init__(services.queue_store.ownership(), services.queue_store.rights, "")
         self._node = node
 
     def of(self, realm: RealmChoice = None) -> LocalQueues:
         """The queues that this node serves for a realm. Raises NotInRealmError."""
-        return self._node.services(realm).queues.own()
+        return self._node.services(realm).queues.service().own()
 
     def at(self, peer: str, *others: str, realm: RealmChoice = None) -> Queues:
         """The queues that a member of a realm keeps; for this node's own id its own. Raises NotInRealmError.
@@ -52,7 +52,7 @@ class NodeQueues(LocalQueues):
         peer = self._node.roster.resolve(peer, realm)
         if peer == self._node.peer_id or peer in self._ownership.nodes:
             return self.of(realm)
-        return self._node.services(realm).queues.at(peer, *self._node.roster.resolve_all(others, realm))
+        return self._node.services(realm).queues.service().at(peer, *self._node.roster.resolve_all(others, realm))
 
     def select(self, realm: RealmChoice, *peers: str) -> Queues:
         """The queues for a caller's choice: no argument, a realm, or peers as for `at` (in the only realm, when none is
@@ -68,7 +68,7 @@ class NodeQueues(LocalQueues):
 
     def distributed_values(self, realm: RealmChoice) -> dict[str, int]:
         """Return numbers on a realm's distributed queues: see `QueueService.distributed_values`."""
-        return self._node.services(realm).queues.distributed_values()
+        return self._node.services(realm).queues.service().distributed_values()
 
     @property
     def ownership(self) -> StoreOwnership:

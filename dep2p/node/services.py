@@ -16,12 +16,9 @@ from dep2p.identity import Identity
 from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
 from dep2p.messaging.service import Messaging
+from dep2p.node.queue_store import NodeQueueStore, QueueServiceOnDemand
 from dep2p.protocols.rights.sealing import SealedNames
 from dep2p.pubsub.service import PubSub
-from dep2p.queues.access import Rights
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.broker.ownership import LeasedStoreOwnership, StoreOwnership
-from dep2p.queues.service.service import QueueService
 from dep2p.queues.settings import QueueSettings
 from dep2p.realm.credentials import Realm
 from dep2p.realm.membership import Membership
@@ -33,7 +30,6 @@ from dep2p.services.service import MemberServices
 from dep2p.services.topic_groups import TopicGroups
 from dep2p.sessions.service import SessionHandlers, SessionService
 from dep2p.storage.delivery_store import MemoryDeliveryStore, SqliteDeliveryStore
-from dep2p.storage.queue_store import QueueStore
 from dep2p.tracing.clock_sync import Clocks
 
 OutboxKind = Literal["auto", "memory", "disk"]
@@ -74,7 +70,7 @@ class RealmServices(Struct, frozen=True):
 
     delivery: ReliableDelivery
     sessions: SessionService
-    queues: QueueService
+    queues: QueueServiceOnDemand
     clocks: Clocks
     services: MemberServices
     gathers: TopicGathers
@@ -129,23 +125,9 @@ class NodeServices:
         self.session_registry: SessionHandlers = SessionHandlers()
         self._outbox_on_disk = outbox != "memory" and data_dir is not None
         self._journal = Journal(MemoryDeliveryStore())
-        queues = queues or QueueSettings()
-        self.queue_rights: Rights = Rights(queues.access, queues.create)
-        self.queue_ownership: StoreOwnership = self._ownership(queues)
-        self.queue_ownership.fairness = self.fairness
-
-    def _ownership(self, queues: QueueSettings) -> StoreOwnership:
-        def make(store: QueueStore) -> QueueEngine:
-            engine = QueueEngine(store, defaults=queues.defaults, rights=self.queue_rights)
-            if queues.removed_members_messages == "drop":
-                engine.registry.dropped_authors = self.queue_rights.removed_authors
-            return engine
-
-        if queues.standby:
-            return LeasedStoreOwnership(
-                queues.shared_stores(self._host.peer_id), self._host.peer_id, make, queues.defaults
-            )
-        return StoreOwnership(make(queues.make_store(self._data_dir)))
+        self.queue_store: NodeQueueStore = NodeQueueStore(
+            queues or QueueSettings(), data_dir, host.peer_id, self.fairness
+        )
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start the parts that all realms share, before the first one is joined. Raises StoreError."""
@@ -154,20 +136,20 @@ class NodeServices:
             self._journal = Journal(await trio.to_thread.run_sync(SqliteDeliveryStore, path))
         await nursery.start(self.fairness.run)
         await nursery.start(self._journal.run)
-        await self.queue_ownership.open()
-        await nursery.start(self.queue_ownership.run)
+        await self.queue_store.open()
+        await nursery.start(self.queue_store.run)
 
     async def aclose(self) -> None:
         """Close files and threads, after the last realm was left. A cancelled caller does not stop this step."""
         await self._journal.aclose()
-        await self.queue_ownership.aclose()
+        await self.queue_store.aclose()
 
     def of_realm(self, parts: RealmParts) -> RealmServices:
         """Make the services of a realm that the node is joining."""
         realm_id = parts.realm.realm_id
 
         def follow_removals() -> None:
-            self.queue_rights.set_removed(realm_id, parts.membership.removed())
+            self.queue_store.rights.set_removed(realm_id, parts.membership.removed())
             self.roster.changed()
 
         parts.membership.rights.resolve = lambda peer: self.roster.resolve(peer, realm_id)
@@ -188,14 +170,8 @@ class NodeServices:
                 rng=self._rng,
                 fairness=self.fairness,
             ),
-            queues=QueueService(
-                self._host,
-                parts.membership,
-                realm_id,
-                self._limits,
-                self.queue_ownership,
-                self.queue_rights,
-                rng=self._rng,
+            queues=QueueServiceOnDemand(
+                self._host, parts.membership, realm_id, self._limits, self.queue_store, self._rng
             ),
             clocks=Clocks(self._host, parts.membership, realm_id, self._limits),
             services=MemberServices(parts.messaging, parts.membership, self._limits, self._host.peer_id, rng=self._rng),

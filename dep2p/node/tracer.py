@@ -18,10 +18,10 @@ from dep2p.errors import TraceError, TraceRunningError
 from dep2p.host.interface import Host
 from dep2p.limits import Limits
 from dep2p.messaging.service import Messaging
+from dep2p.node.queue_store import NodeQueueStore
 from dep2p.node.services import RealmServices
 from dep2p.protocols.timing.clock_sync import ClockExchange
 from dep2p.pubsub.service import PubSub
-from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.traces.schema import Depth
@@ -341,14 +341,14 @@ class Traced(Protocol):
     def all_services(self) -> Sequence[RealmServices]: ...
 
 
-def make_tracer(node: Traced, ownership: StoreOwnership, limits: Limits) -> Tracer:
+def make_tracer(node: Traced, queue_store: NodeQueueStore, limits: Limits) -> Tracer:
     """Make the tracer of a node, which need not be in any realm yet."""
     sources = TraceSources(
         pubsubs=node.all_pubsubs,
         apps=node.all_apps,
-        parts=lambda: [ownership, *(services.sessions for services in node.all_services())],
+        parts=lambda: [queue_store, *(services.sessions for services in node.all_services())],
         clocks=lambda: [services.clocks for services in node.all_services()],
-        depths=lambda: _depths(node, ownership),
+        depths=lambda: _depths(node, queue_store),
         connection_rtts=lambda: [
             (connection.peer, connection.rtt_s)
             for connection in node.host.connections()
@@ -358,13 +358,13 @@ def make_tracer(node: Traced, ownership: StoreOwnership, limits: Limits) -> Trac
     return Tracer(node.peer_id, limits.trace_items_max, sources)
 
 
-def _depths(node: Traced, ownership: StoreOwnership) -> Iterator[Depth]:
+def _depths(node: Traced, queue_store: NodeQueueStore) -> Iterator[Depth]:
     """Yield counts of messages that wait for acknowledgements, and of queues that are loaded."""
     for services in node.all_services():
         outbox = services.delivery.stats()
         if outbox.waiting_items:
             yield Depth(f"outbox:{services.delivery.realm_id}", outbox.waiting_items, outbox.waiting_bytes)
-    engine = ownership.engine_if_here
+    engine = queue_store.engine
     for queue in [] if engine is None else list(engine.registry.queues.values()):
         if queue.is_loaded and queue.items:
             yield Depth(f"queue:{queue.namespace}/{queue.name}", queue.items, queue.size_bytes)

@@ -95,3 +95,13 @@ class QueueStore(Protocol):
     def statistics(self) -> StoreStatistics:
         """Return counts since `open`, and the size on disk as last seen: from any thread, and without waiting."""
         ...
+
+
+def open_and_load(store: QueueStore) -> dict[str, bytes]:
+    """Open a store and return its definitions. Raises StoreError, and the store is closed then."""
+    store.open()
+    try:
+        return store.load()
+    except BaseException:
+        store.close()
+        raise

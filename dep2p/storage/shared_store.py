@@ -93,3 +93,8 @@ def boot_s() -> float:
 def held_until_s(renewed_s: float, lease_s: float) -> float:
     """Return until when, by `boot_s`, a lease that was asked for at ``renewed_s`` holds for its owner."""
     return renewed_s + lease_s * _MARGIN
+
+
+def unshared_status(store: QueueStore) -> dict[str, object]:
+    """Return the status of the ownership of a store that one node has alone."""
+    return {"shared": False, "role": "owner", "store": store.location}

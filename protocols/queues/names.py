@@ -26,6 +26,11 @@ def check_name(name: str, what: str = "queue") -> None:
         )
 
 
+def queue_protocol(realm_id: str) -> str:
+    """Return the id of the protocol in a realm."""
+    return f"/dep2p/app/{realm_id}/queue/1.0.0"
+
+
 def is_ephemeral(name: str) -> bool:
     """Whether a queue or channel of that name lives in memory only, and ends with its last consumer."""
     return name.endswith(EPHEMERAL)

@@ -19,7 +19,7 @@ import anyio.lowlevel
 import msgspec
 import pytest
 
-from dep2p.cli import main
+from dep2p.cli import tree
 from dep2p.cli.framework.command import Invocation
 from dep2p.client import ControlError, DaemonUnreachableError, IncomingRequest, Lagged, Notification, Request
 from dep2p.control_api.calls import base64_text
@@ -442,7 +442,7 @@ def cli(home: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Outcome]:
             stack.enter_context(contextlib.redirect_stderr(text_err))
             stack.callback(setattr, sys, "stdin", sys.stdin)
             sys.stdin = text_in
-            code = main.run(list(args))
+            code = tree.run(list(args))
             text_out.flush()
             text_err.flush()
         return Outcome(code, out.getvalue(), err.getvalue().decode())

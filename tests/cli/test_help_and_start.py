@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from dep2p.cli.framework.manual import manual_of, walk
-from dep2p.cli.main import root_command
 from dep2p.cli.reference import reference
+from dep2p.cli.tree import root_command
 
 ALL = [(path, found) for path, found in walk(root_command())]
 COMMANDS = [(path, found) for path, found in ALL if not hasattr(found, "commands")]
@@ -68,7 +68,7 @@ def run(*args: str, env: dict[str, str] | None = None) -> "subprocess.CompletedP
 
 def test_help_loads_nothing_heavy() -> None:
     code = (
-        "import sys; from dep2p.cli import main; code = main.run(['--help']); "
+        "import sys; from dep2p.cli import tree; code = tree.run(['--help']); "
         f"print(*[m for m in {HEAVY!r} if m in sys.modules], file=sys.stderr); sys.exit(code)"
     )
     done = run("-c", code)
@@ -77,9 +77,9 @@ def test_help_loads_nothing_heavy() -> None:
 
 def test_a_client_command_does_not_load_the_node(tmp_path: Path) -> None:
     code = (
-        "import sys; from dep2p.cli import main\n"
+        "import sys; from dep2p.cli import tree\n"
         f"for words in (['status'], ['realm', 'new', 'team'], ['doctor'], ['id', '--new'], ['realm', 'show']):\n"
-        f"    main.run(['--data-dir', {str(tmp_path / 'd')!r}, *words])\n"
+        f"    tree.run(['--data-dir', {str(tmp_path / 'd')!r}, *words])\n"
         "heavy = ('libp2p', 'starlette', 'pyspark', 'dep2p.node')\n"
         "print('LOADED', *[name for name in heavy if name in sys.modules])"
     )
@@ -91,7 +91,7 @@ def test_help_loads_little_more_than_typer_does() -> None:
     """Modules stand for the time of a start: seconds would say how busy the machine is."""
     count = "import sys; {}; print(len(sys.modules), file=sys.stderr)"
     with_typer = run("-c", count.format("import typer"))
-    with_help = run("-c", count.format("from dep2p.cli import main; main.run(['--help'])"))
+    with_help = run("-c", count.format("from dep2p.cli import tree; tree.run(['--help'])"))
     assert int(with_help.stderr) < 2 * int(with_typer.stderr)
 
 
@@ -171,10 +171,10 @@ def test_the_shell_gets_completions() -> None:
 
 
 def test_each_command_loads_by_its_name_alone() -> None:
-    from dep2p.cli import main
+    from dep2p.cli import tree
 
     names = set(root_command().commands)
     for name in names - {"help"}:
-        loaded = set(main._command_for(["--data-dir", "status", "-q", name]).commands)  # pyright: ignore[reportPrivateUsage]
+        loaded = set(tree._command_for(["--data-dir", "status", "-q", name]).commands)  # pyright: ignore[reportPrivateUsage]
         assert name in loaded
         assert loaded < names

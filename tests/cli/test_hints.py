@@ -7,7 +7,7 @@ import pytest
 import typer
 
 from dep2p.cli.framework.usage import nearest_option, widens
-from dep2p.cli.main import root_command
+from dep2p.cli.tree import root_command
 
 
 def commands(command: Any, path: str = "dep2p") -> Iterator[tuple[str, list[Any]]]:

@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from dep2p.cli.main import root_command
+from dep2p.cli.tree import root_command
 from tests.cli.conftest import FakeClient
 
 EXTRA: Final = {

@@ -113,8 +113,8 @@ def test_the_command_knows_every_attack() -> None:
 
 def test_it_loads_neither_libp2p_nor_trio() -> None:
     code = (
-        "import sys; from dep2p.cli import main\n"
-        f"code = main.run([*{SMALL!r}, '--json'])\n"
+        "import sys; from dep2p.cli import tree\n"
+        f"code = tree.run([*{SMALL!r}, '--json'])\n"
         "heavy = {'trio', 'libp2p', 'anyio', 'asyncio', 'httpx', 'pyspark', 'nacl', 'dep2p.node'} & set(sys.modules)\n"
         "assert not code and not heavy, heavy"
     )

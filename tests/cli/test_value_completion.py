@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dep2p.cli import main
+from dep2p.cli import tree
 from dep2p.cli.framework.completion import VARIABLE
 from tests.daemon.api.fake_node import ANN, BOB, ME
 from tests.daemon.api.harness import Served, serving
@@ -35,7 +35,7 @@ def complete(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
             patched.setenv("COMP_WORDS", line)
             patched.setenv("COMP_CWORD", str(len(words) - 1))
             with pytest.raises(SystemExit):
-                main.run([])
+                tree.run([])
         said = capsys.readouterr()
         assert not said.err, said.err
         return said.out.split()

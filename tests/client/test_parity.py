@@ -89,7 +89,6 @@ _ALIASES: Final = {
 _REALM_CHOICE: Final = "Union[Realm, RealmId, str, NoneType]"
 EXCEPTIONS: Final[dict[str, tuple[str, ...]]] = {
     "how a node or a connection to a daemon is made": ("Node.open", "Client.over"),
-    "an attribute of a node, and a property of a client, which loads it at first use": ("Client.queues",),
     "tokens are for programs of a daemon": ("Client.create_token", "Client.revoke_token", "Client.tokens"),
     "a node does not go away from its own program": ("Client.watch_feeds",),
     "about the daemon's process, or its settings": (

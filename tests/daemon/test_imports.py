@@ -10,8 +10,9 @@ pytestmark = pytest.mark.real
 
 UNUSED = """aioquic coincurve Crypto cryptography.x509 dns httpx prometheus_client pydantic requests rich
 zeroconf libp2p.host libp2p.kad_dht libp2p.pubsub.pubsub dep2p.client dep2p.cli.commands.queue
-dep2p.daemon.nsq.server psutil wsproto urllib.request importlib.metadata"""
-MODULES_MAX = 1_400
+dep2p.daemon.nsq.server psutil wsproto urllib.request importlib.metadata anyio asyncio email html ssl lzma pickle typer
+multihash multicodec netaddr dep2p.queues.broker dep2p.daemon.api.routes.queues"""
+MODULES_MAX = 1_100
 
 TWO_MEMBERS = """
 import sys, trio
@@ -28,6 +29,8 @@ async def main():
         async with Node.open(**options) as second:
             await second.connect(first.listen_addrs()[0])
             await second.request(first.peer_id, "echo", b"")
+        first.stats(), first.counters(), first.queue_store.status(), first.queue_store.problem()
+        assert "dep2p.queues.broker" not in sys.modules
         print(*set(sys.modules) - before)
 
 trio.run(main)
@@ -45,8 +48,8 @@ def test_a_daemon_loads_no_feature_that_is_off(tmp_path: Path) -> None:
     code = (
         "import os, sys\n"
         "from dep2p.cli.main import main\n"
-        "from dep2p.daemon import process\n"
-        "process.notify = lambda *ready: (print(*sys.modules, flush=True), os._exit(0))\n"
+        "from dep2p.daemon import systemd\n"
+        "systemd.notify = lambda *ready: (print(*sys.modules, flush=True), os._exit(0))\n"
         "main()\n"
     )
     loaded = printed(code, "--data-dir", str(tmp_path / "d"), "daemon", "--listen", "/ip4/127.0.0.1/tcp/0")
@@ -56,7 +59,8 @@ def test_a_daemon_loads_no_feature_that_is_off(tmp_path: Path) -> None:
 
 
 def test_the_dht_loads_no_keys_of_other_kinds() -> None:
-    code = "from dep2p.host.libp2p_import import import_libp2p; import_libp2p(); import dep2p.host.discovery.dht"
+    code = "from dep2p.host.libp2p_import import import_libp2p; import_libp2p(); "
+    code += "from dep2p.host.discovery.sources import discovery_sources; discovery_sources(dht=True)"
     assert printed(f"{code}; import sys; print(*sys.modules)") & {"Crypto", "coincurve"} == set()
 
 

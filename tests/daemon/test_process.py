@@ -64,7 +64,7 @@ sys.exit(main(sys.argv[1:]))
 
 def test_status_loads_no_client_and_no_event_loop(data_dir: Path, start: Start) -> None:
     start(data_dir).wait_ready()
-    script = "import sys; from dep2p.cli.main import run; run(sys.argv[1:]); print(*sys.modules, file=sys.stderr)"
+    script = "import sys; from dep2p.cli.tree import run; run(sys.argv[1:]); print(*sys.modules, file=sys.stderr)"
     patient = "from dep2p.cli.framework import blocking_call; blocking_call._TIMEOUT_S = 50; "
     command = [sys.executable, "-c", patient + script, "--data-dir", str(data_dir), "status"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

@@ -9,7 +9,7 @@ import pytest
 
 from dep2p import api_reference
 from dep2p.cli.framework.manual import walk
-from dep2p.cli.main import root_command
+from dep2p.cli.tree import root_command
 
 PAGE: Final = (Path(__file__).resolve().parents[2] / "docs/reference/verbs.md").read_text("utf-8")
 ROWS: Final = [

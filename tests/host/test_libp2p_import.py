@@ -1,9 +1,20 @@
 """py-libp2p is imported without what a node does not use, and is whole for those that ask for more."""
 
+import socket
 import subprocess
 import sys
+from importlib import import_module
 
 import pytest
+from libp2p.crypto.ed25519 import create_new_key_pair
+from libp2p.peer.envelope import seal_record
+from libp2p.peer.id import ID
+from libp2p.peer.peer_record import PeerRecord
+from multiaddr import Multiaddr
+
+from dep2p.host.connections.signed_records import seal_signed_record
+from dep2p.host.libp2p_import import IpCodec
+from dep2p.host.noise.handshake import peer_of
 
 
 def run(code: str) -> None:
@@ -94,3 +105,36 @@ def test_quic_that_found_no_descriptor_to_load_with_loads_at_the_next_try() -> N
         "    assert 'aioquic' in sys.modules\n"
         "trio.run(main)\n"
     )
+
+
+@pytest.mark.real
+def test_deferred_modules_load_at_their_first_use() -> None:
+    run(
+        LEAN + "from multiaddr import Multiaddr\n"
+        "assert not {'cid', 'anyio', 'multihash'} & set(sys.modules)\n"
+        "address = Multiaddr('/p2p/bafzbeie5745rpv2m6tjyuugywy4d5ewrqgqqhfnf445he3omzpjbx5xqxe')\n"
+        "assert str(address) == '/p2p/QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N'\n"
+    )
+
+
+@pytest.mark.parametrize("name", ["ip4", "ip6"])
+@pytest.mark.parametrize(
+    "text", "1.2.3.4 01.2.3.4 1.2.3 1 0x7f.0.0.1 256.0.0.1 :: ::1 ::ffff:1.2.3.4 ::2:3 FE80:0::1 fe80::1%lo ä".split()
+)
+def test_addresses_are_those_of_multiaddrs_own_codecs(name: str, text: str) -> None:
+    ours = IpCodec(socket.AF_INET if name == "ip4" else socket.AF_INET6)
+    results: list[object] = []
+    for codec in (ours, import_module(f"multiaddr.codecs.{name}").Codec()):
+        try:
+            packed = codec.to_bytes(None, text)
+            results.append((codec.SIZE, packed, codec.to_string(None, packed)))
+        except Exception:  # multiaddr turns each into its own error
+            results.append(None)
+    assert results[0] == results[1]
+
+
+def test_the_signed_record_and_the_peer_id_are_those_of_upstream() -> None:
+    keys, addrs = create_new_key_pair(bytes(32)), ["/ip4/1.2.3.4/tcp/5", "/ip6/::1/udp/6/quic-v1"]
+    assert peer_of(keys) == ID.from_pubkey(keys.public_key)
+    record = PeerRecord(peer_of(keys), [Multiaddr(text) for text in addrs], 2**60)
+    assert seal_signed_record(keys, 2**60, addrs) == seal_record(record, keys.private_key).marshal_envelope()

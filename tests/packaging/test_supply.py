@@ -23,7 +23,7 @@ def test_the_bill_of_materials_names_what_is_installed_as_it_is_locked() -> None
     bill = json.loads(done.stdout)
     assert (bill["bomFormat"], bill["specVersion"]) == ("CycloneDX", "1.5")
     components = {each["name"]: each for each in bill["components"]}
-    assert {"libp2p", "trio", "cryptography", "starlette"} <= set(components)
+    assert {"libp2p", "trio", "cryptography", "h11"} <= set(components)
     assert not {"pytest", "ruff", "hypothesis", "mypy", "dep2p"} & set(components)
     lock = (ROOT / "requirements.lock").read_text().lower()
     for name, component in components.items():

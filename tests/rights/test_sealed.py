@@ -172,7 +172,7 @@ async def test_a_broker_refuses_plain_payloads_and_a_consumer_outlives_those_it_
     autojump_clock: MockClock,
 ) -> None:
     async with admin_and(Role.QUEUE_HOST) as (ann, host):
-        queues, at_host = ann.services().queues.at(host.peer_id), host.queues.of()
+        queues, at_host = ann.services().queues.service().at(host.peer_id), host.queues.of()
         hr = await queues.create("hr")
         with pytest.raises(AccessDeniedError, match="only sealed"):
             await queues.publish_to_broker("hr", [WireMessage(b"", SECRET)], None)

@@ -2,12 +2,10 @@
 
 import hmac
 import logging
+from functools import cache
+from typing import Final
 
-from starlette.applications import Starlette
-from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
+from dep2p.concurrency.imports import import_in_thread
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.route_rights import TOKEN_KEY
 from dep2p.daemon.api.routes import delivery as routes_delivery
@@ -17,7 +15,6 @@ from dep2p.daemon.api.routes import monitor as routes_monitor
 from dep2p.daemon.api.routes import network as routes_network
 from dep2p.daemon.api.routes import peers as routes_peers
 from dep2p.daemon.api.routes import process as routes_process
-from dep2p.daemon.api.routes import queues as routes_queues
 from dep2p.daemon.api.routes import realms as routes_realms
 from dep2p.daemon.api.routes import rights as routes_rights
 from dep2p.daemon.api.routes import services as routes_services
@@ -25,37 +22,60 @@ from dep2p.daemon.api.routes import sessions as routes_sessions
 from dep2p.daemon.api.routes import streams as routes_streams
 from dep2p.daemon.api.routes import topics as routes_topics
 from dep2p.daemon.api.routes import trace as routes_trace
-from dep2p.daemon.api.routing import ROUTE_KEY, no_route
+from dep2p.daemon.api.routing import ROUTE_KEY, ApiRoute, find_route
+from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, HttpResponse, Message, Receive, Scope, Send
 from dep2p.daemon.http.host_header import is_loopback_host
 from dep2p.daemon.problems import Problem, problem_response
 from dep2p.daemon.tokens import SECRET_PREFIX, IssuedToken
+from dep2p.node.queue_store import load_queue_modules
 
 _logger = logging.getLogger("dep2p.daemon.control")
 
 
-def build_app(control: Control) -> Starlette:
-    """Build the app with all routes, for one node."""
-    routes = [
-        *routes_process.ROUTES,
-        *routes_monitor.ROUTES,
-        *routes_peers.ROUTES,
-        *routes_rights.ROUTES,
-        *routes_network.ROUTES,
-        *routes_realms.ROUTES,
-        *routes_governance.ROUTES,
-        *routes_messages.ROUTES,
-        *routes_streams.ROUTES,
-        *routes_topics.ROUTES,
-        *routes_queues.ROUTES,
-        *routes_sessions.ROUTES,
-        *routes_delivery.ROUTES,
-        *routes_trace.ROUTES,
-        *routes_services.ROUTES,
-    ]
-    app = Starlette(routes=routes, exception_handlers={HTTPException: no_route})
-    app.router.redirect_slashes = False
-    app.state.control = control
-    return app
+async def openapi(_control: Control, _request: HttpRequest) -> ASGIApp:
+    """Return the OpenAPI description of this API."""
+    await _load_queue_routes()
+    from dep2p.daemon.api.openapi.document import openapi_document
+
+    return HttpResponse(openapi_document(all_routes()), "application/json")
+
+
+_QUEUE_PREFIX: Final = "/v1/queue"
+"""The paths of all routes of queues begin so, and no others. Those routes load at the first such call."""
+_ROUTES: Final = [
+    ApiRoute("GET", "/v1/openapi.json", openapi),
+    *routes_process.ROUTES,
+    *routes_monitor.ROUTES,
+    *routes_peers.ROUTES,
+    *routes_rights.ROUTES,
+    *routes_network.ROUTES,
+    *routes_realms.ROUTES,
+    *routes_governance.ROUTES,
+    *routes_messages.ROUTES,
+    *routes_streams.ROUTES,
+    *routes_topics.ROUTES,
+    *routes_sessions.ROUTES,
+    *routes_delivery.ROUTES,
+    *routes_trace.ROUTES,
+    *routes_services.ROUTES,
+]
+
+
+async def _load_queue_routes() -> None:
+    await load_queue_modules()
+    await import_in_thread("dep2p.daemon.api.routes.queues")
+
+
+@cache
+def _queue_routes() -> list[ApiRoute]:
+    from dep2p.daemon.api.routes.queues import ROUTES
+
+    return ROUTES
+
+
+def all_routes() -> list[ApiRoute]:
+    """List the routes of the control API."""
+    return [*_ROUTES, *_queue_routes()]
 
 
 class ControlApp:
@@ -65,8 +85,7 @@ class ControlApp:
     A call with an issued token has that token's rights alone, on every listener.
     """
 
-    def __init__(self, app: ASGIApp, control: Control, token: str | None = None) -> None:
-        self._app = app
+    def __init__(self, control: Control, token: str | None = None) -> None:
         self._control = control
         self._token = None if token is None else token.encode("utf-8")
 
@@ -84,11 +103,11 @@ class ControlApp:
         try:
             issued = self._check_caller(scope)
             if issued is None:
-                await self._app(scope, receive, counted_send)
+                await self._answer(scope, receive, counted_send)
             else:
                 scope[TOKEN_KEY] = issued
                 with self._control.tokens.in_use(issued) as use:
-                    await self._app(scope, receive, counted_send)
+                    await self._answer(scope, receive, counted_send)
                 if use.cancelled_caught and not status:
                     raise Problem("D1008", f"the token {issued.name!r} was revoked or expired during the call")
         except ClientDisconnect:
@@ -105,6 +124,15 @@ class ControlApp:
                 method = scope["method"] if scope["method"] in _METHODS else "other"
                 self._control.requests[(method, route, status)] += 1
                 _logger.debug("answered", extra={"method": method, "path": scope["path"][:200], "status": status})
+
+    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        routes = _ROUTES
+        if scope["path"].startswith(_QUEUE_PREFIX):
+            await _load_queue_routes()
+            routes = _queue_routes()
+        route, parts = find_route(routes, scope["method"], scope["path"])
+        answer = await route.answer(self._control, HttpRequest(scope, receive, parts))
+        await answer(scope, receive, send)
 
     def _check_caller(self, scope: Scope) -> IssuedToken | None:
         """Return the caller's issued token; None for the owner. Raises :class:`Problem` D1010, D1008."""

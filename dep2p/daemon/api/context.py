@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import trio
@@ -12,7 +13,6 @@ import trio
 from dep2p.config.loader import Config
 from dep2p.daemon.api.fields import as_peer
 from dep2p.daemon.api.resources.feeds import EventFeed, NotifyFeed
-from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
 from dep2p.daemon.api.resources.receipts import ReceiptTable
 from dep2p.daemon.api.resources.replies import PendingReplies
 from dep2p.daemon.api.resources.sessions import SessionRegistry
@@ -29,10 +29,11 @@ from dep2p.daemon.tokens import TokenTable
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
+    from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
     from dep2p.daemon.nsq.server import NsqServer
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(eq=False)
 class Control:
     """The parts of the daemon that the routes use."""
 
@@ -48,7 +49,6 @@ class Control:
     streams: StreamTable
     topics: TopicTable
     receipts: ReceiptTable
-    queue_consumers: ConsumerTable
     sessions: SessionRegistry
     nursery: trio.Nursery
     """The nursery for work that outlives the call which began it."""
@@ -70,6 +70,13 @@ class Control:
     """The NSQ server; None unless [nsq] is on."""
     problems: list[str] = field(default_factory=list[str])
     """Problems of a daemon that runs nevertheless, human-readable: the status shows them."""
+
+    @cached_property
+    def queue_consumers(self) -> "ConsumerTable":
+        """The connected consumers of queues."""
+        from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
+
+        return ConsumerTable(self.subscriptions, self.counts)
 
     def peer(self, text: str, realm: str | None = None) -> PeerId:
         """Return the peer for an id or a member's name. Raises Problem D4004, PeerNotFoundError, NotInRealmError."""
@@ -110,7 +117,6 @@ async def open_control(
                 streams,
                 topics,
                 ReceiptTable(),
-                ConsumerTable(subscriptions, counts),
                 sessions,
                 nursery,
                 counts,

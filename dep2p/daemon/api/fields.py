@@ -7,13 +7,12 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 import msgspec
 import trio
-from starlette.requests import ClientDisconnect, Request
-from starlette.types import Message
 
 from dep2p.config.values import nearest
 from dep2p.control_api.calls import parse_call
 from dep2p.control_api.encoding import decode_headers
 from dep2p.control_api.structs import FieldError, S, convert_fields
+from dep2p.daemon.asgi import HttpRequest, Message
 from dep2p.daemon.bounds import BODY_BYTES_PER_S_MIN, ControlBounds
 from dep2p.daemon.problems import Problem
 from dep2p.errors import MessageTooLargeError
@@ -26,19 +25,19 @@ _BODY_KEY = "dep2p.body"
 T = TypeVar("T", bound=str)
 
 
-async def read_json(request: Request, bounds: ControlBounds) -> "Fields":
+async def read_json(request: HttpRequest, bounds: ControlBounds) -> "Fields":
     """Read the request's body as fields; an empty body is an empty object. Raises :class:`Problem`."""
     raw = await _read_json_body(request, bounds)
     return parse_json(raw) if raw else Fields({})
 
 
-async def read_call(request: Request, bounds: ControlBounds, kind: type[S]) -> S:
+async def read_call(request: HttpRequest, bounds: ControlBounds, kind: type[S]) -> S:
     """Read the request's body as a call; an empty body is an empty object. Raises :class:`Problem`."""
     raw = await _read_json_body(request, bounds)
     return parse_line(raw or b"{}", kind, "the body")
 
 
-async def _read_json_body(request: Request, bounds: ControlBounds) -> bytes:
+async def _read_json_body(request: HttpRequest, bounds: ControlBounds) -> bytes:
     body: bytes | None = request.scope.get(_BODY_KEY)  # the check of a token's rights may have read it
     if body is None:
         holds = f", which holds {bounds.message_bytes_max} bytes of data in base64"
@@ -133,7 +132,7 @@ def within(name: str, value: float | None, *, default: float, high: float, may_b
     return Fields({name: value}).number(name, default, high=high, may_be_low=may_be_zero)
 
 
-async def read_body(request: Request, bytes_max: int, timeout_s: float, holds: str = "") -> bytes:
+async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float, holds: str = "") -> bytes:
     """Read the whole body. Raises :class:`Problem` when it is too large, or slower than BODY_BYTES_PER_S_MIN after its
     first ``timeout_s``. ``holds`` ends the first one's sentence."""
     announced = request.headers.get("content-length", "0")
@@ -142,18 +141,12 @@ async def read_body(request: Request, bytes_max: int, timeout_s: float, holds: s
     pieces: list[bytes] = []
     size = 0
     with trio.move_on_after(timeout_s) as scope:
-        more = True
-        while more:
-            message = await request.receive()
-            if message["type"] != "http.request":
-                raise ClientDisconnect
-            piece = body_piece(message)
+        while piece := await request.piece():
             size += len(piece)
             if size > bytes_max:
                 raise Problem("D1007", f"the body is longer than the {bytes_max} bytes that are taken here{holds}")
             pieces.append(piece)
             scope.deadline += len(piece) / BODY_BYTES_PER_S_MIN
-            more = bool(message.get("more_body", False))
     if scope.cancelled_caught:
         raise Problem("D1009", f"the body did not arrive within {timeout_s + size / BODY_BYTES_PER_S_MIN:g} s")
     return b"".join(pieces)
@@ -165,10 +158,10 @@ def body_piece(message: Message) -> bytes:
     return piece
 
 
-def query_fields(request: Request) -> "Fields":
+def query_fields(request: HttpRequest) -> "Fields":
     """Return the query parameters as fields of texts. Raises :class:`Problem` for a repeated one."""
     values: dict[str, object] = {}
-    for name, value in request.query_params.multi_items():
+    for name, value in request.query():
         if name in values:
             raise Problem("D1005", f"the query parameter {name[:80]!r} is given twice")
         values[name] = value

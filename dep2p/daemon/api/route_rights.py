@@ -7,10 +7,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import unquote
 
-from starlette.requests import Request
-
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_json
+from dep2p.daemon.asgi import HttpRequest
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import AccessDeniedError
 from dep2p.protocols.queues.ordering.placement import queue_of_shard
@@ -19,11 +18,11 @@ from dep2p.protocols.rights.right_set import RightKind
 TOKEN_KEY: Final = "dep2p.token"
 """The key of the caller's `IssuedToken` in the ASGI scope. The owner's calls have none."""
 
-Rule = Callable[[IssuedToken, Control, Request], Awaitable[None]]
+Rule = Callable[[IssuedToken, Control, HttpRequest], Awaitable[None]]
 """Raises AccessDeniedError unless the token may make the call."""
 
 
-async def authorize(route_name: str, control: Control, request: Request) -> None:
+async def authorize(route_name: str, control: Control, request: HttpRequest) -> None:
     """Check the caller's rights before a route's action runs. Raises AccessDeniedError, and the problems of a body."""
     token: IssuedToken | None = request.scope.get(TOKEN_KEY)
     if token is None:
@@ -38,7 +37,7 @@ async def authorize(route_name: str, control: Control, request: Request) -> None
         raise
 
 
-async def _every_token(_token: IssuedToken, _control: Control, _request: Request) -> None:
+async def _every_token(_token: IssuedToken, _control: Control, _request: HttpRequest) -> None:
     """Allow a call that shows nothing but the daemon's health."""
 
 
@@ -48,7 +47,7 @@ def _some(*kinds: RightKind) -> Rule:
     That is enough for a route whose path has a random id: only a call that was checked by name has got the id.
     """
 
-    async def rule(token: IssuedToken, _control: Control, _request: Request) -> None:
+    async def rule(token: IssuedToken, _control: Control, _request: HttpRequest) -> None:
         if not any(map(token.rights.allows_some, kinds)):
             token.require(kinds[0])
 
@@ -58,7 +57,7 @@ def _some(*kinds: RightKind) -> Rule:
 def _in_path(part: str, *kinds: RightKind) -> Rule:
     """Need one of these kinds for the name in the path."""
 
-    async def rule(token: IssuedToken, _control: Control, request: Request) -> None:
+    async def rule(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
         name = queue_of_shard(_path(request, part)) if part == "queue" else _path(request, part)
         if not any(token.rights.allows(kind, name) for kind in kinds):
             token.require(kinds[0], name)
@@ -67,30 +66,30 @@ def _in_path(part: str, *kinds: RightKind) -> Rule:
 
 
 def _in_query(parameter: str, kind: RightKind) -> Rule:
-    async def rule(token: IssuedToken, _control: Control, request: Request) -> None:
+    async def rule(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
         token.require(kind, query_fields(request).text(parameter))
 
     return rule
 
 
 def _in_body(kind: RightKind) -> Rule:
-    async def rule(token: IssuedToken, control: Control, request: Request) -> None:
+    async def rule(token: IssuedToken, control: Control, request: HttpRequest) -> None:
         token.require(kind, (await read_json(request, control.bounds)).text("name"))
 
     return rule
 
 
-def _path(request: Request, part: str) -> str:
+def _path(request: HttpRequest, part: str) -> str:
     return unquote(str(request.path_params[part]))
 
 
-async def _monitor(token: IssuedToken, _control: Control, request: Request) -> None:
+async def _monitor(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
     token.require(RightKind.OBSERVE)
     if (table := query_fields(request).optional_text("table")) in ("log", "settings"):
         raise AccessDeniedError(f"the table {table} is for the daemon's owner: no right of a token allows it")
 
 
-async def _list_or_serve_sessions(token: IssuedToken, _control: Control, request: Request) -> None:
+async def _list_or_serve_sessions(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
     name = query_fields(request).optional_text("serve")
     if name is None:
         token.require(RightKind.OBSERVE)
@@ -98,7 +97,7 @@ async def _list_or_serve_sessions(token: IssuedToken, _control: Control, request
         token.require(RightKind.SERVE, name)
 
 
-async def _set_schedule(token: IssuedToken, _control: Control, request: Request) -> None:
+async def _set_schedule(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
     for kind in (RightKind.QUEUE_ADMINISTER, RightKind.QUEUE_PUBLISH):
         token.require(kind, queue_of_shard(_path(request, "queue")))
 
@@ -106,12 +105,12 @@ async def _set_schedule(token: IssuedToken, _control: Control, request: Request)
 # The list of sessions shows their ids, so an id proves nothing here.
 
 
-async def _opened_session(token: IssuedToken, control: Control, request: Request) -> None:
+async def _opened_session(token: IssuedToken, control: Control, request: HttpRequest) -> None:
     await _some(RightKind.SESSION)(token, control, request)
     token.require(RightKind.SESSION, control.sessions.opened(_path(request, "id")).name)
 
 
-async def _served_session(token: IssuedToken, control: Control, request: Request) -> None:
+async def _served_session(token: IssuedToken, control: Control, request: HttpRequest) -> None:
     await _some(RightKind.SERVE)(token, control, request)
     token.require(RightKind.SERVE, control.node.sessions.find(_path(request, "id")).name)
 

@@ -1,49 +1,59 @@
 """Turns functions into routes: errors become problems, and each route is known by its template."""
 
-from collections.abc import Awaitable, Callable
-from typing import cast
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from functools import cached_property
 from urllib.parse import unquote
-
-from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
-from starlette.routing import Route
-from starlette.types import ASGIApp
 
 from dep2p.concurrency.exception_groups import first_error
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.route_rights import authorize
+from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest
 from dep2p.daemon.problems import Problem, problem_response
 
 ROUTE_KEY = "dep2p.route"
-Action = Callable[[Control, Request], Awaitable[ASGIApp]]
+Action = Callable[[Control, HttpRequest], Awaitable[ASGIApp]]
 
 
-def route(method: str, path: str, action: Action, *, path_names: tuple[str, ...] = ()) -> Route:
-    """Make a route of the control API. Parts of the path in ``path_names`` may hold a slash, written %2F."""
-    route_name = f"{method} {path}"
+class ApiRoute:
+    """A route of the control API. Parts of the path in ``path_names`` may hold a slash."""
 
-    async def endpoint(request: Request) -> Response:
-        request.scope[ROUTE_KEY] = path
-        control = cast(Control, request.app.state.control)
+    def __init__(self, method: str, path: str, action: Action, *, path_names: tuple[str, ...] = ()) -> None:
+        self.name: str = f"{method} {path}"
+        self.methods: tuple[str, ...] = ("GET", "HEAD") if method == "GET" else (method,)
+        self.path = path
+        self.action = action
+        self._path_names = path_names
+        self._prefix = path.partition("{")[0]
+
+    def match(self, path: str) -> dict[str, str] | None:
+        """Return the named parts of a path of this route; None for another path."""
+        found = self._pattern.fullmatch(path) if path.startswith(self._prefix) else None
+        return None if found is None else found.groupdict()
+
+    @cached_property
+    def _pattern(self) -> re.Pattern[str]:
+        def pattern_of(part: str) -> str:
+            if not part.startswith("{"):
+                return re.escape(part)
+            name = part[1:-1]
+            return f"(?P<{name}>{'.*' if name in self._path_names else '[^/]+'})"
+
+        return re.compile("/".join(map(pattern_of, self.path.split("/"))))
+
+    async def answer(self, control: Control, request: HttpRequest) -> ASGIApp:
+        """Check the caller's rights and run the action; an error becomes a problem. Raises ClientDisconnect."""
+        request.scope[ROUTE_KEY] = self.path
         try:
-            await authorize(route_name, control, request)
-            answer = await action(control, request)
+            await authorize(self.name, control, request)
+            return await self.action(control, request)
         except ClientDisconnect:
             raise
         except BaseExceptionGroup as group:
             # A group of a nursery below: the caller needs the error of its task.
-            answer = problem_response(_first(group))
+            return problem_response(_first(group))
         except Exception as error:
-            answer = problem_response(error)
-        # Starlette only calls it: any ASGI application will do.
-        return cast(Response, answer)
-
-    endpoint.__doc__ = action.__doc__  # the OpenAPI document describes the route by it
-    pattern = path
-    for name in path_names:
-        pattern = pattern.replace(f"{{{name}}}", f"{{{name}:path}}")
-    return Route(pattern, endpoint, methods=[method], name=route_name)
+            return problem_response(error)
 
 
 def _first(group: BaseExceptionGroup[BaseException]) -> Exception:
@@ -53,15 +63,19 @@ def _first(group: BaseExceptionGroup[BaseException]) -> Exception:
     return first_error(plain)
 
 
-async def no_route(_request: Request, error: Exception) -> Response:
-    """Answer Starlette's 404 and 405 as problems."""
-    if isinstance(error, HTTPException) and error.status_code == 405:
-        allow = (error.headers or {}).get("Allow", "")
-        problem = Problem("D1006", f"this path takes {allow or 'other methods'}", status=405, allow=allow)
-        return problem_response(problem)
-    return problem_response(Problem("D1006", "there is no such path"))
+def find_route(routes: Iterable[ApiRoute], method: str, path: str) -> tuple[ApiRoute, dict[str, str]]:
+    """Return the first route for a call, and the named parts of its path. Raises :class:`Problem` D1006."""
+    allowed: list[str] = []
+    for route in routes:
+        if (parts := route.match(path)) is not None:
+            if method in route.methods:
+                return route, parts
+            allowed += route.methods
+    if allow := ", ".join(dict.fromkeys(allowed)):
+        raise Problem("D1006", f"this path takes {allow}", status=405, allow=allow)
+    raise Problem("D1006", "there is no such path")
 
 
-def path_text(request: Request, name: str) -> str:
+def path_text(request: HttpRequest, name: str) -> str:
     """Return a part of the path, decoded."""
-    return unquote(str(request.path_params[name]))
+    return unquote(request.path_params[name])

@@ -4,15 +4,13 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Iterable
+from http.cookies import SimpleCookie
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
 from dep2p.config.dashboard import DashboardConfig
+from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse, Message, Receive, Scope, Send
 from dep2p.daemon.dashboard.logins import DashboardLogins
 from dep2p.daemon.http.host_header import is_loopback_host
 from dep2p.daemon.problems import Problem, json_response, problem_response
@@ -112,12 +110,12 @@ class DashboardGate:
             await send(message)
 
         try:
-            await self._answer(Request(scope), receive, send_guarded)
+            await self._answer(HttpRequest(scope, receive), receive, send_guarded)
         except Problem as problem:
             self._counts[f"dashboard_refused_{problem.code}"] += 1
             await problem_response(problem)(scope, receive, send_guarded)
 
-    async def _answer(self, request: Request, receive: Receive, send: Send) -> None:
+    async def _answer(self, request: HttpRequest, receive: Receive, send: Send) -> None:
         scope, method = request.scope, request.method
         self._check_host(request)
         path: str = scope["raw_path"].decode("ascii")  # the control API routes by the raw path too
@@ -125,21 +123,21 @@ class DashboardGate:
             path = path.removeprefix(self._prefix)
         if method in ("GET", "HEAD") and path in self._files:
             content, media_type = self._files[path]
-            await Response(content, media_type=media_type)(scope, receive, send)
+            await HttpResponse(content, media_type)(scope, receive, send)
             return
         self._check_origin(request)
         key, call = request.headers.get(KEY_HEADER, ""), f"{method} {path}"
         if call == "POST /login":
             await (await self._log_in(request, key))(scope, receive, send)
             return
-        login = self._logins.find(request.cookies.get(self._cookie, ""), key)
+        login = self._logins.find(request.cookie(self._cookie), key)
         if call == "DELETE /login":
             await self._logins.end(login)
             await json_response({})(scope, receive, send)
             return
         if not (_READ_ONLY if login.read_only else _OPERATOR).fullmatch(call):
             raise Problem("D6022", "this login is read-only" if login.read_only else "the dashboard has no such call")
-        if login.read_only and {"log", "settings"} & {*request.query_params.getlist("table")}:
+        if login.read_only and {"log", "settings"} & {value for name, value in request.query() if name == "table"}:
             raise Problem("D6022", "a read-only login sees neither the log nor the configuration")
         if method != "GET":
             _logger.info("a call from the dashboard", extra={"login": login.digest[:8], "call": call[:200]})
@@ -148,33 +146,29 @@ class DashboardGate:
         with self._logins.while_valid(login):
             await self._api({**scope, "raw_path": path.encode("ascii"), "headers": headers}, receive, send)
 
-    def _check_host(self, request: Request) -> None:
+    def _check_host(self, request: HttpRequest) -> None:
         """Refuse a site whose name resolves to this machine (DNS rebinding)."""
         host = request.headers.get("host", "").lower()
         if not host or not (is_loopback_host(host) or host.removesuffix(":443") == self._proxy_host):
             raise Problem("D6023", "the Host of the request is neither this machine nor that of [dashboard] url")
 
-    def _check_origin(self, request: Request) -> None:
+    def _check_origin(self, request: HttpRequest) -> None:
         """Refuse what a page of another origin made a browser send, also of another port of this machine."""
         origin, host = request.headers.get("origin"), request.headers["host"]
         is_own = origin is None or self._is_proxied(request) or (origin == f"http://{host}" and is_loopback_host(host))
         if not is_own or request.headers.get("sec-fetch-site", "same-origin") not in ("same-origin", "none"):
             raise Problem("D6023", "a page of another origin made this request")
 
-    def _is_proxied(self, request: Request) -> bool:
+    def _is_proxied(self, request: HttpRequest) -> bool:
         return bool(self._proxy_host) and request.headers.get("origin") == f"https://{self._proxy_host}"
 
-    async def _log_in(self, request: Request, token: str) -> Response:
+    async def _log_in(self, request: HttpRequest, token: str) -> HttpResponse:
         login, cookie, key = await self._logins.redeem(token)
         response, is_proxied = json_response({"key": key, "read_only": login.read_only}), self._is_proxied(request)
         path = f"{self._prefix}/" if is_proxied else "/"
-        response.set_cookie(
-            self._cookie,
-            cookie,
-            max_age=int(self._ttl_s),
-            path=path,
-            secure=is_proxied,
-            httponly=True,
-            samesite="strict",
-        )
+        cookies = SimpleCookie({self._cookie: cookie})
+        morsel = cookies[self._cookie]
+        morsel.update({"max-age": str(int(self._ttl_s)), "path": path, "samesite": "strict"})
+        morsel["httponly"], morsel["secure"] = True, is_proxied
+        response.headers["set-cookie"] = morsel.OutputString()
         return response

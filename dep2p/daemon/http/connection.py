@@ -12,8 +12,8 @@ from urllib.parse import unquote
 
 import h11
 import trio
-from starlette.types import ASGIApp, Message, Scope
 
+from dep2p.daemon.asgi import ASGIApp, Message, Scope
 from dep2p.daemon.bounds import ControlBounds
 
 PIECES_WRITTEN: Final = "dep2p.pieces_written"

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Final
 
 import trio
-from starlette.types import ASGIApp, Receive, Scope, Send
 
+from dep2p.daemon.asgi import ASGIApp, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.problems import Problem, problem_response

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Final
 
 import trio
-from starlette.types import ASGIApp
 
+from dep2p.daemon.asgi import ASGIApp
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import HttpConnection
 from dep2p.protocols.fairness.shares import MemberShares

@@ -9,11 +9,9 @@ from urllib.parse import parse_qs
 
 import msgspec
 import trio
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
 
 from dep2p.config.validation import check_lookupds
+from dep2p.daemon.asgi import ClientDisconnect, HttpRequest, HttpResponse, Receive, Scope, Send
 from dep2p.daemon.bounds import BODY_BYTES_PER_S_MIN
 from dep2p.daemon.http.host_header import is_loopback_host
 from dep2p.daemon.nsq.context import NsqContext
@@ -91,7 +89,7 @@ class NsqHttp:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send, caller: HttpCaller = _LOCAL) -> None:
         """Answer one request."""
-        request = Request(scope, receive)
+        request = HttpRequest(scope, receive)
         path = scope["path"]
         try:
             answer = await self._answer(request, path, caller)
@@ -101,11 +99,11 @@ class NsqHttp:
             answer = self._refusal(error, path)
         finally:
             self._server.quotas.memory.hold(request, 0)
-        self._server.counts[f"http_{answer.status_code}"] += 1
-        _logger.debug("answered", extra={"path": path[:200], "status": answer.status_code})
+        self._server.counts[f"http_{answer.status}"] += 1
+        _logger.debug("answered", extra={"path": path[:200], "status": answer.status})
         await answer(scope, receive, send)
 
-    async def _answer(self, request: Request, path: str, caller: HttpCaller) -> Response:
+    async def _answer(self, request: HttpRequest, path: str, caller: HttpCaller) -> HttpResponse:
         _check_sender(request, caller.demands)
         routes = _LOOKUPD_ROUTES if caller.is_at_lookupd else _ROUTES
         path = _CONFIG if path.startswith(_CONFIG) else path
@@ -118,7 +116,7 @@ class NsqHttp:
         if not rights or not caller.demands.token:
             answer = await action(self, request, query)
             # The reason of a failed /ping may name files and servers.
-            return _plain("NOK", 500) if caller.demands.token and answer.status_code == 500 else answer
+            return _plain("NOK", 500) if caller.demands.token and answer.status == 500 else answer
         https = self._server.listeners.get("https")
         needs_certificate = https is not None and "authorization" not in request.headers
         if not caller.has_tls and (caller.demands.tls or needs_certificate):  # NSQ's tools ask again at that port
@@ -136,14 +134,14 @@ class NsqHttp:
             return await action(self, request, query)
         raise _Refused(401, "AUTH_FAILED")
 
-    def _token(self, request: Request, caller: HttpCaller) -> IssuedToken | None:
+    def _token(self, request: HttpRequest, caller: HttpCaller) -> IssuedToken | None:
         tokens = self._server.tokens
         scheme, _, secret = request.headers.get("authorization", "").partition(" ")
         if tokens is None:
             return None
         return tokens.find(secret.encode()) if scheme.lower() == "bearer" else tokens.named(caller.certified_name)
 
-    def _refusal(self, error: Exception, path: str) -> Response:
+    def _refusal(self, error: Exception, path: str) -> HttpResponse:
         status, text = 500, "INTERNAL_ERROR"
         if isinstance(error, _Refused):
             status, text = error.status, str(error)
@@ -170,7 +168,7 @@ class NsqHttp:
 
     # Publishing
 
-    async def pub(self, request: Request, query: Query) -> Response:
+    async def pub(self, request: HttpRequest, query: Query) -> HttpResponse:
         """POST /pub."""
         limits = self._server.limits
         body = await self._body(request, limits.message_bytes_max, "MSG_TOO_BIG")
@@ -185,7 +183,7 @@ class NsqHttp:
             delay_ms = int(text)
         return await self._publish(topic, [NewMessage(body, delay_s=delay_ms / 1000)])
 
-    async def mpub(self, request: Request, query: Query) -> Response:
+    async def mpub(self, request: HttpRequest, query: Query) -> HttpResponse:
         """POST /mpub: a message on each line, or with binary=true as in MPUB."""
         limits = self._server.limits
         topic = _topic(query)
@@ -207,7 +205,7 @@ class NsqHttp:
             return _plain("OK")
         return await self._publish(topic, [NewMessage(each) for each in bodies])
 
-    async def _publish(self, topic: str, messages: list[NewMessage]) -> Response:
+    async def _publish(self, topic: str, messages: list[NewMessage]) -> HttpResponse:
         server = self._server
         namespace = server.namespace()
         await server.topic(namespace, topic, self._topics_rate)
@@ -221,7 +219,7 @@ class NsqHttp:
         server.counts["published"] += len(messages)
         return _plain("OK")
 
-    async def _body(self, request: Request, most: int, too_big: str) -> bytes:
+    async def _body(self, request: HttpRequest, most: int, too_big: str) -> bytes:
         """Read the body; its bytes count until the request is answered."""
         length = request.headers.get("content-length", "")
         if length.isdecimal() and int(length) > most:
@@ -230,7 +228,7 @@ class NsqHttp:
         pieces: list[bytes] = []
         size = 0
         with trio.move_on_after(_BODY_TIMEOUT_S) as scope:
-            async for piece in request.stream():
+            while piece := await request.piece():
                 size += len(piece)
                 if size > most:
                     raise _Refused(413, too_big)
@@ -246,17 +244,17 @@ class NsqHttp:
 
     # Topics and channels
 
-    async def topic_create(self, _request: Request, query: Query) -> Response:
+    async def topic_create(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /topic/create."""
         await self._server.topic(self._server.namespace(), _topic(query), self._topics_rate)
         return _plain("")
 
-    async def topic_delete(self, _request: Request, query: Query) -> Response:
+    async def topic_delete(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /topic/delete."""
         await self._server.engine.delete_queue(self._server.namespace(), _existing(query))
         return _plain("")
 
-    async def topic_empty(self, _request: Request, query: Query) -> Response:
+    async def topic_empty(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /topic/empty: drop messages that no channel has got yet; channels keep theirs."""
         namespace, topic = self._server.namespace(), _topic(query)
         queue = await self._server.engine.loaded(namespace, topic)
@@ -264,50 +262,50 @@ class NsqHttp:
             await self._server.engine.empty(namespace, topic)
         return _plain("")
 
-    async def topic_pause(self, _request: Request, query: Query) -> Response:
+    async def topic_pause(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /topic/pause."""
         await self._server.engine.pause(self._server.namespace(), _existing(query))
         return _plain("")
 
-    async def topic_unpause(self, _request: Request, query: Query) -> Response:
+    async def topic_unpause(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /topic/unpause."""
         await self._server.engine.resume(self._server.namespace(), _existing(query))
         return _plain("")
 
-    async def channel_create(self, _request: Request, query: Query) -> Response:
+    async def channel_create(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /channel/create."""
         await self._server.engine.create_channel(self._server.namespace(), *_topic_and_channel(query))
         self._server.lookupds.look_soon()
         return _plain("")
 
-    async def channel_delete(self, _request: Request, query: Query) -> Response:
+    async def channel_delete(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /channel/delete."""
         await self._server.engine.delete_channel(self._server.namespace(), *_topic_and_channel(query))
         return _plain("")
 
-    async def channel_empty(self, _request: Request, query: Query) -> Response:
+    async def channel_empty(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /channel/empty."""
         await self._server.engine.empty(self._server.namespace(), *_topic_and_channel(query))
         return _plain("")
 
-    async def channel_pause(self, _request: Request, query: Query) -> Response:
+    async def channel_pause(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /channel/pause."""
         await self._server.engine.pause(self._server.namespace(), *_topic_and_channel(query))
         return _plain("")
 
-    async def channel_unpause(self, _request: Request, query: Query) -> Response:
+    async def channel_unpause(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """POST /channel/unpause."""
         await self._server.engine.resume(self._server.namespace(), *_topic_and_channel(query))
         return _plain("")
 
     # Describing
 
-    async def ping(self, _request: Request, _query: Query) -> Response:
+    async def ping(self, _request: HttpRequest, _query: Query) -> HttpResponse:
         """GET /ping."""
         health = health_of(self._server.engine)
         return _plain(health, 200 if health == "OK" else 500)
 
-    async def info(self, _request: Request, _query: Query) -> Response:
+    async def info(self, _request: HttpRequest, _query: Query) -> HttpResponse:
         """GET /info."""
         server, limits = self._server, self._server.limits
         return _json(
@@ -327,7 +325,7 @@ class NsqHttp:
             }
         )
 
-    async def stats(self, _request: Request, query: Query) -> Response:
+    async def stats(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """GET /stats."""
         include_clients = _first(query, "include_clients") not in _FALSE
         stats = await stats_of(
@@ -339,7 +337,7 @@ class NsqHttp:
 
     # Settings
 
-    async def config(self, request: Request, _query: Query) -> Response:
+    async def config(self, request: HttpRequest, _query: Query) -> HttpResponse:
         """GET /config/NAME: the options of nsqd that have a meaning here; times in nanoseconds, as Go has them."""
         server, limits = self._server, self._server.limits
         options: dict[str, object] = {
@@ -361,7 +359,7 @@ class NsqHttp:
             raise _Refused(400, "INVALID_OPTION")
         return _plain(value) if isinstance(value, str) else _json(value)
 
-    async def configure(self, request: Request, query: Query) -> Response:
+    async def configure(self, request: HttpRequest, query: Query) -> HttpResponse:
         """PUT /config/NAME: the two options that nsqd lets change, until the daemon stops."""
         server, name = self._server, request.scope["path"].removeprefix(_CONFIG)
         body = await self._body(request, _CONFIG_BYTES_MAX, "INVALID_VALUE")
@@ -383,7 +381,7 @@ class NsqHttp:
 
     # Look-ups
 
-    async def lookup(self, _request: Request, query: Query) -> Response:
+    async def lookup(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """GET /lookup: the nodes of the realm that have a topic."""
         topic = _existing(query)
         found = await self._server.listings(topic) if topic else []
@@ -393,44 +391,44 @@ class NsqHttp:
             {"channels": channels_of(found, topic), "producers": [producer_of(each.address) for each in found]}
         )
 
-    async def topics(self, _request: Request, _query: Query) -> Response:
+    async def topics(self, _request: HttpRequest, _query: Query) -> HttpResponse:
         """GET /topics."""
         return _json({"topics": sorted({topic for each in await self._server.listings() for topic in each.topics})})
 
-    async def channels(self, _request: Request, query: Query) -> Response:
+    async def channels(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """GET /channels."""
         topic = _existing(query)
         return _json({"channels": channels_of(await self._server.listings(topic), topic)})
 
-    async def nodes(self, _request: Request, _query: Query) -> Response:
+    async def nodes(self, _request: HttpRequest, _query: Query) -> HttpResponse:
         """GET /nodes."""
         return _json({"producers": [node_of(each) for each in await self._server.listings()]})
 
-    async def lookupd_ping(self, _request: Request, _query: Query) -> Response:
+    async def lookupd_ping(self, _request: HttpRequest, _query: Query) -> HttpResponse:
         """GET /ping of an nsqlookupd, which needs no store."""
         return _plain("OK")
 
-    async def lookupd_info(self, _request: Request, _query: Query) -> Response:
+    async def lookupd_info(self, _request: HttpRequest, _query: Query) -> HttpResponse:
         """GET /info of an nsqlookupd."""
         return _json({"version": VERSION})
 
-    async def lookupd_forget(self, _request: Request, query: Query) -> Response:
+    async def lookupd_forget(self, _request: HttpRequest, query: Query) -> HttpResponse:
         """Answer the step by which nsqadmin begins a deletion. No names are kept here: they leave the look-ups with its
         next step, the deletion on the nodes."""
         _existing(query)
         return _plain("")
 
 
-def _json(fields: object, status: int = 200) -> Response:
+def _json(fields: object, status: int = 200) -> HttpResponse:
     body = msgspec.json.encode(fields)
-    return Response(body, status, {**_HEADERS, "Content-Type": "application/json; charset=utf-8"})
+    return HttpResponse(body, "application/json; charset=utf-8", status, _HEADERS)
 
 
-def _plain(text: str, status: int = 200) -> Response:
-    return Response(text, status, _HEADERS, media_type="text/plain; charset=utf-8")
+def _plain(text: str, status: int = 200) -> HttpResponse:
+    return HttpResponse(text.encode(), "text/plain", status, _HEADERS)
 
 
-def _check_sender(request: Request, demands: NsqDemands) -> None:
+def _check_sender(request: HttpRequest, demands: NsqDemands) -> None:
     if demands.tls:
         if "origin" in request.headers:
             raise _Refused(403, "ORIGIN_REFUSED")
@@ -438,7 +436,7 @@ def _check_sender(request: Request, demands: NsqDemands) -> None:
         raise _Refused(403, "LOOPBACK_ONLY")
 
 
-def _query(request: Request) -> Query:
+def _query(request: HttpRequest) -> Query:
     try:
         raw = bytes(request.scope["query_string"]).decode("ascii")
         return parse_qs(raw, keep_blank_values=True, max_num_fields=_FIELDS_MAX, errors="strict")
@@ -483,7 +481,7 @@ def _topic_and_channel(query: Query) -> tuple[str, str]:
     return topic, channel
 
 
-_Action = Callable[[NsqHttp, Request, Query], Awaitable[Response]]
+_Action = Callable[[NsqHttp, HttpRequest, Query], Awaitable[HttpResponse]]
 _Routes = dict[tuple[str, str], tuple[_Action, tuple[RightKind, ...]]]
 """By method and path the action, and the rights of which a token needs one; none: the route needs no token."""
 _PUBLISH: Final = (RightKind.QUEUE_PUBLISH,)

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 import trio
-from starlette.types import Receive, Scope, Send
 
+from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.remote import TlsStream
 from dep2p.daemon.http.server import HttpServer

@@ -5,6 +5,7 @@ Rules: https://github.com/libp2p/specs/tree/master/identify and /ping.
 
 import logging
 import secrets
+import time
 from collections.abc import Callable, Sequence
 from weakref import WeakKeyDictionary
 
@@ -12,9 +13,6 @@ import trio
 from google.protobuf.message import DecodeError
 from libp2p.crypto.keys import KeyPair
 from libp2p.identity.identify.pb.identify_pb2 import Identify as IdentifyMessage
-from libp2p.peer.envelope import seal_record
-from libp2p.peer.id import ID
-from libp2p.peer.peer_record import PeerRecord
 from msgspec import Struct
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
@@ -23,7 +21,7 @@ from dep2p.encoding.length_prefixed import encode_length_prefixed, read_length_p
 from dep2p.errors import ProtocolError, ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.addresses import parse_address
 from dep2p.host.connections.peerstore import ADDRS_PER_PEER_MAX, PROTOCOLS_PER_PEER_MAX, PeerStore
-from dep2p.host.connections.signed_records import open_signed_record
+from dep2p.host.connections.signed_records import open_signed_record, seal_signed_record
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.protocols.addresses.dialable import AddressScope, addrs_over, link_scope
@@ -82,6 +80,7 @@ class IdentifyService:
         self._timeout_s = timeout_s
         self._on_identified = on_identified
         self._on_observed = on_observed
+        self._record_seq = 0
         self._records: dict[tuple[str, ...], bytes] = {}
         """Signed records of the present addresses, for each scope of a link."""
         self._pushes: WeakKeyDictionary[Connection, tuple[float, float]] = WeakKeyDictionary()
@@ -108,9 +107,9 @@ class IdentifyService:
     def _signed_record(self, own_addrs: tuple[str, ...]) -> bytes:
         found = self._records.get(own_addrs)
         if found is None:
-            peer = ID.from_pubkey(self._own.key_pair.public_key)
-            record = PeerRecord(peer, [Multiaddr(parse_address(text).text) for text in own_addrs])
-            found = seal_record(record, self._own.key_pair.private_key).marshal_envelope()
+            keys, addrs = self._own.key_pair, [parse_address(text).text for text in own_addrs]
+            self._record_seq = max(self._record_seq + 1, time.time_ns())
+            found = seal_signed_record(keys, self._record_seq, addrs)
             if len(self._records) >= len(AddressScope):
                 self._records.clear()
             self._records[own_addrs] = found

@@ -2,16 +2,19 @@
 
 Format: https://github.com/libp2p/specs/blob/master/RFC/0002-signed-envelopes.md and 0003-routing-records.md there.
 py-libp2p's reader is not used: it takes RSA private keys, and does not compare the signer with the peer of the record.
+Its writer loads tables of 1 MB.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
+from libp2p.crypto.keys import KeyPair
 from msgspec import Struct
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
 from dep2p.encoding.length_prefixed import encode_length_prefixed
-from dep2p.encoding.protobuf import ProtoReader
+from dep2p.encoding.protobuf import ProtoReader, encode_field, encode_uint
 from dep2p.errors import ProtocolError
 from dep2p.host.addresses import parse_address
 from dep2p.public_keys import KEY_BYTES_MAX, SIGNATURE_BYTES_MAX, parse_public_key
@@ -35,6 +38,19 @@ class SignedPeerRecord(Struct, frozen=True):
     peer: PeerId
     seq: int
     addrs: tuple[str, ...]
+
+
+def seal_signed_record(keys: KeyPair, seq: int, addrs: Sequence[str]) -> bytes:
+    """Return the envelope with this node's own record."""
+    key = parse_public_key(keys.public_key.serialize())
+    infos = (encode_field(3, encode_field(1, Multiaddr(text).to_bytes())) for text in addrs)
+    payload = b"".join((encode_field(1, key.peer_id_bytes), encode_uint(2, seq), *infos))
+    fields = {1: key.encoded, 2: _PAYLOAD_TYPE, 3: payload, 5: keys.private_key.sign(_signed_bytes(payload))}
+    return b"".join(encode_field(number, value) for number, value in fields.items())
+
+
+def _signed_bytes(payload: bytes) -> bytes:
+    return b"".join(map(encode_length_prefixed, (_DOMAIN, _PAYLOAD_TYPE, payload)))
 
 
 def open_signed_record(envelope: bytes, peer: PeerId) -> SignedPeerRecord:
@@ -64,8 +80,7 @@ def open_signed_record(envelope: bytes, peer: PeerId) -> SignedPeerRecord:
     key = parse_public_key(encoded_key)
     if owner != peer_id_bytes(peer) or key.peer_id_bytes != owner:
         raise ProtocolError(f"a signed record of another peer than {peer}")
-    signed = b"".join(map(encode_length_prefixed, (_DOMAIN, payload_type, payload)))
-    if not key.verify(signed, signature):
+    if not key.verify(_signed_bytes(payload), signature):
         raise ProtocolError(f"a record of {peer} whose signature is wrong")
     return SignedPeerRecord(peer, seq, tuple(text for raw in addrs if (text := _usable(raw)) is not None))
 

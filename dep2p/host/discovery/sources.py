@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from dep2p.host.discovery.interface import Discovery
+from dep2p.host.libp2p_import import import_lean
 
 
 def discovery_sources(
@@ -21,6 +22,8 @@ def discovery_sources(
         from dep2p.host.discovery.mdns import MdnsDiscovery
 
         sources.append(MdnsDiscovery())
+    if rendezvous or dht:
+        import_lean("libp2p.peer.envelope", "libp2p.records.pubkey")
     if rendezvous:
         from dep2p.host.discovery.rendezvous import RendezvousDiscovery
 

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from dep2p.errors import LocalProtocolError, ProtocolError
 from dep2p.host.noise.codec import KEY_BYTES
-from dep2p.public_keys import parse_public_key
+from dep2p.public_keys import key_multihash, parse_public_key
 
 HANDSHAKE_BYTES_MAX = 8_192
 """Bytes of one handshake message at most. An RSA-4096 identity with its signature takes about 1,200."""
@@ -89,7 +89,7 @@ class NoiseHandshake:
         self.is_initiator = is_initiator
         self.result: HandshakeResult | None = None
         self._expected_peer = expected_peer
-        self._pattern = PatternXX(ID.from_pubkey(key_pair.public_key), key_pair.private_key, static_key)
+        self._pattern = PatternXX(peer_of(key_pair), key_pair.private_key, static_key)
         self._state = cast(_NoiseState, self._pattern.create_noise_state())
         if is_initiator:
             self._state.set_as_initiator()
@@ -162,6 +162,11 @@ class NoiseHandshake:
             return peer, deserialize_public_key(message.identity_key)
         except Exception as error:  # a key that the specification allows and py-libp2p cannot hold
             raise ProtocolError(f"a public key that py-libp2p does not know: {type(error).__name__}") from error
+
+
+def peer_of(key_pair: KeyPair) -> ID:
+    """Return the peer id of these keys. ``ID.from_pubkey`` would load all hashes of multihash."""
+    return ID(key_multihash(key_pair.public_key.serialize()))
 
 
 def _key_of(cipher_state: _CipherState) -> bytes:

@@ -38,7 +38,7 @@ from dep2p.host.noise.codec import (
     NoiseSealer,
     OnPlaintext,
 )
-from dep2p.host.noise.handshake import HANDSHAKE_BYTES_MAX, HandshakeResult, NoiseHandshake
+from dep2p.host.noise.handshake import HANDSHAKE_BYTES_MAX, HandshakeResult, NoiseHandshake, peer_of
 from dep2p.host.resources.turns import Turns
 from dep2p.host.scopes import shielded
 
@@ -397,7 +397,7 @@ class NoiseTransport(ISecureTransport):
 
     def __init__(self, key_pair: KeyPair, scratch: Scratch | None = None) -> None:
         self._key_pair = key_pair
-        self._local_peer = ID.from_pubkey(key_pair.public_key)
+        self._local_peer = peer_of(key_pair)
         self._static_key = create_new_key_pair().private_key
         self._scratch = Scratch() if scratch is None else scratch
         self._turns = Turns()

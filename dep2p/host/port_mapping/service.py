@@ -12,7 +12,6 @@ from dep2p.host.port_mapping.gateway import NoGatewayError
 from dep2p.host.port_mapping.interface import Gateway, MappingRefusedError, NoAnswerError, PortMapper
 from dep2p.host.port_mapping.nat_pmp import NatPmpMapper
 from dep2p.host.port_mapping.pcp import PcpMapper
-from dep2p.host.port_mapping.upnp import UpnpMapper
 from dep2p.host.scopes import new_scope
 from dep2p.protocols.port_mapping.model import (
     ExternalPort,
@@ -60,10 +59,18 @@ class MappedHost(Struct, frozen=True, kw_only=True):
 
 def all_protocols(gateway: Gateway, secret: bytes, rng: Rng, counters: Counters) -> tuple[OpenMapper, ...]:
     """PCP, then NAT-PMP, then UPnP. ``secret``: of this node, for the nonces of PCP."""
+
+    async def open_upnp() -> PortMapper:
+        try:
+            from dep2p.host.port_mapping.upnp import UpnpMapper  # with its parser of XML
+        except (OSError, ImportError) as error:  # no free descriptor
+            raise NoAnswerError(f"UPnP cannot load: {error}") from None
+        return await UpnpMapper(gateway, rng, counters).open()
+
     return (
         PcpMapper(gateway, secret, counters).open,
         NatPmpMapper(gateway, counters).open,
-        UpnpMapper(gateway, rng, counters).open,
+        open_upnp,
     )
 
 

@@ -20,7 +20,7 @@ from dep2p.queues.access import Rights
 from dep2p.queues.broker.pending_changes import PendingChange, PendingChanges
 from dep2p.queues.trace_events import TracedQueues
 from dep2p.storage.queue_commit import QueueCommit
-from dep2p.storage.queue_store import QueueStore
+from dep2p.storage.queue_store import QueueStore, open_and_load
 from dep2p.tracing.event_log import TraceLog
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
@@ -96,30 +96,34 @@ class CommitLoop:
 
     # Life
 
-    async def open(self) -> None:
-        """Open the store and read the names of its queues; none is loaded. Raises StoreError."""
-        definitions = await self.call(self._open)
-        self.registry.at(self.wall_us())
+    async def open(self, definitions: dict[str, bytes] | None = None) -> None:
+        """See `QueueEngine.open`."""
+        if definitions is None:
+            definitions = await self.call(open_and_load, self.store)
         try:
-            self.registry.restore(definitions)
-            if self._rights is not None:
-                self._rights.restore(definitions)
+            self._restore(definitions)
         except (ProtocolError, ValueError) as error:
             await self.call(self.store.close)
             raise StoreError(
                 f"the queues in {self.store.location} are damaged: {error}. Nothing was changed: "
                 "bring back a backup, or move them away to begin with none"
             ) from error
-        if self._rights is not None:
-            self._rights.save = self._define
 
-    def _open(self) -> dict[str, bytes]:
-        self.store.open()
-        try:
-            return self.store.load()
-        except BaseException:
-            self.store.close()
-            raise
+    def start_empty(self, nursery: trio.Nursery | None) -> None:
+        """See `QueueEngine.start_empty`."""
+        if nursery is None:
+            self.is_closing = True
+            return
+        self._restore({})
+        self.nursery = nursery  # until `run` has its own
+        nursery.start_soon(self.run)
+
+    def _restore(self, definitions: dict[str, bytes]) -> None:
+        self.registry.at(self.wall_us())
+        self.registry.restore(definitions)
+        if self._rights is not None:
+            self._rights.restore(definitions)
+            self._rights.save = self._define
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Commit, deliver and read until cancelled."""

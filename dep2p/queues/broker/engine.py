@@ -141,9 +141,16 @@ class QueueEngine:
         """Write events to this trace from now on; None ends that."""
         self._loop.trace_to(log)
 
-    async def open(self) -> None:
-        """Open the store and read the names of its queues; none is loaded. Raises StoreError."""
-        await self._loop.open()
+    async def open(self, definitions: dict[str, bytes] | None = None) -> None:
+        """Open the store and read the names of its queues; none is loaded. Raises StoreError.
+
+        ``definitions``: those of a store that is open already.
+        """
+        await self._loop.open(definitions)
+
+    def start_empty(self, nursery: trio.Nursery | None) -> None:
+        """Do `open` and `run` at once, on an open store without definitions. None: the node has ended."""
+        self._loop.start_empty(nursery)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Commit, deliver and read until cancelled."""

@@ -22,7 +22,7 @@ from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.interfaces import RealmReach
 from dep2p.queues.client_metrics import FlowCounts
 from dep2p.storage.queue_store import QueueStore
-from dep2p.storage.shared_store import OwnedStore, SharedStores, StoreOwner
+from dep2p.storage.shared_store import OwnedStore, SharedStores, StoreOwner, unshared_status
 from dep2p.tracing.event_log import TraceLog
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
@@ -108,7 +108,12 @@ class StoreOwnership:
 
     def status(self) -> dict[str, Any]:
         """Return the present broker of the queues, for displays and programs."""
-        return {"shared": False, "role": "owner", "store": self._own.store.location}
+        return unshared_status(self._own.store)
+
+    def problem(self) -> str:
+        """Return why the store fails; empty while it works."""
+        engine = self.engine_if_here
+        return str((engine and engine.statistics()["problem"]) or self.status().get("problem") or "")
 
 
 class LeasedStoreOwnership(StoreOwnership):

@@ -2,14 +2,14 @@
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Final, cast
 
 import trio
 
 from dep2p.concurrency.contained import run_contained
-from dep2p.concurrency.shared_nursery import shared_nursery
 from dep2p.errors import (
     Dep2pError,
     ProtocolError,
@@ -33,13 +33,14 @@ from dep2p.protocols.queues.admin import (
     ReceiveMessages,
 )
 from dep2p.protocols.queues.message import author_mark
+from dep2p.protocols.queues.names import queue_protocol
 from dep2p.protocols.queues.operations.moves import ReadShard
 from dep2p.protocols.queues.operations.schedules import SetSchedule
 from dep2p.protocols.queues.ordering.placement import is_shard_of
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.admin import encode_admin
 from dep2p.protocols.queues.wire.exclusive import MEMBER_BYTES
-from dep2p.protocols.queues.wire.frames import WireMessage, queue_protocol
+from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightSet
 from dep2p.protocols.wire.frame import encode_frame
 from dep2p.queues.access import Right, Rights, require_certified, require_host
@@ -124,27 +125,41 @@ class QueueService:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""
+        async with trio.open_nursery() as nursery:
+            with self.serving(nursery):
+                self._host.set_stream_handler(self.protocol, self.accept)
+                try:
+                    task_status.started()
+                    await trio.sleep_forever()
+                finally:
+                    self._host.remove_stream_handler(self.protocol)
+
+    @contextmanager
+    def serving(self, nursery: trio.Nursery) -> Generator[None, None, None]:
+        """Serve from this step on, in place of `run`. The caller passes streams to `accept`, and ends the nursery."""
         unsubscribe = self._gate.subscribe_unverified(self._on_unverified)
         unsubscribe_rights = self._gate.rights.subscribe(self._on_rights)
+        self._serve_in(nursery)
+        admit_bytes = partial(self._quotas.admit_bytes, self._realm_id)
+        self._ownership.realms[self._realm_id] = RealmReach(
+            partial(self.distributed, None), self._queues_at, admit_bytes
+        )
         try:
-            async with shared_nursery(self._serve_in) as nursery:
-                admit_bytes = partial(self._quotas.admit_bytes, self._realm_id)
-                self._ownership.realms[self._realm_id] = RealmReach(
-                    partial(self.distributed, None), self._queues_at, admit_bytes
-                )
-                self._host.set_stream_handler(self.protocol, self._accept)
-                nursery.start_soon(self.controller.run)
-                nursery.start_soon(self._broker_directory.run)
-                task_status.started()
-                while True:
-                    await trio.sleep(_IDLE_CHECK_S)
-                    self._pool.close_idle()
-                    self._end_idle_publishers()
+            nursery.start_soon(self.controller.run)
+            nursery.start_soon(self._broker_directory.run)
+            nursery.start_soon(self._end_idle)
+            yield
         finally:
+            self._serve_in(None)
             self._ownership.realms.pop(self._realm_id, None)
             unsubscribe()
             unsubscribe_rights()
-            self._host.remove_stream_handler(self.protocol)
+
+    async def _end_idle(self) -> None:
+        while True:
+            await trio.sleep(_IDLE_CHECK_S)
+            self._pool.close_idle()
+            self._end_idle_publishers()
 
     def _serve_in(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
@@ -196,7 +211,8 @@ class QueueService:
 
     # Serving
 
-    async def _accept(self, stream: ByteStream) -> None:
+    async def accept(self, stream: ByteStream) -> None:
+        """Serve a stream of a member."""
         nursery = self._nursery
         peer = stream.connection.peer
         if nursery is None or self._is_draining:

@@ -1,7 +1,6 @@
 """The calls of a router's service that map ports (WANIPConnection:1 and :2), as SOAP. Pure."""
 
 from collections.abc import Mapping
-from html import escape
 from ipaddress import AddressValueError, IPv4Address
 from typing import Final
 
@@ -9,6 +8,7 @@ from dep2p.errors import ProtocolError
 from dep2p.protocols.port_mapping.model import InternalPort, checked_host
 from dep2p.protocols.port_mapping.upnp.xml_tree import read_xml
 
+_ESCAPES: Final = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})  # `html` has tables of half a megabyte
 _SOAP: Final = "http://schemas.xmlsoap.org/soap/envelope/"
 MAPPING_NAME: Final = "dep2p"
 """The text beside the mapping in the router's own pages."""
@@ -43,7 +43,7 @@ class UpnpFaultError(Exception):
 
 def encode_call(service_type: str, name: str, arguments: Mapping[str, str]) -> bytes:
     """Return the body of a call."""
-    inside = "".join(f"<{key}>{escape(value, quote=False)}</{key}>" for key, value in arguments.items())
+    inside = "".join(f"<{key}>{value.translate(_ESCAPES)}</{key}>" for key, value in arguments.items())
     return (
         f'<?xml version="1.0"?>\r\n<s:Envelope xmlns:s="{_SOAP}" '
         's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>'

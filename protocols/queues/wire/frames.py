@@ -138,11 +138,6 @@ class Settled(NamedTuple):
     """(partition, seq, milliseconds that are left)."""
 
 
-def queue_protocol(realm_id: str) -> str:
-    """Return the id of the protocol in a realm."""
-    return f"/dep2p/app/{realm_id}/queue/1.0.0"
-
-
 def encode_publish(
     req_id: int, queue: str, publisher: bytes, first_number: int, messages: Sequence[WireMessage]
 ) -> bytes:

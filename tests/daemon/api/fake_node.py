@@ -365,6 +365,7 @@ class FakeNode:
         """A test that wants sessions puts those of a real node here."""
         self.outbox = Outbox(self)
         self.queues = FakeQueues()
+        self.queue_store = self.queues.ownership
         self.tracer = Tracer(self.peer_id, 1_000, TraceSources(list, list, list, list, list, list))
         self._add(Realm.from_psk(bytes(32), "team"))
 

@@ -14,7 +14,7 @@ import httpx
 import trio
 
 from dep2p.config.loader import Config, load_config
-from dep2p.daemon.api.app import ControlApp, build_app
+from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import Control, open_control
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.listeners import open_tcp, open_unix
@@ -92,11 +92,10 @@ def serving(
             async with open_control(as_node_api(node), config, bounds=bounds) as control:
                 server = HttpServer(control.bounds)
                 control.connections = lambda: server.connection_count
-                app = build_app(control)
                 tcp = open_tcp("127.0.0.1:0")
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(server.serve, ControlApp(app, control), [open_unix(config.socket_path)])
-                    nursery.start_soon(server.serve, ControlApp(app, control, TOKEN), [tcp])
+                    nursery.start_soon(server.serve, ControlApp(control), [open_unix(config.socket_path)])
+                    nursery.start_soon(server.serve, ControlApp(control, TOKEN), [tcp])
                     http = httpx.Client(
                         transport=httpx.HTTPTransport(uds=str(config.socket_path)), base_url="http://dep2p", timeout=10
                     )

@@ -21,7 +21,7 @@ from dep2p.control_api.monitor import (
     NodeFigures,
     TableName,
 )
-from dep2p.daemon.api.app import ControlApp, build_app
+from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import Control, open_control
 from dep2p.daemon.api.monitor import service
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
@@ -49,13 +49,12 @@ async def watched() -> AsyncGenerator[tuple[Node, Node, Control], None]:
         open_nodes(2) as (ann, bob),
         open_control(ann, load_config(flags={"node.data_dir": "/unused"})) as control,
     ):
+        ann.queues.of()  # loads their modules: the virtual clock would not wait for the monitor's thread
         yield ann, bob, control
 
 
 def client_of(control: Control) -> httpx.AsyncClient:
-    return httpx.AsyncClient(
-        transport=httpx.ASGITransport(ControlApp(build_app(control), control)), base_url="http://x"
-    )
+    return httpx.AsyncClient(transport=httpx.ASGITransport(ControlApp(control)), base_url="http://x")
 
 
 async def test_each_table_sorts_by_each_of_its_columns(autojump_clock: trio.testing.MockClock) -> None:

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from dep2p.config.loader import load_config
-from dep2p.daemon.api.app import ControlApp, build_app
+from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.openapi.operations import JSON, ROUTE_TYPES
 from dep2p.daemon.bounds import ControlBounds
@@ -45,7 +45,7 @@ async def test_generated_calls_get_the_answers_that_the_document_promises(tmp_pa
         trio.open_nursery() as nursery,
     ):
         listener = open_tcp("127.0.0.1:0")
-        nursery.start_soon(HttpServer(control.bounds).serve, ControlApp(build_app(control), control), [listener])
+        nursery.start_soon(HttpServer(control.bounds).serve, ControlApp(control), [listener])
         await ann.join("chat")
         jobs = await ann.queues.create("jobs")
         await jobs.publish_many([b"dead", b"waits"])

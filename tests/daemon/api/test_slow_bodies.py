@@ -2,14 +2,13 @@
 
 import pytest
 import trio
-from starlette.requests import Request
-from starlette.types import Message
 
 from dep2p.daemon.api.fields import read_body
+from dep2p.daemon.asgi import HttpRequest, Message
 from dep2p.daemon.problems import Problem
 
 
-def request_of(pieces: int, piece_bytes: int, every_s: float) -> Request:
+def request_of(pieces: int, piece_bytes: int, every_s: float) -> HttpRequest:
     left = pieces
 
     async def receive() -> Message:
@@ -18,7 +17,7 @@ def request_of(pieces: int, piece_bytes: int, every_s: float) -> Request:
         left -= 1
         return {"type": "http.request", "body": bytes(piece_bytes), "more_body": left > 0}
 
-    return Request({"type": "http", "method": "POST", "path": "/", "headers": []}, receive)
+    return HttpRequest({"type": "http", "method": "POST", "path": "/", "headers": []}, receive)
 
 
 async def test_a_body_that_flows_for_minutes_is_taken(autojump_clock: trio.abc.Clock) -> None:

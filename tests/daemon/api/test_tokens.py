@@ -9,10 +9,9 @@ from pathlib import Path
 import httpx
 import pytest
 import trio
-from starlette.routing import Route
 from trio.testing import MockClock
 
-from dep2p.daemon.api.app import build_app
+from dep2p.daemon.api.app import all_routes
 from dep2p.daemon.api.route_rights import RULES
 from dep2p.daemon.problems import Problem
 from dep2p.daemon.tokens import TokenTable
@@ -34,7 +33,7 @@ def program(served: Served, *rights: str) -> Generator[httpx.Client, None, None]
 
 
 def route_names(served: Served) -> list[str]:
-    return [each.name for each in build_app(served.control).routes if isinstance(each, Route)]
+    return [each.name for each in all_routes()]
 
 
 def open_routes(served: Served, *rights: str) -> set[str]:

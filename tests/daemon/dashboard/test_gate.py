@@ -10,13 +10,11 @@ import httpx
 import pytest
 import trio
 import trio.testing
-from starlette.responses import Response
-from starlette.routing import Route
-from starlette.types import Receive, Scope, Send
 
 from dep2p.config.dashboard import DashboardConfig
 from dep2p.config.loader import load_config
-from dep2p.daemon.api.app import build_app
+from dep2p.daemon.api.app import all_routes
+from dep2p.daemon.asgi import HttpResponse, Receive, Scope, Send
 from dep2p.daemon.dashboard.gate import (
     KEY_HEADER,
     OPERATOR_ROUTES,
@@ -43,7 +41,7 @@ class Gated:
 
     async def _api(self, scope: Scope, receive: Receive, send: Send) -> None:
         self.reached.append(scope)
-        await Response()(scope, receive, send)
+        await HttpResponse(b"", "text/plain")(scope, receive, send)
 
     async def log_in(self, *, read_only: bool = False) -> httpx.Response:
         answer = await self.http.post("login", headers={KEY_HEADER: self.logins.new_link(read_only=read_only)})
@@ -57,8 +55,7 @@ async def test_of_all_routes_a_login_reaches_those_of_its_list(tmp_path: Path, s
     if role != "none":
         await gated.log_in(read_only=role == "read-only")
     passed: set[str] = set()
-    for route in build_app(served.control).routes:
-        assert isinstance(route, Route)
+    for route in all_routes():
         method, path = route.name.split(" ")
         if (await gated.http.request(method, re.sub(r"\{\w+\}", "a%2Fb", path))).is_success:
             passed.add(route.name)

@@ -9,9 +9,9 @@ from urllib.parse import urlsplit
 
 import pytest
 import trio
-from starlette.responses import Response
 
 from dep2p.config.loader import load_config
+from dep2p.daemon.asgi import HttpResponse
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.dashboard.logins import DashboardLogins
 from dep2p.daemon.dashboard.server import DashboardServer
@@ -25,7 +25,12 @@ pytestmark = pytest.mark.real
 async def dashboard(folder: Path, listen: str = "auto") -> AsyncGenerator[tuple[DashboardServer, trio.Nursery], None]:
     config = load_config(flags={"node.data_dir": str(folder), "dashboard.listen": listen, "control.socket": "/unused"})
     async with trio.open_nursery() as nursery:
-        yield DashboardServer(config, "ann", Response(), HttpServer(ControlBounds()), nursery, Counter()), nursery
+        yield (
+            DashboardServer(
+                config, "ann", HttpResponse(b"", "text/plain"), HttpServer(ControlBounds()), nursery, Counter()
+            ),
+            nursery,
+        )
         nursery.cancel_scope.cancel()
 
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 import pytest
 import trio
 import trio.testing
-from starlette.types import ASGIApp, Receive, Scope, Send
 
+from dep2p.daemon.asgi import ASGIApp, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.server import HttpServer
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from dep2p.cli.main import root_command
+from dep2p.cli.tree import root_command
 from tests.docs.howto.pages import HOWTO, commands_of
 
 PAGES = sorted(path.stem for path in HOWTO.glob("*.md"))

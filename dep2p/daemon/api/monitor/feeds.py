@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 import trio
-from starlette.types import Receive, Scope, Send
 
 from dep2p.control_api.monitor import SampledMessage, TopicSample
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
+from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.node_interface import NodeInterface
 from dep2p.daemon.problems import Problem, problem_of, problem_response
 from dep2p.errors import Dep2pError, TopicNotFoundError

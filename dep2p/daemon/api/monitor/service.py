@@ -33,7 +33,7 @@ from dep2p.daemon.api.fields import wrong_field
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory, matching_rows, page_start, sorted_rows
 from dep2p.daemon.api.monitor.tables import TABLES, TableReading
-from dep2p.daemon.vitals import free_bytes, store_problem
+from dep2p.daemon.vitals import free_bytes
 from dep2p.errors import Dep2pError
 
 _logger = logging.getLogger("dep2p.daemon.monitor")
@@ -310,7 +310,7 @@ class NodeMonitor:
                 *node.unreached_bootstrap(),
                 *(f"Realm {realm.name}: {problem}" for realm in realms for problem in realm.problems),
             ],
-            store_problem=store_problem(node),
+            store_problem=node.queue_store.problem(),
             members=members,
             queues=queues,
             drops_per_s=drops,

@@ -7,10 +7,10 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
-from starlette.routing import Route
 
 import dep2p
 from dep2p.daemon.api.openapi.operations import EVENTS, JSON, LINES, ROUTE_TYPES, RouteTypes
+from dep2p.daemon.api.routing import ApiRoute
 from dep2p.protocols.queues import admin
 
 _Json = dict[str, Any]
@@ -42,7 +42,7 @@ class FeedLoss(msgspec.Struct, forbid_unknown_fields=True):
     error: ProblemDetails | msgspec.UnsetType = msgspec.UNSET
 
 
-def openapi_document(routes: Iterable[Route]) -> bytes:
+def openapi_document(routes: Iterable[ApiRoute]) -> bytes:
     """Return the document as JSON."""
     structs = [kind for each in ROUTE_TYPES.values() for kind in (*each.replies, each.call) if kind is not None]
     _, schemas = msgspec.json.schema_components(
@@ -93,7 +93,7 @@ def _one_of(*structs: type) -> _Json:
     return {} if not references else {"schema": references[0] if len(references) == 1 else {"anyOf": references}}
 
 
-def _operation(route: Route, path_names: list[str], types: RouteTypes | None) -> _Json:
+def _operation(route: ApiRoute, path_names: list[str], types: RouteTypes | None) -> _Json:
     words = [word for word in re.findall(r"\w+", route.name.lower().replace("{", "by_")) if word != "v1"]
     parameters: list[_Json] = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
@@ -105,7 +105,7 @@ def _operation(route: Route, path_names: list[str], types: RouteTypes | None) ->
     operation: _Json = {
         "operationId": "_".join(words),
         "tags": [words[1]],
-        "description": inspect.getdoc(route.endpoint) or "",
+        "description": inspect.getdoc(route.action) or "",
         "parameters": parameters,
         "responses": responses,
     }

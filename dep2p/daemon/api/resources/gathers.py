@@ -2,11 +2,11 @@
 
 import trio
 from msgspec import UNSET
-from starlette.types import Receive, Scope, Send
 
 from dep2p.control_api.encoding import encode_headers, encode_line
 from dep2p.control_api.gathers import GatherAnswerLine, GatherAskedLine, GatherResultLine
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect
+from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.problems import problem_response
 from dep2p.protocols.messaging.answers import GatherOptions, TopicAnswer
 from dep2p.services.gathers import Gathering, TopicGathers

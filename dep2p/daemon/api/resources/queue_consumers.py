@@ -9,12 +9,12 @@ from typing import Final
 
 import trio
 from msgspec import Struct
-from starlette.types import Receive, Scope, Send
 
 from dep2p.control_api.encoding import encode_headers, encode_line
 from dep2p.control_api.queues import ConsumerLoss, ConsumerOpened, DeliveredMessage, SettledMessages, SettleMessages
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect
 from dep2p.daemon.api.resources.watched_consumer import WatchedConsumer
+from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.problems import Problem, problem_of, problem_response
 from dep2p.errors import Dep2pError, LockLostError, NotInFlightError, StreamClosedError
 from dep2p.protocols.queues.attributes import readable_attributes

@@ -4,9 +4,9 @@ from collections import Counter, deque
 from collections.abc import Callable
 
 import trio
-from starlette.types import Receive, Scope, Send
 
 from dep2p.control_api.encoding import encode_line
+from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import PIECES_WRITTEN
 from dep2p.daemon.problems import Problem, problem_of

@@ -9,11 +9,11 @@ from typing import TypedDict
 
 import trio
 from msgspec import UNSET, Struct, structs
-from starlette.types import Receive, Scope, Send
 
 from dep2p.control_api.encoding import encode_headers, encode_line
 from dep2p.control_api.replies import TopicJoined, TopicLine
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect
+from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import NodeInterface, TopicInterface, TopicMessages
 from dep2p.daemon.problems import Problem, problem_of, problem_response

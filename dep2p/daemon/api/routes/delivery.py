@@ -1,9 +1,6 @@
 """Reliable messages: send one, look at the outbox, wait for it, drop from it, follow it."""
 
 import trio
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
 
 from dep2p.control_api.calls import DropFromOutbox, FlushOutbox, PublishCall, ReplayLost, SendReliably
 from dep2p.control_api.encoding import encode_line
@@ -26,7 +23,8 @@ from dep2p.daemon.api.fields import (
     wrong_field,
 )
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.service import TTL_MAX_S
@@ -42,7 +40,7 @@ def _ttl_s(ttl_s: float | None) -> float | None:
     return None if ttl_s is None else within("ttl_s", ttl_s, default=0.0, high=TTL_MAX_S)
 
 
-async def send(control: Control, request: Request) -> ASGIApp:
+async def send(control: Control, request: HttpRequest) -> ASGIApp:
     """Accept one message. With ``wait_s`` also wait so long for its end, and fail unless it is acknowledged."""
     call = await read_call(request, control.bounds, SendReliably)
     peer, name, headers = control.peer(call.peer, call.realm), checked_name(call.name), headers_of(call.headers)
@@ -69,7 +67,7 @@ def _receipt(receipt: Receipt) -> DeliveryReceipt:
     )
 
 
-async def look(control: Control, request: Request) -> ASGIApp:
+async def look(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the state of one message that a call has accepted, or at its end if that is within ``wait_s``."""
     query = query_fields(request)
     try:
@@ -112,7 +110,7 @@ async def publish_reliably(control: Control, topic: str, data: bytes, call: Publ
     )
 
 
-async def outbox(control: Control, request: Request) -> ASGIApp:
+async def outbox(control: Control, request: HttpRequest) -> ASGIApp:
     """List the messages that wait in the outbox, or with ``failed`` those that were lost."""
     query = query_fields(request)
     realm, failed = query.optional_text("realm"), query.choice("failed", ("0", "1")) == "1"
@@ -120,14 +118,14 @@ async def outbox(control: Control, request: Request) -> ASGIApp:
     return json_response(control.node.outbox.listing(failed=failed, realm=realm))
 
 
-async def flush(control: Control, request: Request) -> ASGIApp:
+async def flush(control: Control, request: HttpRequest) -> ASGIApp:
     """Try every receiver again at once. Wait until all messages have ended, or the time is over."""
     call = await read_call(request, control.bounds, FlushOutbox)
     wait_s = _wait_s(control, call.wait_s)
     return json_response(OutboxLeft(left=await control.node.outbox.flush(timeout_s=wait_s, realm=call.realm)))
 
 
-async def drop(control: Control, request: Request) -> ASGIApp:
+async def drop(control: Control, request: HttpRequest) -> ASGIApp:
     """Give up messages: one by its id, those for a peer, or all; or forget lost ones."""
     call = await read_call(request, control.bounds, DropFromOutbox)
     outbox, peer = control.node.outbox, _chosen_peer(control, call)
@@ -135,7 +133,7 @@ async def drop(control: Control, request: Request) -> ASGIApp:
     return json_response(OutboxDropped(dropped=give_up(call.id, peer=peer, realm=call.realm)))
 
 
-async def replay(control: Control, request: Request) -> ASGIApp:
+async def replay(control: Control, request: HttpRequest) -> ASGIApp:
     """Send lost messages again: one by its id, those for a peer, or all."""
     call = await read_call(request, control.bounds, ReplayLost)
     peer = _chosen_peer(control, call)
@@ -151,7 +149,7 @@ def _chosen_peer(control: Control, call: DropFromOutbox | ReplayLost) -> PeerId 
     return None if call.peer is None else control.peer(call.peer, call.realm)
 
 
-async def follow(control: Control, request: Request) -> ASGIApp:
+async def follow(control: Control, request: HttpRequest) -> ASGIApp:
     """Send changes of state, from now on."""
     query = query_fields(request)
     realm = query.optional_text("realm")
@@ -193,12 +191,12 @@ async def follow(control: Control, request: Request) -> ASGIApp:
     return LinesResponse(queue, end)
 
 
-ROUTES: list[Route] = [
-    route("POST", "/v1/deliveries", send),
-    route("GET", "/v1/deliveries", follow),
-    route("GET", "/v1/deliveries/{id}", look),
-    route("GET", "/v1/outbox", outbox),
-    route("POST", "/v1/outbox/flush", flush),
-    route("POST", "/v1/outbox/drop", drop),
-    route("POST", "/v1/outbox/replay", replay),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("POST", "/v1/deliveries", send),
+    ApiRoute("GET", "/v1/deliveries", follow),
+    ApiRoute("GET", "/v1/deliveries/{id}", look),
+    ApiRoute("GET", "/v1/outbox", outbox),
+    ApiRoute("POST", "/v1/outbox/flush", flush),
+    ApiRoute("POST", "/v1/outbox/drop", drop),
+    ApiRoute("POST", "/v1/outbox/replay", replay),
 ]

@@ -2,10 +2,6 @@
 
 from collections.abc import Awaitable, Callable
 
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
-
 from dep2p.control_api.governance import (
     AdmitMember,
     CreateInvite,
@@ -21,7 +17,8 @@ from dep2p.control_api.reply import Reply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call
 from dep2p.daemon.api.routes.realms import check_invite_addrs
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.identity import Identity
 from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
@@ -32,31 +29,31 @@ from dep2p.realm.credentials import Realm
 from dep2p.realm.ledger.governance import Governance
 
 
-async def ledger(control: Control, request: Request) -> Reply:
+async def ledger(control: Control, request: HttpRequest) -> Reply:
     """Show the ledger."""
     return _governance(control, request).ledger()
 
 
-async def remove(control: Control, request: Request) -> Reply:
+async def remove(control: Control, request: HttpRequest) -> Reply:
     """Remove a member."""
     call = await read_call(request, control.bounds, RemoveMember)
     authority = _key(call.authority_seed)
     return await _governance(control, request).remove(call.peer, reason=call.reason, authority=authority)
 
 
-async def rotate(control: Control, request: Request) -> Reply:
+async def rotate(control: Control, request: HttpRequest) -> Reply:
     """Begin an epoch."""
     call = await read_call(request, control.bounds, RotateRealm)
     return await _governance(control, request).rotate(without=call.without, authority=_key(call.authority_seed))
 
 
-async def admit(control: Control, request: Request) -> Reply:
+async def admit(control: Control, request: HttpRequest) -> Reply:
     """Certify a peer, or change its terms."""
     call = await read_call(request, control.bounds, AdmitMember)
     return await _governance(control, request).admit(call.peer, _terms(call), authority=_key(call.authority_seed))
 
 
-async def invite(control: Control, request: Request) -> Reply:
+async def invite(control: Control, request: HttpRequest) -> Reply:
     """Make an invite with limits."""
     call = await read_call(request, control.bounds, CreateInvite)
     check_invite_addrs(call.addrs)
@@ -67,12 +64,12 @@ async def invite(control: Control, request: Request) -> Reply:
     return InviteReply(invite=line, realm=made.realm.name, addrs=made.addrs)
 
 
-async def withdraw(control: Control, request: Request) -> Reply:
+async def withdraw(control: Control, request: HttpRequest) -> Reply:
     """End an invite."""
     return await _governance(control, request).withdraw(path_text(request, "invite"))
 
 
-async def propose(control: Control, request: Request) -> Reply:
+async def propose(control: Control, request: HttpRequest) -> Reply:
     """Draft the next authority."""
     call = await read_call(request, control.bounds, ProposeAuthority)
     proposal = _governance(control, request).propose_authority(
@@ -81,13 +78,13 @@ async def propose(control: Control, request: Request) -> Reply:
     return ProposalReply(proposal=str(proposal))
 
 
-async def replace_authority(control: Control, request: Request) -> Reply:
+async def replace_authority(control: Control, request: HttpRequest) -> Reply:
     """Put a signed proposal in force."""
     call = await read_call(request, control.bounds, ReplaceAuthority)
     return await _governance(control, request).replace_authority(AuthorityProposal.parse(call.proposal))
 
 
-def _governance(control: Control, request: Request) -> Governance:
+def _governance(control: Control, request: HttpRequest) -> Governance:
     return control.node.governance(path_text(request, "realm"))
 
 
@@ -100,18 +97,18 @@ def _terms(call: TermsCall) -> MemberTerms:
     return MemberTerms(role=role, rights=None if call.rights is None else RightSet.parse(call.rights), name=call.name)
 
 
-def _route(method: str, path: str, action: Callable[[Control, Request], Awaitable[Reply]]) -> Route:
-    async def answer(control: Control, request: Request) -> ASGIApp:
+def _route(method: str, path: str, action: Callable[[Control, HttpRequest], Awaitable[Reply]]) -> ApiRoute:
+    async def answer(control: Control, request: HttpRequest) -> ASGIApp:
         try:
             return json_response(await action(control, request))
         except ValueError as error:
             raise Problem("D1005", str(error)) from None
 
     answer.__doc__ = action.__doc__
-    return route(method, path, answer)
+    return ApiRoute(method, path, answer)
 
 
-ROUTES: list[Route] = [
+ROUTES: list[ApiRoute] = [
     _route("GET", "/v1/realms/{realm}/ledger", ledger),
     _route("POST", "/v1/realms/{realm}/removals", remove),
     _route("POST", "/v1/realms/{realm}/epochs", rotate),

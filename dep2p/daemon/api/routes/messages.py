@@ -3,10 +3,6 @@
 import time
 from collections.abc import Mapping
 
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
-
 from dep2p.control_api.calls import ConfirmNotify, GiveReply, MessageMember, RequestMember, ServeRequests
 from dep2p.control_api.replies import AcceptedReply, BroadcastReply, MemberResult, RequestReply
 from dep2p.daemon.api.context import Control
@@ -21,7 +17,8 @@ from dep2p.daemon.api.fields import (
     wrong_field,
 )
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response, problem_of
 from dep2p.errors import Dep2pError
 from dep2p.messaging.offered_services import OfferedService, offered_service
@@ -53,7 +50,7 @@ def _targets(control: Control, call: MessageMember) -> list[PeerId]:
     return [peer for peer in up if rights.allows(peer, RightKind.SERVE, call.name)]
 
 
-async def request(control: Control, incoming: Request) -> ASGIApp:
+async def request(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Ask one member, or all of them."""
     call = await read_call(incoming, control.bounds, RequestMember)
     peer, name, headers = _target(control, call), checked_name(call.name), headers_of(call.headers)
@@ -81,7 +78,7 @@ async def request(control: Control, incoming: Request) -> ASGIApp:
     return json_response(RequestReply(peer=peer, data=answer, elapsed_ms=elapsed_ms))
 
 
-async def notify(control: Control, incoming: Request) -> ASGIApp:
+async def notify(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Send to one member, or to all of them, without an answer."""
     call = await read_call(incoming, control.bounds, MessageMember)
     peer, name, headers = _target(control, call), checked_name(call.name), headers_of(call.headers)
@@ -109,7 +106,7 @@ def _broadcast(results: Mapping[PeerId, bytes | Dep2pError | None]) -> Broadcast
     return BroadcastReply(results=tuple(rows))
 
 
-async def listen(control: Control, incoming: Request) -> ASGIApp:
+async def listen(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Send notifies to the client, from now on."""
     query = query_fields(incoming)
     name, realm = query.name(), query.optional_text("realm")
@@ -118,7 +115,7 @@ async def listen(control: Control, incoming: Request) -> ASGIApp:
     return LinesResponse(*control.notifies.subscribe(name, realm, rate_per_s, confirms=confirms))
 
 
-async def confirm(control: Control, incoming: Request) -> ASGIApp:
+async def confirm(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Take the word that a reliable message was handled, or the text of the error that rejects it; also while
     draining."""
     call = await read_call(incoming, control.bounds, ConfirmNotify)
@@ -143,7 +140,7 @@ def _rate(query: Fields) -> float:
     return rate_per_s
 
 
-async def reply(control: Control, incoming: Request) -> ASGIApp:
+async def reply(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Send requests to the client, from now on, which it answers one by one."""
     call = await read_call(incoming, control.bounds, ServeRequests)
     name, most = checked_name(call.name), control.bounds.replies_concurrency_max
@@ -172,7 +169,7 @@ def _service(name: str, call: ServeRequests) -> OfferedService | None:
         raise wrong_field("group", str(error)) from None
 
 
-async def answer(control: Control, incoming: Request) -> ASGIApp:
+async def answer(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Take the answer of one request, or the text of an error; also while draining, since that ends work in flight."""
     call = await read_call(incoming, control.bounds, GiveReply)
     data = b""
@@ -186,11 +183,11 @@ async def answer(control: Control, incoming: Request) -> ASGIApp:
     return json_response(AcceptedReply(), 202)
 
 
-ROUTES: list[Route] = [
-    route("POST", "/v1/requests", request),
-    route("POST", "/v1/notifies", notify),
-    route("GET", "/v1/notifies", listen),
-    route("POST", "/v1/notifies/{id}", confirm),
-    route("POST", "/v1/replies", reply),
-    route("POST", "/v1/replies/{id}", answer),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("POST", "/v1/requests", request),
+    ApiRoute("POST", "/v1/notifies", notify),
+    ApiRoute("GET", "/v1/notifies", listen),
+    ApiRoute("POST", "/v1/notifies/{id}", confirm),
+    ApiRoute("POST", "/v1/replies", reply),
+    ApiRoute("POST", "/v1/replies/{id}", answer),
 ]

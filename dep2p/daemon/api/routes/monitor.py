@@ -3,34 +3,38 @@
 import re
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
+import trio
 
 from dep2p.control_api.dashboard import DashboardClosed, OpenDashboard
 from dep2p.control_api.structs import FieldError, convert_fields
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import field_problem, query_fields, read_call
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
+from dep2p.node.queue_store import load_queue_modules
 
 if TYPE_CHECKING:
     from dep2p.control_api.monitor import MonitorQuery
     from dep2p.daemon.api.monitor.service import NodeMonitor
 
 
-def _monitor(control: Control, request: Request) -> "NodeMonitor":
+_monitors: Final = trio.lowlevel.RunVar[dict[Control, "NodeMonitor"]]("dep2p.monitors")
+
+
+async def _monitor(control: Control) -> "NodeMonitor":
+    await load_queue_modules()
     from dep2p.daemon.api.monitor.service import NodeMonitor
 
-    if not hasattr(request.app.state, "monitor"):
-        request.app.state.monitor = NodeMonitor(control)
-    monitor: NodeMonitor = request.app.state.monitor
-    return monitor
+    _monitors.set(monitors := _monitors.get({}))
+    if control not in monitors:
+        monitors[control] = NodeMonitor(control)
+    return monitors[control]
 
 
-def _query(request: Request) -> "MonitorQuery":
+def _query(request: HttpRequest) -> "MonitorQuery":
     from dep2p.control_api.monitor import ROWS_MAX, MonitorQuery
 
     query = query_fields(request)
@@ -45,21 +49,23 @@ def _query(request: Request) -> "MonitorQuery":
         raise field_problem(error) from None
 
 
-async def view(control: Control, request: Request) -> ASGIApp:
+async def view(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the node's health, its rates, and one page of a table."""
-    return json_response(await _monitor(control, request).view(_query(request)))
+    monitor = await _monitor(control)
+    return json_response(await monitor.view(_query(request)))
 
 
-async def views(control: Control, request: Request) -> ASGIApp:
+async def views(control: Control, request: HttpRequest) -> ASGIApp:
     """Send a view now, and another every two seconds."""
+    monitor = await _monitor(control)
     from dep2p.daemon.api.monitor.feeds import ServerSentEvents
     from dep2p.daemon.api.monitor.service import INTERVAL_S
 
-    next_view = partial(_monitor(control, request).view, _query(request))
+    next_view = partial(monitor.view, _query(request))
     return ServerSentEvents(control.subscriptions, nullcontext(next_view), INTERVAL_S)
 
 
-async def samples(control: Control, request: Request) -> ASGIApp:
+async def samples(control: Control, request: HttpRequest) -> ASGIApp:
     """Join a topic, and send its newest messages twice a second."""
     from dep2p.daemon.api.monitor.feeds import SAMPLE_INTERVAL_S, ServerSentEvents, topic_samples
 
@@ -73,7 +79,7 @@ async def samples(control: Control, request: Request) -> ASGIApp:
     return ServerSentEvents(control.subscriptions, source, SAMPLE_INTERVAL_S)
 
 
-async def spread(control: Control, request: Request) -> ASGIApp:
+async def spread(control: Control, request: HttpRequest) -> ASGIApp:
     """Ask the members since when they have a message of a topic."""
     from dep2p.daemon.api.monitor.spread import spread_of
 
@@ -86,7 +92,7 @@ async def spread(control: Control, request: Request) -> ASGIApp:
     return json_response(await spread_of(control.node, realm, bytes.fromhex(text)))
 
 
-async def open_dashboard(control: Control, request: Request) -> ASGIApp:
+async def open_dashboard(control: Control, request: HttpRequest) -> ASGIApp:
     """Serve the dashboard, and return a link that logs one browser in."""
     call = await read_call(request, control.bounds, OpenDashboard)
     if control.dashboard is None:
@@ -94,17 +100,17 @@ async def open_dashboard(control: Control, request: Request) -> ASGIApp:
     return json_response(await control.dashboard.link(read_only=call.read_only), 201)
 
 
-async def close_dashboard(control: Control, request: Request) -> ASGIApp:
+async def close_dashboard(control: Control, request: HttpRequest) -> ASGIApp:
     """End every login and every unused link."""
     query_fields(request).finish()
     return json_response(DashboardClosed(logins=0 if control.dashboard is None else await control.dashboard.close()))
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/monitor", view),
-    route("GET", "/v1/monitor/events", views),
-    route("GET", "/v1/monitor/topics/{topic}/samples", samples),
-    route("GET", "/v1/monitor/messages/{message}/spread", spread),
-    route("POST", "/v1/dashboard/logins", open_dashboard),
-    route("DELETE", "/v1/dashboard/logins", close_dashboard),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/monitor", view),
+    ApiRoute("GET", "/v1/monitor/events", views),
+    ApiRoute("GET", "/v1/monitor/topics/{topic}/samples", samples),
+    ApiRoute("GET", "/v1/monitor/messages/{message}/spread", spread),
+    ApiRoute("POST", "/v1/dashboard/logins", open_dashboard),
+    ApiRoute("DELETE", "/v1/dashboard/logins", close_dashboard),
 ]

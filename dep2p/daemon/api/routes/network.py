@@ -1,24 +1,21 @@
 """The check of the network."""
 
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
-
 from dep2p.control_api.calls import CheckNetwork
 from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, within
-from dep2p.daemon.api.routing import route
+from dep2p.daemon.api.routing import ApiRoute
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
 
 _STEP_MAX_S = 60.0
 
 
-async def netcheck(control: Control, request: Request) -> ASGIApp:
+async def netcheck(control: Control, request: HttpRequest) -> ASGIApp:
     """Ask the members of one realm, or of all, and answer with what was found."""
     call = await read_call(request, control.bounds, CheckNetwork)
     timeout_s = within("timeout_s", call.timeout_s, default=NETCHECK_TIMEOUT_S, high=_STEP_MAX_S)
     return json_response(await control.node.netcheck(realm=call.realm, timeout_s=timeout_s))
 
 
-ROUTES: list[Route] = [route("POST", "/v1/netcheck", netcheck)]
+ROUTES: list[ApiRoute] = [ApiRoute("POST", "/v1/netcheck", netcheck)]

@@ -2,10 +2,6 @@
 
 from collections.abc import Sequence
 
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
-
 from dep2p.control_api.calls import ConnectPeer, PingPeer
 from dep2p.control_api.replies import (
     LimitedPeer,
@@ -15,7 +11,8 @@ from dep2p.control_api.replies import (
 )
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, within, wrong_field
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.errors import RequestTimeoutError, StreamClosedError
 from dep2p.host.interface import Connection
@@ -23,7 +20,7 @@ from dep2p.node.summaries import circuit_summary
 from dep2p.types import PeerId
 
 
-async def listing(control: Control, _request: Request) -> ASGIApp:
+async def listing(control: Control, _request: HttpRequest) -> ASGIApp:
     """List the connected peers with their connections, known addresses, and the realms in which they are verified."""
     return json_response(PeerList(peers=tuple(control.node.peers())))
 
@@ -41,7 +38,7 @@ def limited_peers(connections: Sequence[Connection]) -> list[LimitedPeer]:
     return [LimitedPeer(peer=peer, circuit=circuit_summary(use)) for peer, use in uses.items() if use is not None]
 
 
-async def connect(control: Control, request: Request) -> ASGIApp:
+async def connect(control: Control, request: HttpRequest) -> ASGIApp:
     """Dial an address or a known peer."""
     call = await read_call(request, control.bounds, ConnectPeer)
     usual_s, most_s = control.config.limits.dial_timeout_s, control.bounds.timeout_max_s
@@ -56,7 +53,7 @@ async def connect(control: Control, request: Request) -> ASGIApp:
             raise Problem("D4004", str(error)) from None
 
 
-async def disconnect(control: Control, request: Request) -> ASGIApp:
+async def disconnect(control: Control, request: HttpRequest) -> ASGIApp:
     """Close every connection to a peer."""
     peer = control.peer(path_text(request, "peer"))
     if not await control.node.disconnect(peer):
@@ -64,7 +61,7 @@ async def disconnect(control: Control, request: Request) -> ASGIApp:
     return json_response(PeerDisconnection(peer=peer))
 
 
-async def ping(control: Control, request: Request) -> ASGIApp:
+async def ping(control: Control, request: HttpRequest) -> ASGIApp:
     """Measure round-trip times, one after the other; null for a ping that got no answer."""
     peer = control.peer(path_text(request, "peer"))
     call = await read_call(request, control.bounds, PingPeer)
@@ -80,9 +77,9 @@ async def ping(control: Control, request: Request) -> ASGIApp:
     return json_response(PingTimes(peer=peer, rtts_ms=tuple(rtts_ms), lost=rtts_ms.count(None)))
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/peers", listing),
-    route("POST", "/v1/peers", connect),
-    route("DELETE", "/v1/peers/{peer}", disconnect),
-    route("POST", "/v1/peers/{peer}/ping", ping),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/peers", listing),
+    ApiRoute("POST", "/v1/peers", connect),
+    ApiRoute("DELETE", "/v1/peers/{peer}", disconnect),
+    ApiRoute("POST", "/v1/peers/{peer}/ping", ping),
 ]

@@ -4,11 +4,6 @@ import dataclasses
 import os
 from typing import Final
 
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
-from starlette.types import ASGIApp
-
 import dep2p
 from dep2p.concurrency.imports import import_in_thread
 from dep2p.config.values import nearest
@@ -32,8 +27,10 @@ from dep2p.daemon.api.fields import query_fields, read_call
 from dep2p.daemon.api.resources.feeds import EVENT_KINDS
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.routes.peers import limited_peers
-from dep2p.daemon.api.routing import route
+from dep2p.daemon.api.routing import ApiRoute
+from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse
 from dep2p.daemon.problems import json_response
+from dep2p.node.queue_store import load_queue_modules
 
 _QUOTAS_SHOWN: Final = 16
 """Members whose quotas `status` shows."""
@@ -42,7 +39,7 @@ _LIMITED_SHOWN: Final = 16
 """Peers over limited relays that `status` shows."""
 
 
-async def healthz(control: Control, _request: Request) -> ASGIApp:
+async def healthz(control: Control, _request: HttpRequest) -> ASGIApp:
     """Answer whether the node runs."""
     state = control.lifecycle.state
     alive = state != "stopping"
@@ -51,7 +48,7 @@ async def healthz(control: Control, _request: Request) -> ASGIApp:
     return json_response(body, 200 if alive else 503)
 
 
-async def readyz(control: Control, _request: Request) -> ASGIApp:
+async def readyz(control: Control, _request: HttpRequest) -> ASGIApp:
     """Answer whether the node takes work; if not, the reasons."""
     reasons: list[str] = []
     if control.lifecycle.state != "running":
@@ -61,24 +58,18 @@ async def readyz(control: Control, _request: Request) -> ASGIApp:
     return json_response(Readiness(ready=not reasons, reasons=tuple(reasons)), 503 if reasons else 200)
 
 
-async def metrics(control: Control, _request: Request) -> ASGIApp:
+async def metrics(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return the metrics in Prometheus' text format."""
     await import_in_thread("dep2p.daemon.api.metrics.collector")  # loads prometheus-client, at the first scrape
     from dep2p.daemon.api.metrics.collector import CONTENT_TYPE, render
 
+    await load_queue_modules()
     if (engine := control.node.queues.ownership.engine_if_here) is not None:
         await engine.figures.refresh()
-    return Response(render(control), media_type=CONTENT_TYPE)
+    return HttpResponse(render(control), CONTENT_TYPE)
 
 
-async def openapi(_control: Control, request: Request) -> ASGIApp:
-    """Return the OpenAPI description of this API."""
-    from dep2p.daemon.api.openapi.document import openapi_document
-
-    return Response(openapi_document(request.app.routes), media_type="application/json")
-
-
-async def status(control: Control, _request: Request) -> ASGIApp:
+async def status(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return the status, for `dep2p status`."""
     node = control.node
     connections = node.host.connections()
@@ -101,7 +92,7 @@ async def status(control: Control, _request: Request) -> ASGIApp:
             streams=len(control.streams),
             subscriptions=control.subscriptions.by_kind(),
             in_flight=control.lifecycle.in_flight,
-            queues=parse_reply(node.queues.ownership.status(), StoreOwnershipSummary),
+            queues=parse_reply(node.queue_store.status(), StoreOwnershipSummary),
             nsq=None if control.nsq is None else control.nsq.status(),
             problems=(*control.problems, *node.unreached_bootstrap()[:_UNREACHED_SHOWN]),
             quotas=tuple(
@@ -118,7 +109,7 @@ async def status(control: Control, _request: Request) -> ASGIApp:
     )
 
 
-async def configuration(control: Control, _request: Request) -> ASGIApp:
+async def configuration(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return the configuration in effect. It names the files of secrets, never their content."""
     config = control.config
     return json_response(
@@ -133,13 +124,13 @@ async def configuration(control: Control, _request: Request) -> ASGIApp:
     )
 
 
-async def limits(control: Control, _request: Request) -> ASGIApp:
+async def limits(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return every bound of the node and of the control API."""
     node, bounds = dataclasses.asdict(control.node.limits), dataclasses.asdict(control.bounds)
     return json_response(LimitsSummary(node=node, control=bounds))
 
 
-async def events(control: Control, request: Request) -> ASGIApp:
+async def events(control: Control, request: HttpRequest) -> ASGIApp:
     """Send events, from now on."""
     query = query_fields(request)
     types, realm = query.text("types", ""), query.optional_text("realm")
@@ -152,7 +143,7 @@ async def events(control: Control, request: Request) -> ASGIApp:
     return LinesResponse(*control.events.subscribe(frozenset(kinds or EVENT_KINDS), only))
 
 
-async def drain(control: Control, request: Request) -> ASGIApp:
+async def drain(control: Control, request: HttpRequest) -> ASGIApp:
     """Take no new work; answer when all work is done or the drain timeout is over."""
     await read_call(request, control.bounds, EmptyCall)
     if control.lifecycle.state == "running":
@@ -162,7 +153,7 @@ async def drain(control: Control, request: Request) -> ASGIApp:
     return json_response(DrainState(state=control.lifecycle.state, in_flight=control.lifecycle.in_flight))
 
 
-async def shutdown(control: Control, request: Request) -> ASGIApp:
+async def shutdown(control: Control, request: HttpRequest) -> ASGIApp:
     """Drain and stop; answer at once."""
     await read_call(request, control.bounds, EmptyCall)
     control.lifecycle.stop_requested.set()
@@ -180,15 +171,14 @@ def plain(value: object) -> object:
     return value if value is None or isinstance(value, str | int | float | bool) else str(value)
 
 
-ROUTES: list[Route] = [
-    route("GET", "/healthz", healthz),
-    route("GET", "/readyz", readyz),
-    route("GET", "/metrics", metrics),
-    route("GET", "/v1/openapi.json", openapi),
-    route("GET", "/v1/status", status),
-    route("GET", "/v1/config", configuration),
-    route("GET", "/v1/limits", limits),
-    route("GET", "/v1/events", events),
-    route("POST", "/v1/drain", drain),
-    route("POST", "/v1/shutdown", shutdown),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/healthz", healthz),
+    ApiRoute("GET", "/readyz", readyz),
+    ApiRoute("GET", "/metrics", metrics),
+    ApiRoute("GET", "/v1/status", status),
+    ApiRoute("GET", "/v1/config", configuration),
+    ApiRoute("GET", "/v1/limits", limits),
+    ApiRoute("GET", "/v1/events", events),
+    ApiRoute("POST", "/v1/drain", drain),
+    ApiRoute("POST", "/v1/shutdown", shutdown),
 ]

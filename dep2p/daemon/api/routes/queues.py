@@ -6,9 +6,6 @@ from typing import Final, Literal, Unpack
 
 import trio
 from msgspec import convert
-from starlette.requests import ClientDisconnect, Request
-from starlette.routing import Route
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dep2p.control_api.encoding import ItemSplitter, ItemTooLargeError, decode_headers, decode_payload, encode_line
 from dep2p.control_api.queues import (
@@ -34,7 +31,8 @@ from dep2p.control_api.structs import FieldError
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import Fields, field_problem, parse_json, query_fields, read_body, read_json
 from dep2p.daemon.api.resources.queue_consumers import Consuming
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message, Receive, Scope, Send
 from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
 from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError
 from dep2p.protocols.queues import admin
@@ -75,7 +73,7 @@ def _queues(control: Control, query: Fields) -> Queues:
     return control.node.queues.select(realm or None, *(control.peer(each, realm or None) for each in peers))
 
 
-async def _whole(control: Control, request: Request) -> tuple[Queues, Fields]:
+async def _whole(control: Control, request: HttpRequest) -> tuple[Queues, Fields]:
     """Return the queues and the body of a call with a JSON body."""
     query = query_fields(request)
     queues = _queues(control, query)
@@ -83,7 +81,7 @@ async def _whole(control: Control, request: Request) -> tuple[Queues, Fields]:
     return queues, await read_json(request, control.bounds)
 
 
-def _query_alone(request: Request) -> Fields:
+def _query_alone(request: HttpRequest) -> Fields:
     """Return the query of a call that takes no body. Raises :class:`Problem` for a body, whose fields would be
     ignored."""
     if request.headers.get("content-length", "0") != "0" or "transfer-encoding" in request.headers:
@@ -106,11 +104,11 @@ def _request(kind: type[AdminRequest[AdminReply]], fields: Mapping[str, object])
         raise field_problem(error) from None
 
 
-def _queue(request: Request) -> dict[str, object]:
+def _queue(request: HttpRequest) -> dict[str, object]:
     return {"queue": path_text(request, "queue")}
 
 
-def _channel(request: Request) -> dict[str, object]:
+def _channel(request: HttpRequest) -> dict[str, object]:
     return {"queue": path_text(request, "queue"), "channel": path_text(request, "channel")}
 
 
@@ -124,7 +122,7 @@ def _named_nodes(fields: Mapping[str, object]) -> dict[str, object]:
     return {**fields, "nodes": ["home" if each == "self" else each for each in convert(nodes, list[object])]}
 
 
-async def _look(control: Control, request: Request, wanted: AdminRequest[AdminReply]) -> ASGIApp:
+async def _look(control: Control, request: HttpRequest, wanted: AdminRequest[AdminReply]) -> ASGIApp:
     """Answer a request without fields of its own."""
     query = _query_alone(request)
     queues = _queues(control, query)
@@ -132,12 +130,12 @@ async def _look(control: Control, request: Request, wanted: AdminRequest[AdminRe
     return await _ask(queues, wanted)
 
 
-async def listing(control: Control, request: Request) -> ASGIApp:
+async def listing(control: Control, request: HttpRequest) -> ASGIApp:
     """List all queues of a broker."""
     return await _look(control, request, admin.ListQueues())
 
 
-async def create(control: Control, request: Request) -> ASGIApp:
+async def create(control: Control, request: HttpRequest) -> ASGIApp:
     """Make a queue."""
     queues, fields = await _whole(control, request)
     name = fields.text("name")
@@ -148,12 +146,12 @@ async def create(control: Control, request: Request) -> ASGIApp:
     return await _ask(queues, wanted, 201)
 
 
-async def describe(control: Control, request: Request) -> ASGIApp:
+async def describe(control: Control, request: HttpRequest) -> ASGIApp:
     """Describe one queue with its channels."""
     return await _look(control, request, admin.DescribeQueue(queue=path_text(request, "queue")))
 
 
-async def delete(control: Control, request: Request) -> ASGIApp:
+async def delete(control: Control, request: HttpRequest) -> ASGIApp:
     """Delete a queue."""
     query = _query_alone(request)
     queues = _queues(control, query)
@@ -162,7 +160,7 @@ async def delete(control: Control, request: Request) -> ASGIApp:
     return await _ask(queues, admin.DeleteQueue(queue=path_text(request, "queue"), force=force))
 
 
-async def create_channel(control: Control, request: Request) -> ASGIApp:
+async def create_channel(control: Control, request: HttpRequest) -> ASGIApp:
     """Make a channel."""
     control.lifecycle.require_running()
     return await _act(
@@ -170,14 +168,14 @@ async def create_channel(control: Control, request: Request) -> ASGIApp:
     )
 
 
-async def delete_channel(control: Control, request: Request) -> ASGIApp:
+async def delete_channel(control: Control, request: HttpRequest) -> ASGIApp:
     """Delete a channel."""
     return await _look(control, request, _request(admin.DeleteChannel, _channel(request)))
 
 
 async def _act(
     control: Control,
-    request: Request,
+    request: HttpRequest,
     kind: type[AdminRequest[AdminReply]],
     path_fields: Mapping[str, object],
     *names: str,
@@ -189,22 +187,22 @@ async def _act(
     return await _ask(queues, _request(kind, {**path_fields, **_named_nodes(given)}))
 
 
-async def pause(control: Control, request: Request) -> ASGIApp:
+async def pause(control: Control, request: HttpRequest) -> ASGIApp:
     """Pause delivery."""
     return await _act(control, request, admin.PauseQueue, _queue(request), "channel", "all_channels")
 
 
-async def resume(control: Control, request: Request) -> ASGIApp:
+async def resume(control: Control, request: HttpRequest) -> ASGIApp:
     """Resume delivery."""
     return await _act(control, request, admin.ResumeQueue, _queue(request), "channel", "all_channels")
 
 
-async def empty(control: Control, request: Request) -> ASGIApp:
+async def empty(control: Control, request: HttpRequest) -> ASGIApp:
     """Drop the messages that wait."""
     return await _act(control, request, admin.EmptyQueue, _queue(request), "channel", "all_channels")
 
 
-async def peek(control: Control, request: Request) -> ASGIApp:
+async def peek(control: Control, request: HttpRequest) -> ASGIApp:
     """List the oldest messages."""
     query = _query_alone(request)
     queues = _queues(control, query)
@@ -214,7 +212,7 @@ async def peek(control: Control, request: Request) -> ASGIApp:
     return await _ask(queues, admin.PeekMessages(queue=path_text(request, "queue"), channel=channel, count=count))
 
 
-async def dead_letters(control: Control, request: Request) -> ASGIApp:
+async def dead_letters(control: Control, request: HttpRequest) -> ASGIApp:
     """List dead letters."""
     query = _query_alone(request)
     queues = _queues(control, query)
@@ -225,12 +223,12 @@ async def dead_letters(control: Control, request: Request) -> ASGIApp:
     return await _ask(queues, admin.ListDeadLetters(queue=queue, channel=channel, after=after, count=count))
 
 
-async def replay(control: Control, request: Request) -> ASGIApp:
+async def replay(control: Control, request: HttpRequest) -> ASGIApp:
     """Give dead letters to their channel again."""
     return await _act(control, request, admin.ReplayDeadLetters, _channel(request), "ids", "all")
 
 
-async def delete_dead_letters(control: Control, request: Request) -> ASGIApp:
+async def delete_dead_letters(control: Control, request: HttpRequest) -> ASGIApp:
     """Drop dead letters."""
     return await _act(control, request, admin.DeleteDeadLetters, _channel(request), "ids", "all")
 
@@ -268,7 +266,7 @@ class _ExportLines:
         await send({"type": "http.response.body", "body": last, "more_body": False})
 
 
-async def export(control: Control, request: Request) -> ASGIApp:
+async def export(control: Control, request: HttpRequest) -> ASGIApp:
     """Send the whole log."""
     query = _query_alone(request)
     queues = _queues(control, query)
@@ -276,25 +274,25 @@ async def export(control: Control, request: Request) -> ASGIApp:
     return _ExportLines(queues, path_text(request, "queue"))
 
 
-async def browse(control: Control, request: Request) -> ASGIApp:
+async def browse(control: Control, request: HttpRequest) -> ASGIApp:
     """Find stored messages."""
     return await _act(
         control, request, admin.BrowseMessages, _queue(request), "key", "tag", "id", "start", "after", "count"
     )
 
 
-async def seek(control: Control, request: Request) -> ASGIApp:
+async def seek(control: Control, request: HttpRequest) -> ASGIApp:
     """Move a channel."""
     return await _act(control, request, admin.SeekChannel, _channel(request), "to")
 
 
-async def retain(control: Control, request: Request) -> ASGIApp:
+async def retain(control: Control, request: HttpRequest) -> ASGIApp:
     """Set the retention."""
     names = "retention_s", "retention_items", "retention_bytes"
     return await _act(control, request, admin.SetRetention, _queue(request), *names)
 
 
-async def backup(control: Control, request: Request) -> ASGIApp:
+async def backup(control: Control, request: HttpRequest) -> ASGIApp:
     """Send a copy of the embedded store."""
     _query_alone(request).finish()
     file = await stage_backup(control.node.queues.ownership.engine)
@@ -313,22 +311,22 @@ async def backup(control: Control, request: Request) -> ASGIApp:
 # Partitions
 
 
-async def expand(control: Control, request: Request) -> ASGIApp:
+async def expand(control: Control, request: HttpRequest) -> ASGIApp:
     """Add partitions."""
     return await _act(control, request, admin.ExpandQueue, _queue(request), "partitions", "nodes")
 
 
-async def route_table(control: Control, request: Request) -> ASGIApp:
+async def route_table(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the route table."""
     return await _look(control, request, admin.DescribeRoute(queue=path_text(request, "queue")))
 
 
-async def consumers(control: Control, request: Request) -> ASGIApp:
+async def consumers(control: Control, request: HttpRequest) -> ASGIApp:
     """List the consumers of a channel."""
     return await _look(control, request, _request(admin.ListConsumers, _channel(request)))
 
 
-async def locks(control: Control, request: Request) -> ASGIApp:
+async def locks(control: Control, request: HttpRequest) -> ASGIApp:
     """List the holders of partitions."""
     return await _look(control, request, _request(admin.ListLocks, _channel(request)))
 
@@ -336,37 +334,37 @@ async def locks(control: Control, request: Request) -> ASGIApp:
 # Figures, limits, deferred messages, schedules and moves
 
 
-async def read_stats(control: Control, request: Request) -> ASGIApp:
+async def read_stats(control: Control, request: HttpRequest) -> ASGIApp:
     """Measure the channels."""
     return await _look(control, request, _request(stats.ReadStats, _queue(request)))
 
 
-async def limit(control: Control, request: Request) -> ASGIApp:
+async def limit(control: Control, request: HttpRequest) -> ASGIApp:
     """Replace the limits of a queue."""
     return await _act(control, request, limits.LimitQueue, _queue(request), "limits")
 
 
-async def limit_channel(control: Control, request: Request) -> ASGIApp:
+async def limit_channel(control: Control, request: HttpRequest) -> ASGIApp:
     """Replace the limits of a channel."""
     return await _act(control, request, limits.LimitChannel, _channel(request), "limits")
 
 
-async def cancel_deferred(control: Control, request: Request) -> ASGIApp:
+async def cancel_deferred(control: Control, request: HttpRequest) -> ASGIApp:
     """Drop deferred messages."""
     return await _act(control, request, deferred.CancelDeferred, _queue(request), "ids", "channel")
 
 
-async def reschedule(control: Control, request: Request) -> ASGIApp:
+async def reschedule(control: Control, request: HttpRequest) -> ASGIApp:
     """Give deferred messages another time."""
     return await _act(control, request, deferred.RescheduleDeferred, _queue(request), "ids", "delay_s", "channel")
 
 
-async def list_schedules(control: Control, request: Request) -> ASGIApp:
+async def list_schedules(control: Control, request: HttpRequest) -> ASGIApp:
     """List the schedules."""
     return await _look(control, request, _request(schedules.ListSchedules, _queue(request)))
 
 
-async def set_schedule(control: Control, request: Request) -> ASGIApp:
+async def set_schedule(control: Control, request: HttpRequest) -> ASGIApp:
     """Make or replace a schedule."""
     return await _act(
         control,
@@ -382,17 +380,17 @@ async def set_schedule(control: Control, request: Request) -> ASGIApp:
     )
 
 
-async def delete_schedule(control: Control, request: Request) -> ASGIApp:
+async def delete_schedule(control: Control, request: HttpRequest) -> ASGIApp:
     """Delete a schedule."""
     return await _look(control, request, _request(schedules.DeleteSchedule, _schedule(request)))
 
 
-async def move(control: Control, request: Request) -> ASGIApp:
+async def move(control: Control, request: HttpRequest) -> ASGIApp:
     """Begin to move a partition."""
     return await _act(control, request, moves.MovePartition, _queue(request), "partition", "node")
 
 
-async def list_deferred(control: Control, request: Request) -> ASGIApp:
+async def list_deferred(control: Control, request: HttpRequest) -> ASGIApp:
     """List deferred messages."""
     query = _query_alone(request)
     queues = _queues(control, query)
@@ -403,14 +401,14 @@ async def list_deferred(control: Control, request: Request) -> ASGIApp:
     return await _ask(queues, deferred.ListDeferred(queue=queue, channel=channel, after=after, count=count))
 
 
-def _schedule(request: Request) -> dict[str, object]:
+def _schedule(request: HttpRequest) -> dict[str, object]:
     return {**_queue(request), "schedule": path_text(request, "schedule")}
 
 
 # Receiving by calls
 
 
-async def receive(control: Control, request: Request) -> ASGIApp:
+async def receive(control: Control, request: HttpRequest) -> ASGIApp:
     """Give messages to the client for a while; it may wait for them."""
     queues, fields = await _whole(control, request)
     given = fields.given("count", "wait_s", "invisible_s", "attempt_id", "from_start", "exclusive")
@@ -420,12 +418,12 @@ async def receive(control: Control, request: Request) -> ASGIApp:
     return await _ask(queues, wanted)
 
 
-async def acknowledge(control: Control, request: Request) -> ASGIApp:
+async def acknowledge(control: Control, request: HttpRequest) -> ASGIApp:
     """Acknowledge received messages."""
     return await _act(control, request, admin.AckMessages, _channel(request), "handles")
 
 
-async def invisible(control: Control, request: Request) -> ASGIApp:
+async def invisible(control: Control, request: HttpRequest) -> ASGIApp:
     """Change the time after which a received message is delivered again."""
     return await _act(control, request, admin.ChangeInvisible, _channel(request), "handle", "invisible_s")
 
@@ -433,7 +431,7 @@ async def invisible(control: Control, request: Request) -> ASGIApp:
 # Publishing
 
 
-def _has_items(request: Request) -> bool:
+def _has_items(request: HttpRequest) -> bool:
     return request.headers.get("content-type", "").partition(";")[0].strip().lower() == _ITEMS
 
 
@@ -442,7 +440,7 @@ def _check_batch_size(items: int) -> None:
         raise Problem("D1005", f"a batch has at most {BATCH_ITEMS_MAX} messages", field="messages")
 
 
-async def _with_bodies(control: Control, request: Request) -> tuple[Queues, Fields, list[bytes]]:
+async def _with_bodies(control: Control, request: HttpRequest) -> tuple[Queues, Fields, list[bytes]]:
     """Do as `_whole`, also for a body of items: the first is the JSON, and the others are returned."""
     if not _has_items(request):
         return *await _whole(control, request), []
@@ -461,7 +459,7 @@ async def _with_bodies(control: Control, request: Request) -> tuple[Queues, Fiel
     return queues, parse_json(first), bodies
 
 
-async def publish(control: Control, request: Request) -> ASGIApp:
+async def publish(control: Control, request: HttpRequest) -> ASGIApp:
     """Publish one message in JSON, or any number as a body of items, streamed and held back."""
     if _has_items(request):
         return await _publish_many(control, request)
@@ -483,7 +481,7 @@ async def publish(control: Control, request: Request) -> ASGIApp:
     return json_response(reply_fields(published), 200 if published.already else 201)
 
 
-async def publish_batch(control: Control, request: Request) -> ASGIApp:
+async def publish_batch(control: Control, request: HttpRequest) -> ASGIApp:
     """Publish some messages, all or none."""
     queues, fields = await _whole(control, request)
     given = fields.struct(NewQueueMessages, "messages")
@@ -495,7 +493,7 @@ async def publish_batch(control: Control, request: Request) -> ASGIApp:
     return json_response(reply_fields(PublishedMessages(ids=tuple(message_id(*point) for point in points))), 201)
 
 
-async def publish_own(control: Control, request: Request) -> ASGIApp:
+async def publish_own(control: Control, request: HttpRequest) -> ASGIApp:
     """Publish messages with attributes of their own, all or none; under a publisher's number once."""
     queues, fields, bodies = await _with_bodies(control, request)
     batch = fields.struct(NewQueueBatch, "messages")
@@ -532,7 +530,7 @@ async def publish_own(control: Control, request: Request) -> ASGIApp:
     return json_response(reply_fields(PublishedBatch(ids=tuple(ids), off_partition=tuple(off))), 201)
 
 
-async def destinations(control: Control, request: Request) -> ASGIApp:
+async def destinations(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the destinations of messages with these keys."""
     queues, fields = await _whole(control, request)
     wanted = fields.struct(FindDestinations, "keys")
@@ -581,7 +579,7 @@ async def _publish(
         raise Problem("D1005", str(error)) from None
 
 
-async def _publish_many(control: Control, request: Request) -> ASGIApp:
+async def _publish_many(control: Control, request: HttpRequest) -> ASGIApp:
     query = query_fields(request)
     queues = _queues(control, query)
     tags = query.text("tags", "")
@@ -635,7 +633,7 @@ def _items(splitter: ItemSplitter, piece: bytes, *, last: bool) -> list[bytes]:
     return items
 
 
-async def _piece(control: Control, request: Request, is_inside: bool) -> tuple[bytes, bool]:
+async def _piece(control: Control, request: HttpRequest, is_inside: bool) -> tuple[bytes, bool]:
     """Return the next part of the body, and whether more follow. Between two messages it may take any time."""
     stall_s = control.bounds.body_timeout_s if is_inside else float("inf")
     message: Message = {}
@@ -652,7 +650,7 @@ async def _piece(control: Control, request: Request, is_inside: bool) -> tuple[b
 # Consuming
 
 
-async def consume(control: Control, request: Request) -> ASGIApp:
+async def consume(control: Control, request: HttpRequest) -> ASGIApp:
     """Send deliveries to this client, until it hangs up."""
     query = _query_alone(request)
     queues = _queues(control, query)
@@ -700,7 +698,7 @@ async def consume(control: Control, request: Request) -> ASGIApp:
     )
 
 
-async def results(control: Control, request: Request) -> ASGIApp:
+async def results(control: Control, request: HttpRequest) -> ASGIApp:
     """Take results of deliveries."""
     given = (await read_json(request, control.bounds)).struct(SettleMessages, "results")
     wanted = [_result(each) for each in given.results]
@@ -720,46 +718,46 @@ def _result(result: MessageResult) -> DeliveryResult:
 _QUEUE: Final = "/v1/queues/{queue}"
 _CHANNEL: Final = f"{_QUEUE}/channels/{{channel}}"
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/queues", listing),
-    route("POST", "/v1/queues", create),
-    route("GET", _QUEUE, describe),
-    route("DELETE", _QUEUE, delete),
-    route("POST", f"{_QUEUE}/pause", pause),
-    route("POST", f"{_QUEUE}/resume", resume),
-    route("POST", f"{_QUEUE}/empty", empty),
-    route("POST", f"{_QUEUE}/messages", publish),
-    route("POST", f"{_QUEUE}/batches", publish_batch),
-    route("POST", f"{_QUEUE}/publishes", publish_own),
-    route("POST", f"{_QUEUE}/destinations", destinations),
-    route("GET", f"{_QUEUE}/messages", peek),
-    route("GET", f"{_QUEUE}/export", export),
-    route("POST", f"{_QUEUE}/browse", browse),
-    route("POST", f"{_QUEUE}/retention", retain),
-    route("POST", f"{_CHANNEL}/seek", seek),
-    route("GET", "/v1/queue-backup", backup),
-    route("POST", _CHANNEL, create_channel),
-    route("DELETE", _CHANNEL, delete_channel),
-    route("POST", f"{_CHANNEL}/consume", consume),
-    route("POST", f"{_QUEUE}/expand", expand),
-    route("GET", f"{_QUEUE}/stats", read_stats),
-    route("POST", f"{_QUEUE}/limits", limit),
-    route("POST", f"{_CHANNEL}/limits", limit_channel),
-    route("GET", f"{_QUEUE}/deferred", list_deferred),
-    route("POST", f"{_QUEUE}/deferred/cancel", cancel_deferred),
-    route("POST", f"{_QUEUE}/deferred/reschedule", reschedule),
-    route("GET", f"{_QUEUE}/schedules", list_schedules),
-    route("POST", f"{_QUEUE}/schedules/{{schedule}}", set_schedule),
-    route("DELETE", f"{_QUEUE}/schedules/{{schedule}}", delete_schedule),
-    route("POST", f"{_QUEUE}/move", move),
-    route("GET", f"{_QUEUE}/route", route_table),
-    route("GET", f"{_CHANNEL}/consumers", consumers),
-    route("GET", f"{_CHANNEL}/locks", locks),
-    route("POST", f"{_CHANNEL}/receive", receive),
-    route("POST", f"{_CHANNEL}/ack", acknowledge),
-    route("POST", f"{_CHANNEL}/invisible", invisible),
-    route("GET", f"{_CHANNEL}/dead-letters", dead_letters),
-    route("POST", f"{_CHANNEL}/dead-letters/replay", replay),
-    route("POST", f"{_CHANNEL}/dead-letters/delete", delete_dead_letters),
-    route("POST", "/v1/queue-consumers/{consumer}/results", results),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/queues", listing),
+    ApiRoute("POST", "/v1/queues", create),
+    ApiRoute("GET", _QUEUE, describe),
+    ApiRoute("DELETE", _QUEUE, delete),
+    ApiRoute("POST", f"{_QUEUE}/pause", pause),
+    ApiRoute("POST", f"{_QUEUE}/resume", resume),
+    ApiRoute("POST", f"{_QUEUE}/empty", empty),
+    ApiRoute("POST", f"{_QUEUE}/messages", publish),
+    ApiRoute("POST", f"{_QUEUE}/batches", publish_batch),
+    ApiRoute("POST", f"{_QUEUE}/publishes", publish_own),
+    ApiRoute("POST", f"{_QUEUE}/destinations", destinations),
+    ApiRoute("GET", f"{_QUEUE}/messages", peek),
+    ApiRoute("GET", f"{_QUEUE}/export", export),
+    ApiRoute("POST", f"{_QUEUE}/browse", browse),
+    ApiRoute("POST", f"{_QUEUE}/retention", retain),
+    ApiRoute("POST", f"{_CHANNEL}/seek", seek),
+    ApiRoute("GET", "/v1/queue-backup", backup),
+    ApiRoute("POST", _CHANNEL, create_channel),
+    ApiRoute("DELETE", _CHANNEL, delete_channel),
+    ApiRoute("POST", f"{_CHANNEL}/consume", consume),
+    ApiRoute("POST", f"{_QUEUE}/expand", expand),
+    ApiRoute("GET", f"{_QUEUE}/stats", read_stats),
+    ApiRoute("POST", f"{_QUEUE}/limits", limit),
+    ApiRoute("POST", f"{_CHANNEL}/limits", limit_channel),
+    ApiRoute("GET", f"{_QUEUE}/deferred", list_deferred),
+    ApiRoute("POST", f"{_QUEUE}/deferred/cancel", cancel_deferred),
+    ApiRoute("POST", f"{_QUEUE}/deferred/reschedule", reschedule),
+    ApiRoute("GET", f"{_QUEUE}/schedules", list_schedules),
+    ApiRoute("POST", f"{_QUEUE}/schedules/{{schedule}}", set_schedule),
+    ApiRoute("DELETE", f"{_QUEUE}/schedules/{{schedule}}", delete_schedule),
+    ApiRoute("POST", f"{_QUEUE}/move", move),
+    ApiRoute("GET", f"{_QUEUE}/route", route_table),
+    ApiRoute("GET", f"{_CHANNEL}/consumers", consumers),
+    ApiRoute("GET", f"{_CHANNEL}/locks", locks),
+    ApiRoute("POST", f"{_CHANNEL}/receive", receive),
+    ApiRoute("POST", f"{_CHANNEL}/ack", acknowledge),
+    ApiRoute("POST", f"{_CHANNEL}/invisible", invisible),
+    ApiRoute("GET", f"{_CHANNEL}/dead-letters", dead_letters),
+    ApiRoute("POST", f"{_CHANNEL}/dead-letters/replay", replay),
+    ApiRoute("POST", f"{_CHANNEL}/dead-letters/delete", delete_dead_letters),
+    ApiRoute("POST", "/v1/queue-consumers/{consumer}/results", results),
 ]

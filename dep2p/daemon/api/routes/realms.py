@@ -5,15 +5,13 @@ import binascii
 from dataclasses import replace
 
 import trio
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
 
 from dep2p.control_api.calls import InviteToRealm, JoinRealm, SetFields
 from dep2p.control_api.replies import InviteReply, MemberFields, MemberList, RealmLeft, RealmList
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_call, wrong_field
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.errors import GovernanceError, NotInRealmError, RealmFileError
 from dep2p.protocols.addresses.dialable import addrs_for_others
@@ -21,12 +19,12 @@ from dep2p.protocols.realm.member_record import fitting_addrs
 from dep2p.realm.credentials import Realm
 
 
-async def listing(control: Control, _request: Request) -> ASGIApp:
+async def listing(control: Control, _request: HttpRequest) -> ASGIApp:
     """List the joined realms."""
     return json_response(RealmList(realms=tuple(control.node.realms())))
 
 
-async def join(control: Control, request: Request) -> ASGIApp:
+async def join(control: Control, request: HttpRequest) -> ASGIApp:
     """Join by a realm file or an invite, now and at every start. Joining again adds the invite's addresses."""
     call = await read_call(request, control.bounds, JoinRealm)
     if (call.realm is None) == (call.invite is None):
@@ -66,7 +64,7 @@ async def _join(control: Control, realm: Realm, addrs: tuple[str, ...]) -> None:
         raise RealmFileError(f"the realm's addresses cannot be used: {error}") from None
 
 
-async def leave(control: Control, request: Request) -> ASGIApp:
+async def leave(control: Control, request: HttpRequest) -> ASGIApp:
     """Leave, and forget the secret."""
     realm = control.node.realm(path_text(request, "realm"))
     with trio.CancelScope(shield=True):
@@ -79,14 +77,14 @@ async def leave(control: Control, request: Request) -> ASGIApp:
     return json_response(RealmLeft(left=realm.name, realm_id=realm.realm_id))
 
 
-async def members(control: Control, request: Request) -> ASGIApp:
+async def members(control: Control, request: HttpRequest) -> ASGIApp:
     """List the members that this node knows."""
     name = path_text(request, "realm")
     rows = tuple(control.node.members(name))
     return json_response(MemberList(realm=control.node.realm(name).name, members=rows))
 
 
-async def fields(control: Control, request: Request) -> ASGIApp:
+async def fields(control: Control, request: HttpRequest) -> ASGIApp:
     """Show what this node says about itself."""
     query = query_fields(request)
     realm = query.optional_text("realm")
@@ -94,7 +92,7 @@ async def fields(control: Control, request: Request) -> ASGIApp:
     return _fields_reply(control, realm)
 
 
-async def set_fields(control: Control, request: Request) -> ASGIApp:
+async def set_fields(control: Control, request: HttpRequest) -> ASGIApp:
     """Say things about this node."""
     call = await read_call(request, control.bounds, SetFields)
     membership = control.node.membership(call.realm)
@@ -117,7 +115,7 @@ def check_invite_addrs(addrs: tuple[str, ...]) -> None:
             raise wrong_field("addrs", f"{addr[:200]!r} is not a full address like /ip4/192.0.2.1/tcp/4001/p2p/12D3…")
 
 
-async def invite(control: Control, request: Request) -> ASGIApp:
+async def invite(control: Control, request: HttpRequest) -> ASGIApp:
     """Make an invite: a text that lets its reader join."""
     call = await read_call(request, control.bounds, InviteToRealm)
     check_invite_addrs(call.addrs)
@@ -128,12 +126,12 @@ async def invite(control: Control, request: Request) -> ASGIApp:
     return json_response(InviteReply(invite=realm.invite(addrs), realm=realm.name, addrs=addrs))
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/realms", listing),
-    route("POST", "/v1/realms", join),
-    route("DELETE", "/v1/realms/{realm}", leave),
-    route("GET", "/v1/realms/{realm}/members", members),
-    route("GET", "/v1/fields", fields),
-    route("POST", "/v1/fields", set_fields),
-    route("POST", "/v1/realms/{realm}/invite", invite),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/realms", listing),
+    ApiRoute("POST", "/v1/realms", join),
+    ApiRoute("DELETE", "/v1/realms/{realm}", leave),
+    ApiRoute("GET", "/v1/realms/{realm}/members", members),
+    ApiRoute("GET", "/v1/fields", fields),
+    ApiRoute("POST", "/v1/fields", set_fields),
+    ApiRoute("POST", "/v1/realms/{realm}/invite", invite),
 ]

@@ -1,9 +1,5 @@
 """Tokens: create, list, revoke. Blocked peers: add, list, remove."""
 
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
-
 from dep2p.control_api.rights import (
     BlockedPeers,
     BlockPeer,
@@ -14,12 +10,13 @@ from dep2p.control_api.rights import (
 )
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, wrong_field
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.protocols.rights.right_set import RightSet
 
 
-async def create_token(control: Control, request: Request) -> ASGIApp:
+async def create_token(control: Control, request: HttpRequest) -> ASGIApp:
     """Issue a token, and show its secret this once."""
     call = await read_call(request, control.bounds, CreateToken)
     try:
@@ -31,17 +28,17 @@ async def create_token(control: Control, request: Request) -> ASGIApp:
     return json_response(CreatedToken(token=control.tokens.summary(token), secret=secret), 201)
 
 
-async def list_tokens(control: Control, _request: Request) -> ASGIApp:
+async def list_tokens(control: Control, _request: HttpRequest) -> ASGIApp:
     """List the issued tokens."""
     return json_response(TokenList(tokens=tuple(control.tokens.summaries())))
 
 
-async def revoke_token(control: Control, request: Request) -> ASGIApp:
+async def revoke_token(control: Control, request: HttpRequest) -> ASGIApp:
     """End a token and its open calls."""
     return json_response(await control.tokens.revoke(path_text(request, "name")))
 
 
-async def block(control: Control, request: Request) -> ASGIApp:
+async def block(control: Control, request: HttpRequest) -> ASGIApp:
     """Block a peer."""
     call = await read_call(request, control.bounds, BlockPeer)
     try:
@@ -50,22 +47,22 @@ async def block(control: Control, request: Request) -> ASGIApp:
         raise Problem("D1005", str(error)) from None
 
 
-async def list_blocked(control: Control, _request: Request) -> ASGIApp:
+async def list_blocked(control: Control, _request: HttpRequest) -> ASGIApp:
     """List the blocked peers."""
     return json_response(BlockedPeers(peers=tuple(control.node.blocks.listing())))
 
 
-async def unblock(control: Control, request: Request) -> ASGIApp:
+async def unblock(control: Control, request: HttpRequest) -> ASGIApp:
     """Let a peer connect again."""
     peer = control.peer(path_text(request, "peer"))
     return json_response(PeerUnblocked(peer=peer, was_blocked=await control.node.blocks.remove(peer)))
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/blocks", list_blocked),
-    route("POST", "/v1/blocks", block),
-    route("DELETE", "/v1/blocks/{peer}", unblock),
-    route("GET", "/v1/tokens", list_tokens),
-    route("POST", "/v1/tokens", create_token),
-    route("DELETE", "/v1/tokens/{name}", revoke_token),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/blocks", list_blocked),
+    ApiRoute("POST", "/v1/blocks", block),
+    ApiRoute("DELETE", "/v1/blocks/{peer}", unblock),
+    ApiRoute("GET", "/v1/tokens", list_tokens),
+    ApiRoute("POST", "/v1/tokens", create_token),
+    ApiRoute("DELETE", "/v1/tokens/{name}", revoke_token),
 ]

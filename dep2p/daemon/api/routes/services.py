@@ -3,9 +3,6 @@
 import time
 
 import msgspec
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
 
 from dep2p.control_api.calls import RequestAny
 from dep2p.control_api.encoding import fields_of
@@ -19,7 +16,8 @@ from dep2p.control_api.replies import (
 )
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import checked_name, headers_of, payload_of, query_fields, read_call, within
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response, problem_of
 from dep2p.errors import Dep2pError
 from dep2p.protocols.services.options import AnyOptions
@@ -27,7 +25,7 @@ from dep2p.services.service import ServiceMember, ServiceMemberInfo
 from dep2p.types import PeerId
 
 
-async def listing(control: Control, request: Request) -> ASGIApp:
+async def listing(control: Control, request: HttpRequest) -> ASGIApp:
     """List the services of a realm and the members that offer each."""
     query = query_fields(request)
     realm = query.optional_text("realm")
@@ -52,7 +50,7 @@ def _summary(member: ServiceMember) -> ServiceSummary:
     )
 
 
-async def request_any(control: Control, request: Request) -> ASGIApp:
+async def request_any(control: Control, request: HttpRequest) -> ASGIApp:
     """Ask any member that offers the service."""
     call = await read_call(request, control.bounds, RequestAny)
     name, headers = checked_name(path_text(request, "name")), headers_of(call.headers)
@@ -74,7 +72,7 @@ async def request_any(control: Control, request: Request) -> ASGIApp:
     return json_response(RequestReply(peer=answer.peer, data=answer.data, elapsed_ms=elapsed_ms))
 
 
-async def info(control: Control, request: Request) -> ASGIApp:
+async def info(control: Control, request: HttpRequest) -> ASGIApp:
     """Ask each member that offers the service about it."""
     name = checked_name(path_text(request, "name"))
     query = query_fields(request)
@@ -95,8 +93,8 @@ def _answer(peer: PeerId, answer: ServiceMemberInfo | Dep2pError) -> ServiceAnsw
     )
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/services", listing),
-    route("POST", "/v1/services/{name}/requests", request_any, path_names=("name",)),
-    route("GET", "/v1/services/{name}", info, path_names=("name",)),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/services", listing),
+    ApiRoute("POST", "/v1/services/{name}/requests", request_any, path_names=("name",)),
+    ApiRoute("GET", "/v1/services/{name}", info, path_names=("name",)),
 ]

@@ -1,9 +1,5 @@
 """Ordered sessions: open one and take its pushes, or serve them."""
 
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
-
 from dep2p.control_api.calls import (
     AskSession,
     EndSession,
@@ -25,13 +21,14 @@ from dep2p.control_api.replies import (
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import checked_name, payload_of, query_fields, read_call, within
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
 
 _TAKE_WAIT_MAX_S = 60.0
 
 
-async def open_session(control: Control, request: Request) -> ASGIApp:
+async def open_session(control: Control, request: HttpRequest) -> ASGIApp:
     """Open a session with a member, or go on with one by its token."""
     call = await read_call(request, control.bounds, OpenSessionCall)
     peer, name = control.peer(call.peer, call.realm), checked_name(call.name)
@@ -43,7 +40,7 @@ async def open_session(control: Control, request: Request) -> ASGIApp:
     return json_response(SessionOpened(id=session.id, peer=peer, name=name, token=session.token), 201)
 
 
-async def listing(control: Control, request: Request) -> ASGIApp:
+async def listing(control: Control, request: HttpRequest) -> ASGIApp:
     """List all sessions of the node. With ``serve``, serve a name instead, and send the sessions' events."""
     query = query_fields(request)
     if query.has("serve"):
@@ -55,14 +52,14 @@ async def listing(control: Control, request: Request) -> ASGIApp:
     return json_response(SessionList(sessions=tuple(control.node.sessions.stats())))
 
 
-async def take(control: Control, request: Request) -> ASGIApp:
+async def take(control: Control, request: HttpRequest) -> ASGIApp:
     """Take the report of handled pushes, and return the next ones."""
     call = await read_call(request, control.bounds, TakePushes)
     wait_s = within("wait_s", max(0.0, call.wait_s), default=30.0, high=_TAKE_WAIT_MAX_S, may_be_zero=True)
     return json_response(await control.sessions.take(path_text(request, "id"), call.after, call.items_max, wait_s))
 
 
-async def ask(control: Control, request: Request) -> ASGIApp:
+async def ask(control: Control, request: HttpRequest) -> ASGIApp:
     """Send a request in an open session."""
     call = await read_call(request, control.bounds, AskSession)
     usual_s, most_s = control.config.limits.request_timeout_s, control.bounds.timeout_max_s
@@ -74,7 +71,7 @@ async def ask(control: Control, request: Request) -> ASGIApp:
     return json_response(PayloadReply(data=answer))
 
 
-async def close(control: Control, request: Request) -> ASGIApp:
+async def close(control: Control, request: HttpRequest) -> ASGIApp:
     """End an open session, or leave it with a token to go on with."""
     query = query_fields(request)
     keep = query.text("keep", "0")
@@ -85,7 +82,7 @@ async def close(control: Control, request: Request) -> ASGIApp:
     return json_response(SessionTokenReply(token=token))
 
 
-async def push(control: Control, request: Request) -> ASGIApp:
+async def push(control: Control, request: HttpRequest) -> ASGIApp:
     """Push into a session that is served here, alone or bound to a request."""
     call = await read_call(request, control.bounds, PushToSession)
     data = payload_of(call, control.config.limits.message_bytes_max)
@@ -98,7 +95,7 @@ async def push(control: Control, request: Request) -> ASGIApp:
         return json_response(PushReply(seq=seq), 202)
 
 
-async def push_all(control: Control, request: Request) -> ASGIApp:
+async def push_all(control: Control, request: HttpRequest) -> ASGIApp:
     """Push to every session of a name."""
     call = await read_call(request, control.bounds, PushToSessions)
     name, data = checked_name(call.name), payload_of(call, control.config.limits.message_bytes_max)
@@ -106,7 +103,7 @@ async def push_all(control: Control, request: Request) -> ASGIApp:
     return json_response(control.sessions.push_all(name, data), 202)
 
 
-async def respond(control: Control, request: Request) -> ASGIApp:
+async def respond(control: Control, request: HttpRequest) -> ASGIApp:
     """Answer a request of a session that is served here."""
     call = await read_call(request, control.bounds, RespondInSession)
     data = payload_of(call, control.config.limits.message_bytes_max)
@@ -118,7 +115,7 @@ async def respond(control: Control, request: Request) -> ASGIApp:
     return json_response(ResponseReply(request_id=call.request_id))
 
 
-async def end(control: Control, request: Request) -> ASGIApp:
+async def end(control: Control, request: HttpRequest) -> ASGIApp:
     """End a session that is served here: its client gets the pushes under way, then the end."""
     call = await read_call(request, control.bounds, EndSession)
     session = control.node.sessions.find(path_text(request, "id"))
@@ -126,14 +123,14 @@ async def end(control: Control, request: Request) -> ASGIApp:
     return json_response(SessionEnded(id=session.id))
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/sessions", listing),
-    route("POST", "/v1/sessions", open_session),
-    route("POST", "/v1/sessions/pushes", push_all),
-    route("POST", "/v1/sessions/{id}/take", take),
-    route("POST", "/v1/sessions/{id}/requests", ask),
-    route("POST", "/v1/sessions/{id}/pushes", push),
-    route("POST", "/v1/sessions/{id}/responses", respond),
-    route("POST", "/v1/sessions/{id}/end", end),
-    route("DELETE", "/v1/sessions/{id}", close),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/sessions", listing),
+    ApiRoute("POST", "/v1/sessions", open_session),
+    ApiRoute("POST", "/v1/sessions/pushes", push_all),
+    ApiRoute("POST", "/v1/sessions/{id}/take", take),
+    ApiRoute("POST", "/v1/sessions/{id}/requests", ask),
+    ApiRoute("POST", "/v1/sessions/{id}/pushes", push),
+    ApiRoute("POST", "/v1/sessions/{id}/responses", respond),
+    ApiRoute("POST", "/v1/sessions/{id}/end", end),
+    ApiRoute("DELETE", "/v1/sessions/{id}", close),
 ]

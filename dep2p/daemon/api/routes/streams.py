@@ -5,9 +5,6 @@ from contextlib import asynccontextmanager
 
 import msgspec
 import trio
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dep2p.control_api.calls import OpenStreamCall
 from dep2p.control_api.encoding import ITEM_ABORT, LENGTH_BYTES, ItemSplitter, ItemTooLargeError, encode_item
@@ -16,12 +13,13 @@ from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import body_piece, checked_name, headers_of, payload_of, query_fields, read_call
 from dep2p.daemon.api.resources.streams import ControlStream
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
-from dep2p.daemon.api.routing import path_text, route
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest, Message, Receive, Scope, Send
 from dep2p.daemon.problems import Problem, json_response, problem_of
 from dep2p.errors import Dep2pError, StreamClosedError
 
 
-async def open_stream(control: Control, request: Request) -> ASGIApp:
+async def open_stream(control: Control, request: HttpRequest) -> ASGIApp:
     """Open a stream to a member."""
     call = await read_call(request, control.bounds, OpenStreamCall)
     peer, name, headers = control.peer(call.peer, call.realm), checked_name(call.name), headers_of(call.headers)
@@ -30,7 +28,7 @@ async def open_stream(control: Control, request: Request) -> ASGIApp:
     return json_response(StreamOpenedReply(id=entry.id, peer=peer, name=name, realm_id=entry.realm_id), 201)
 
 
-async def accept(control: Control, request: Request) -> ASGIApp:
+async def accept(control: Control, request: HttpRequest) -> ASGIApp:
     """Send the streams that members open, from now on."""
     query = query_fields(request)
     name, realm = query.name("accept"), query.optional_text("realm")
@@ -58,7 +56,7 @@ async def _attached(control: Control, entry: ControlStream, direction: str) -> A
         raise entry.error
 
 
-async def send_items(control: Control, request: Request) -> ASGIApp:
+async def send_items(control: Control, request: HttpRequest) -> ASGIApp:
     """Send items from the body, as fast as the peer takes them."""
     entry = control.streams.get(path_text(request, "id"))
     query = query_fields(request)
@@ -122,7 +120,7 @@ class _ItemsResponse:
         await send({"type": "http.response.body", "body": last, "more_body": False})
 
 
-async def receive_items(control: Control, request: Request) -> ASGIApp:
+async def receive_items(control: Control, request: HttpRequest) -> ASGIApp:
     """Send the peer's items to the client, as fast as it takes them."""
     entry = control.streams.get(path_text(request, "id"))
     query_fields(request).finish()
@@ -131,17 +129,17 @@ async def receive_items(control: Control, request: Request) -> ASGIApp:
     return _ItemsResponse(control, entry)
 
 
-async def close(control: Control, request: Request) -> ASGIApp:
+async def close(control: Control, request: HttpRequest) -> ASGIApp:
     """End a stream now. A whole upload still arrives; a partial one is reset."""
     entry = control.streams.get(path_text(request, "id"))
     entry.leave(StreamClosedError("the control client closed the stream"))
     return json_response(StreamClosed(id=entry.id))
 
 
-ROUTES: list[Route] = [
-    route("POST", "/v1/streams", open_stream),
-    route("GET", "/v1/streams", accept),
-    route("POST", "/v1/streams/{id}/items", send_items),
-    route("GET", "/v1/streams/{id}/items", receive_items),
-    route("DELETE", "/v1/streams/{id}", close),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("POST", "/v1/streams", open_stream),
+    ApiRoute("GET", "/v1/streams", accept),
+    ApiRoute("POST", "/v1/streams/{id}/items", send_items),
+    ApiRoute("GET", "/v1/streams/{id}/items", receive_items),
+    ApiRoute("DELETE", "/v1/streams/{id}", close),
 ]

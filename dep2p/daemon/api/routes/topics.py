@@ -4,9 +4,6 @@ from collections.abc import Iterable
 from urllib.parse import unquote
 
 import trio
-from starlette.requests import ClientDisconnect, Request
-from starlette.routing import Route
-from starlette.types import ASGIApp, Message
 
 from dep2p.control_api.calls import PublishCall, PublishedLine
 from dep2p.control_api.encoding import ItemSplitter, ItemTooLargeError, LineSplitter
@@ -29,7 +26,8 @@ from dep2p.daemon.api.fields import (
 from dep2p.daemon.api.resources.gathers import GatherLines
 from dep2p.daemon.api.resources.topics import Reading
 from dep2p.daemon.api.routes.delivery import publish_reliably
-from dep2p.daemon.api.routing import route
+from dep2p.daemon.api.routing import ApiRoute
+from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.problems import Problem, json_response, problem_response
 from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders, ReplyWanted
@@ -55,12 +53,12 @@ _HANDLE_BYTES_MAX = 64
 _DETAIL_SEGMENTS = 4  # "", v1, topics, {topic}
 
 
-def _segments(request: Request) -> list[str]:
+def _segments(request: HttpRequest) -> list[str]:
     raw: bytes = request.scope.get("raw_path") or request.scope["path"].encode()
     return raw.partition(b"?")[0].decode("latin-1").split("/")
 
 
-def _topic(control: Control, request: Request, segments: int) -> str:
+def _topic(control: Control, request: HttpRequest, segments: int) -> str:
     parts = _segments(request)
     if len(parts) != segments:
         raise Problem("D1006", "there is no such path; a / in a topic's name is written %2F")
@@ -82,7 +80,7 @@ def _place(fields: Fields, public: bool) -> tuple[str | None, bool]:
     return realm, public
 
 
-async def publish(control: Control, request: Request) -> ASGIApp:
+async def publish(control: Control, request: HttpRequest) -> ASGIApp:
     """Publish one message in JSON, or any number: a body of items, or of JSON lines, streamed and held back."""
     topic = _topic(control, request, _DETAIL_SEGMENTS + 1)
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
@@ -170,7 +168,7 @@ class _Lines:
         return payload_of(call, self._limits.message_bytes_max), headers
 
 
-async def _publish_many(control: Control, request: Request, topic: str, kind: str) -> ASGIApp:
+async def _publish_many(control: Control, request: HttpRequest, topic: str, kind: str) -> ASGIApp:
     query = query_fields(request)
     on_no_peers: OnNoPeers = query.choice("on_no_peers", _ON_NO_PEERS)
     realm, public = _place(query, query.flag("public"))
@@ -220,7 +218,7 @@ def _query_headers(control: Control, query: Fields) -> MessageHeaders | None:
     return topic_headers(json_object(text.encode(), "the query parameter 'headers'"), control.config.limits)
 
 
-async def _piece(control: Control, request: Request, is_inside: bool) -> tuple[bytes, bool]:
+async def _piece(control: Control, request: HttpRequest, is_inside: bool) -> tuple[bytes, bool]:
     """Return the next part of the body, and whether more follow. Between two messages it may take any time."""
     stall_s = control.bounds.body_timeout_s if is_inside else float("inf")
     message: Message = {}
@@ -233,7 +231,7 @@ async def _piece(control: Control, request: Request, is_inside: bool) -> tuple[b
     return body_piece(message), bool(message.get("more_body", False))
 
 
-async def read(control: Control, request: Request) -> ASGIApp:
+async def read(control: Control, request: HttpRequest) -> ASGIApp:
     """Send the messages of a topic, from now on."""
     if len(_segments(request)) == _DETAIL_SEGMENTS:
         return await look(control, request)  # a topic whose name has that end
@@ -265,7 +263,7 @@ def _check_group(topic: str, group: str | None, public: bool) -> None:
         raise Problem("D1005", str(error), field="group") from None
 
 
-async def hold(control: Control, request: Request) -> ASGIApp:
+async def hold(control: Control, request: HttpRequest) -> ASGIApp:
     """Join a topic for a client's handle, and stay in it while the connection is there."""
     topic = _topic(control, request, _DETAIL_SEGMENTS + 1)
     query = query_fields(request)
@@ -278,7 +276,7 @@ async def hold(control: Control, request: Request) -> ASGIApp:
     return control.topics.hold(topic, realm, public, handle)
 
 
-async def gather(control: Control, request: Request) -> ASGIApp:
+async def gather(control: Control, request: HttpRequest) -> ASGIApp:
     """Ask the subscribers of a topic, and send their answers as they come."""
     topic = _topic(control, request, _DETAIL_SEGMENTS + 1)
     call = await read_call(request, control.bounds, GatherCall)
@@ -295,7 +293,7 @@ async def gather(control: Control, request: Request) -> ASGIApp:
     return GatherLines(control.subscriptions, gathers, topic, data, options)
 
 
-async def answer(control: Control, request: Request) -> ASGIApp:
+async def answer(control: Control, request: HttpRequest) -> ASGIApp:
     """Send an answer to the author of a message of a topic."""
     call = await read_call(request, control.bounds, AnswerCall)
     author, data = as_peer(call.author), payload_of(call, control.config.limits.message_bytes_max)
@@ -317,12 +315,12 @@ async def answer(control: Control, request: Request) -> ASGIApp:
     return json_response(AnswerOutcomeReply(outcome=outcome))
 
 
-async def listing(control: Control, _request: Request) -> ASGIApp:
+async def listing(control: Control, _request: HttpRequest) -> ASGIApp:
     """List the joined topics."""
     return json_response(TopicList(topics=tuple(control.node.topics())))
 
 
-async def look(control: Control, request: Request) -> ASGIApp:
+async def look(control: Control, request: HttpRequest) -> ASGIApp:
     """Describe a topic, joined or not: its peers, mesh and scores."""
     topic = _topic(control, request, _DETAIL_SEGMENTS)
     query = query_fields(request)
@@ -331,12 +329,12 @@ async def look(control: Control, request: Request) -> ASGIApp:
     return json_response(control.node.topic_peers(topic, realm=realm, public=public))
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/topics", listing),
-    route("POST", "/v1/topics/{topic}/messages", publish, path_names=("topic",)),
-    route("GET", "/v1/topics/{topic}/messages", read, path_names=("topic",)),
-    route("GET", "/v1/topics/{topic}/handle", hold, path_names=("topic",)),
-    route("POST", "/v1/topics/{topic}/gathers", gather, path_names=("topic",)),
-    route("POST", "/v1/answers", answer),
-    route("GET", "/v1/topics/{topic}", look, path_names=("topic",)),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/topics", listing),
+    ApiRoute("POST", "/v1/topics/{topic}/messages", publish, path_names=("topic",)),
+    ApiRoute("GET", "/v1/topics/{topic}/messages", read, path_names=("topic",)),
+    ApiRoute("GET", "/v1/topics/{topic}/handle", hold, path_names=("topic",)),
+    ApiRoute("POST", "/v1/topics/{topic}/gathers", gather, path_names=("topic",)),
+    ApiRoute("POST", "/v1/answers", answer),
+    ApiRoute("GET", "/v1/topics/{topic}", look, path_names=("topic",)),
 ]

@@ -4,16 +4,14 @@ import dataclasses
 from pathlib import Path
 
 import msgspec
-from starlette.requests import Request
-from starlette.routing import Route
-from starlette.types import ASGIApp
 
 from dep2p.control_api.calls import EmptyCall, StartTrace
 from dep2p.control_api.encoding import fields_of
 from dep2p.control_api.replies import TraceSettingsSummary, TraceState, parse_reply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call
-from dep2p.daemon.api.routing import route
+from dep2p.daemon.api.routing import ApiRoute
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.daemon.trace_settings import trace_settings
 from dep2p.node.tracer import TraceStatus
@@ -27,12 +25,12 @@ def _state(status: TraceStatus) -> TraceState:
     return parse_reply(found | {"directory": status.directory or None, "growing": status.growing or None}, TraceState)
 
 
-async def look(control: Control, _request: Request) -> ASGIApp:
+async def look(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return the state of the trace."""
     return json_response(_state(control.node.tracer.status()))
 
 
-async def start(control: Control, request: Request) -> ASGIApp:
+async def start(control: Control, request: HttpRequest) -> ASGIApp:
     """Begin a trace; settings that the call leaves out are those of [trace]."""
     call = await read_call(request, control.bounds, StartTrace)
     directory = control.config.trace_dir if call.dir is None else Path(call.dir)
@@ -52,14 +50,14 @@ def _settings(call: StartTrace, usual: TraceSettings) -> TraceSettings:
         raise Problem("D1005", str(error)) from None
 
 
-async def stop(control: Control, request: Request) -> ASGIApp:
+async def stop(control: Control, request: HttpRequest) -> ASGIApp:
     """End the trace: its file is complete when this answers. Nothing happens when there is none."""
     await read_call(request, control.bounds, EmptyCall)
     return json_response(_state(await control.node.tracer.stop(_STOPPED_BY_CALL)))
 
 
-ROUTES: list[Route] = [
-    route("GET", "/v1/trace", look),
-    route("POST", "/v1/trace/start", start),
-    route("POST", "/v1/trace/stop", stop),
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/trace", look),
+    ApiRoute("POST", "/v1/trace/start", start),
+    ApiRoute("POST", "/v1/trace/stop", stop),
 ]

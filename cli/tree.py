@@ -1,0 +1,183 @@
+"""The tree of commands. It imports nothing heavy before a command needs it: ``--help`` answers at once."""
+
+import os
+import sys
+from collections.abc import Sequence
+from functools import cache
+from importlib import import_module
+from typing import Annotated, Any, Final
+
+import typer
+
+from dep2p import __version__
+from dep2p.cli.framework import completion
+from dep2p.cli.framework.command import Invocation, root_callback, silence_stdout
+from dep2p.cli.framework.errors import ErrorReport, describe, show
+from dep2p.cli.framework.usage import PlainGroup, nearest_option
+from dep2p.error_codes import EXIT_INTERRUPTED, EXIT_OK, EXIT_USAGE
+
+_MODULES: Final = {
+    "daemon": "commands.daemon",
+    "shutdown": "commands.daemon",
+    "id": "commands.id",
+    "status": "commands.status",
+    "dashboard": "commands.dashboard.command",
+    "top": "commands.top.command",
+    "check": "commands.check.command",
+    "netcheck": "commands.netcheck.command",
+    "doctor": "commands.doctor.command",
+    "peer": "commands.peer",
+    "realm": "commands.realm.live",
+    "request": "commands.request",
+    "notify": "commands.request",
+    "reply": "commands.reply",
+    "service": "commands.service",
+    "listen": "commands.listen",
+    "send": "commands.send",
+    "outbox": "commands.send",
+    "publish": "commands.publish",
+    "subscribe": "commands.subscribe",
+    "topic": "commands.topic",
+    "queue": "commands.queue.admin",
+    "session": "commands.session",
+    "stream": "commands.stream.send",
+    "events": "commands.events",
+    "bench": "commands.bench",
+    "simulate": "commands.simulate",
+    "trace": "commands.trace.reports",
+    "config": "commands.config",
+    "context": "commands.context",
+    "token": "commands.token",
+    "errors": "commands.errors",
+    "completion": "framework.completion",
+    "docs": "commands.docs.command",
+    "help": "framework.manual",
+}
+"""The module below ``dep2p.cli`` whose ``register`` adds each command, in the order of the help."""
+_OPTIONS_WITH_VALUE: Final = ("--data-dir", "--socket", "--context")
+_FLAGS: Final = ("--json", "--quiet", "-q", "--no-color", "--no-reconnect")
+
+
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        print(f"dep2p {__version__}")
+        raise typer.Exit(EXIT_OK)
+
+
+def _root(
+    run: Invocation,
+    version: Annotated[
+        bool, typer.Option("--version", help="Print the version.", callback=_print_version, is_eager=True)
+    ] = False,
+) -> None:
+    """Talk to your peers, with no server in between: run a node, join a realm, send messages and files.
+
+    `dep2p help COMMAND` shows a manual page. Options below also work after the command.
+    """
+
+
+@cache
+def _app(*modules: str) -> typer.Typer:
+    app = typer.Typer(
+        name="dep2p",
+        cls=PlainGroup,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,
+        add_completion=False,
+        context_settings={"help_option_names": ["--help", "-h"], "max_content_width": 100},
+    )
+    root_callback(app, _root)
+    for module in modules:
+        import_module(f"dep2p.cli.{module}").register(app)
+    return app
+
+
+@cache
+def _tree(*modules: str) -> Any:
+    return typer.main.get_command(_app(*modules))
+
+
+def root_command() -> Any:
+    """The whole command tree, as Typer builds it."""
+    return typer.main.get_command(_app(*dict.fromkeys(_MODULES.values())))
+
+
+def _command_for(args: Sequence[str]) -> Any:
+    """The tree with only the command that the arguments name: loading all others is half of a start."""
+    words = iter(args)
+    for word in words:
+        if word in _OPTIONS_WITH_VALUE:
+            next(words, None)
+        elif word == "--version":
+            return _tree()
+        elif word in _MODULES and word != "help":  # which describes the others
+            return _tree(_MODULES[word])
+        elif word not in _FLAGS:
+            break
+    return _tree(*dict.fromkeys(_MODULES.values()))
+
+
+def run(args: list[str]) -> int:
+    """Run the command line and return its exit code (see the manual page)."""
+    for stream in (sys.stdout, sys.stderr):
+        reconfigure = getattr(stream, "reconfigure", None)
+        if reconfigure is not None:
+            reconfigure(errors="backslashreplace")
+    if completion.VARIABLE in os.environ:
+        completion.prepare()
+    wants_json = "--json" in (args[: args.index("--")] if "--" in args else args)
+    try:
+        result: Any = _command_for(args).main(args, prog_name="dep2p", standalone_mode=False)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        silence_stdout()
+        return EXIT_OK
+    except (KeyboardInterrupt, typer.Abort):
+        return EXIT_INTERRUPTED
+    except OSError as error:  # a closed output, a full disk
+        failure = describe(error)
+        silence_stdout()
+        show(failure, json=wants_json)
+        return failure.exit_code
+    except Exception as error:
+        if not hasattr(error, "format_message"):
+            raise
+        return _usage_error(error, args, json=wants_json)
+    return result if isinstance(result, int) else EXIT_OK
+
+
+def _usage_error(error: Any, args: list[str], *, json: bool) -> int:
+    context = error.ctx if hasattr(error, "ctx") else None
+    if type(error).__name__ == "NoArgsIsHelpError":
+        print(error.format_message(), file=sys.stderr)
+        return EXIT_USAGE
+    path = context.command_path if context is not None else "dep2p"
+    message = " ".join(str(error.format_message()).split())
+    message = message[:1].lower() + message[1:]
+    tries = [f"{path} --help"]
+    nearest = _nearest(error, context)
+    message = message.split(". Did you mean")[0].split(" (Possible options")[0].rstrip(".")
+    if nearest is not None and not nearest.startswith("-") and type(error).__name__ == "NoSuchOption":
+        tries = [f"{path} … {nearest} …   (an argument: its value stands without a name)", *tries]
+    elif nearest is not None:
+        tries = [f"{path} {nearest}   (did you mean this?)", *tries]
+    show(ErrorReport(message, "D1001", EXIT_USAGE, tries=tuple(tries)), json=json)
+    return EXIT_USAGE
+
+
+def _nearest(error: Any, context: Any) -> str | None:
+    from difflib import get_close_matches
+
+    name = type(error).__name__
+    if context is None:
+        return None
+    if name == "NoSuchOption":
+        return nearest_option(str(error.option_name), context.command.get_params(context))
+    if "No such command" in str(error) and hasattr(context.command, "list_commands"):
+        known = list(context.command.list_commands(context))
+        wrong = str(error).split("'")[1] if "'" in str(error) else ""
+    else:
+        return None
+    found = get_close_matches(wrong, known, n=1, cutoff=0.5)
+    return found[0] if found else None

@@ -1,0 +1,213 @@
+"""The queues of a node start with their first use: their modules are a tenth of its memory.
+
+The store opens at the node's start all the same, so its errors come there. A store with queues, or on a server, starts
+them at once. Why: docs/decisions/0102-a-daemon-in-65-mb.md.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+import trio
+
+from dep2p.concurrency.imports import import_in_thread
+from dep2p.concurrency.shared_nursery import shared_nursery
+from dep2p.host.interface import ByteStream, Host
+from dep2p.limits import Limits
+from dep2p.links.fairness import Fairness
+from dep2p.protocols.queues.names import queue_protocol
+from dep2p.queues.access import Rights
+from dep2p.queues.settings import QueueSettings
+from dep2p.realm.interface import RealmGate
+from dep2p.storage.queue_store import QueueStore, open_and_load
+from dep2p.storage.shared_store import unshared_status
+from dep2p.tracing.event_log import TraceLog
+from dep2p.types import PeerId, RealmId, Rng
+
+if TYPE_CHECKING:
+    from dep2p.queues.broker.engine import QueueEngine
+    from dep2p.queues.broker.ownership import StoreOwnership
+    from dep2p.queues.service.service import QueueService
+
+T = TypeVar("T")
+
+
+async def load_queue_modules() -> None:
+    """Load the modules of queues while other tasks go on. Raises OSError without a free descriptor."""
+    await import_in_thread("dep2p.queues.service.service")
+
+
+class NodeQueueStore:
+    """The store of a node's queues, and from their first use on its ownership, which has the engine."""
+
+    def __init__(self, settings: QueueSettings, data_dir: Path | None, peer: PeerId, fairness: Fairness) -> None:
+        """Raises ``ValueError`` for a malformed store, StoreError without its driver."""
+        self.rights: Rights = Rights(settings.access, settings.create)
+        self._settings = settings
+        self._fairness = fairness
+        self._nursery: trio.Nursery | None = None
+        self._log: TraceLog | None = None
+        self._ownership: StoreOwnership | None = None
+        if settings.standby:
+            from dep2p.queues.broker.ownership import LeasedStoreOwnership
+
+            stores = settings.shared_stores(peer)
+            self._ownership = LeasedStoreOwnership(stores, peer, self._new_engine, settings.defaults)
+            self._ownership.fairness = fairness
+        else:
+            self._store = settings.make_store(data_dir)
+            if "://" in settings.store:
+                self._own_alone()
+
+    def _new_engine(self, store: QueueStore) -> "QueueEngine":
+        from dep2p.queues.broker.engine import QueueEngine
+
+        engine = QueueEngine(store, defaults=self._settings.defaults, rights=self.rights)
+        if self._settings.removed_members_messages == "drop":
+            engine.registry.dropped_authors = self.rights.removed_authors
+        return engine
+
+    def _own_alone(self) -> "StoreOwnership":
+        from dep2p.queues.broker.ownership import StoreOwnership
+
+        self._ownership = StoreOwnership(self._new_engine(self._store))
+        self._ownership.fairness = self._fairness
+        self._ownership.trace_to(self._log)
+        return self._ownership
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        return await trio.to_thread.run_sync(function) if self._store.is_durable else function()
+
+    async def open(self) -> None:
+        """Open the store. Raises StoreError."""
+        if self._ownership is not None:
+            await self._ownership.open()
+        elif definitions := await self._call(partial(open_and_load, self._store)):
+            await load_queue_modules()
+            await self._own_alone().engine.open(definitions)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled."""
+        if self._ownership is not None:
+            await self._ownership.run(task_status=task_status)
+            return
+        async with shared_nursery(self._serve_in):
+            task_status.started()
+            await trio.sleep_forever()
+
+    def _serve_in(self, nursery: trio.Nursery | None) -> None:
+        self._nursery = nursery
+
+    async def aclose(self) -> None:
+        """Write pending changes and close the store. A cancelled caller does not stop this step."""
+        with trio.CancelScope(shield=True):
+            await (self._call(self._store.close) if self._ownership is None else self._ownership.aclose())
+
+    def ownership(self) -> "StoreOwnership":
+        """Return the ownership; the first call starts the queues."""
+        if self._ownership is not None:
+            return self._ownership
+        ownership = self._own_alone()
+        ownership.engine.start_empty(self._nursery)
+        return ownership
+
+    @property
+    def is_started(self) -> bool:
+        """Whether the queues have started."""
+        return self._ownership is not None
+
+    @property
+    def engine(self) -> "QueueEngine | None":
+        """The engine; None before the first use, and while another node is the broker."""
+        return None if self._ownership is None else self._ownership.engine_if_here
+
+    def status(self) -> dict[str, object]:
+        """Return the present broker of the queues."""
+        return unshared_status(self._store) if self._ownership is None else self._ownership.status()
+
+    def problem(self) -> str:
+        """Return why the store fails; empty while it works."""
+        return "" if self._ownership is None else self._ownership.problem()
+
+    def trace_to(self, log: TraceLog | None) -> None:
+        """Write the events of queues to this trace from now on; None ends that."""
+        self._log = log
+        if self._ownership is not None:
+            self._ownership.trace_to(log)
+
+
+class QueueServiceOnDemand:
+    """Starts the `QueueService` of a realm for the first program or verified member that needs it."""
+
+    def __init__(
+        self, host: Host, gate: RealmGate, realm_id: RealmId, limits: Limits, store: NodeQueueStore, rng: Rng
+    ) -> None:
+        self._host = host
+        self._gate = gate
+        self._realm_id = realm_id
+        self._limits = limits
+        self._store = store
+        self._rng = rng
+        self._service: QueueService | None = None
+        self._nursery: trio.Nursery | None = None
+        self._serving = ExitStack()
+        self._is_draining = False
+        self._counters: Counter[str] = Counter()
+
+    def service(self) -> "QueueService":
+        """Return the service; the first call starts it."""
+        if self._service is None:
+            from dep2p.queues.service.service import QueueService
+
+            ownership, rights = self._store.ownership(), self._store.rights
+            self._service = QueueService(
+                self._host, self._gate, self._realm_id, self._limits, ownership, rights, rng=self._rng
+            )
+            if self._nursery is not None:
+                self._serving.enter_context(self._service.serving(self._nursery))
+        return self._service
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled."""
+        protocol = queue_protocol(self._realm_id)
+        async with shared_nursery(self._serve_in):
+            with self._serving:
+                self._host.set_stream_handler(protocol, self._accept)
+                self._serving.callback(self._host.remove_stream_handler, protocol)
+                if self._store.is_started:  # stored schedules and distributed queues work without a caller
+                    self.service()
+                task_status.started()
+                await trio.sleep_forever()
+
+    def _serve_in(self, nursery: trio.Nursery | None) -> None:
+        self._nursery = nursery
+
+    async def _accept(self, stream: ByteStream) -> None:
+        if self._service is None and self._gate.is_verified(stream.connection):
+            with suppress(OSError):  # no free descriptor: the member's next stream tries again
+                await load_queue_modules()
+                self.service()
+        if self._service is None:
+            self._counters["links_refused_not_started"] += 1
+            stream.reset()
+        elif self._is_draining:
+            stream.reset()
+        else:
+            await self._service.accept(stream)
+
+    async def drain(self) -> None:
+        """See `QueueService.drain`."""
+        self._is_draining = True
+        if self._service is not None:
+            await self._service.drain()
+
+    def counters(self) -> dict[str, int]:
+        """Monotonic counts by name."""
+        return {**self._counters, **({} if self._service is None else self._service.counters())}
+
+    def stats(self) -> object:
+        """Return the values of this moment; none before the first use."""
+        return dict[str, object]() if self._service is None else self._service.stats()

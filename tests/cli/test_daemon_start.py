@@ -1,0 +1,55 @@
+"""The daemon's start without Typer reads a command line as Typer does, or leaves it to Typer."""
+
+from pathlib import Path
+
+import pytest
+
+from dep2p.cli import tree
+from dep2p.cli.daemon_start import daemon_config
+from dep2p.config.loader import Config
+from dep2p.daemon import process
+
+TCP = "/ip4/127.0.0.1/tcp/"
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "c.toml").write_text("[node]\nmdns = true\n")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "daemon",
+        "--data-dir daemon daemon",
+        "--data-dir a daemon --data-dir ~/b --config c.toml",
+        f"daemon --listen {TCP}1 --set node.listen={TCP}2 --listen {TCP}3 --advertise {TCP}4",
+        f"daemon --bootstrap {TCP}1/p2p/12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA",
+        "daemon --log-level debug --log-level error --log-format json --set log.file=a --set log.file=a=b",
+    ],
+)
+def test_both_read_the_same_configuration(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    by_typer: list[Config] = []
+    monkeypatch.setattr(process, "run_daemon", by_typer.append)
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    assert tree.run(line.split()) == 0
+    assert by_typer == [daemon_config(line.split())]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "help daemon",
+        "--data-dir daemon status",
+        "daemon --help",
+        "daemon --mdns --json",
+        "daemon --listen",
+        "daemon --set nothing",
+        "daemon --log-level loud",
+        "daemon --config missing.toml",
+    ],
+)
+def test_typer_gets_other_commands_and_errors(line: str) -> None:
+    assert daemon_config(line.split()) is None
