@@ -41,6 +41,8 @@ _ALL: Final = 1 << 32
 _NOTHING: Final = Rpc()
 _IDS_PER_ITEM: Final = 16
 """Ids of an RPC that count as one event, for the room in the log."""
+_ID_BYTES: Final = 64
+"""Bytes of received ids that count as one more id: a peer chooses their length."""
 
 
 class LocalDelivery(msgspec.Struct, gc=False):
@@ -289,7 +291,7 @@ class TraceLog:
         if not _has_messages_only(rpc):
             self._weigh(len(messages) + len(rpc.iwant) + len(rpc.idontwant) + len(rpc.graft) + len(rpc.prune))
             if is_received:
-                self._weigh(min(schema.IHAVE_IDS_MAX, sum([len(item.ids) for item in rpc.ihave])))
+                self._weigh(_received_weight(rpc))
             return rpc_parts(rpc, is_received=is_received)
         if len(messages) == 1:
             (message,) = messages
@@ -305,6 +307,12 @@ class TraceLog:
 def sample_below(share: float) -> int:
     """Return the CRC-32 below which a message belongs to the traced share."""
     return min(_ALL, max(1, round(share * _ALL)))
+
+
+def _received_weight(rpc: Rpc) -> int:
+    """Return the room, in ids, for the IHAVEs of a received RPC and for the bytes of the ids that its event keeps."""
+    announced = [each for item in rpc.ihave for each in item.ids[: schema.IHAVE_IDS_MAX]][: schema.IHAVE_IDS_MAX]
+    return len(rpc.ihave) + len(announced) + sum(map(len, (*announced, *rpc.iwant, *rpc.idontwant))) // _ID_BYTES
 
 
 def _has_messages_only(rpc: Rpc) -> bool:

@@ -340,6 +340,22 @@ def test_a_peer_is_traced_with_the_address_that_its_score_counts(ip: str, traced
     assert router.trace(on=True) == [added]
 
 
+_LONG_IDS = (bytes(4_096),) * 15
+
+
+@pytest.mark.parametrize(
+    "rpc",
+    [Rpc(ihave=(IHave("t", _LONG_IDS),)), Rpc(iwant=_LONG_IDS), Rpc(ihave=(IHave("t", ()),) * 960)],
+    ids=["ihave", "iwant", "empty ihaves"],
+)
+async def test_the_control_of_a_peer_takes_room_by_its_bytes(rpc: Rpc) -> None:
+    log = TraceLog(PeerId("me"), 100)
+    log.start(rpcs=True)
+    for _ in range(50):
+        log.pubsub(RecvRpc(PeerId("other"), rpc), 0.0)
+    assert len(log.take()) == 1 and log.dropped == {"buffer full": 49}
+
+
 @pytest.mark.parametrize("count", [IHAVE_IDS_MAX, IHAVE_IDS_MAX + 1])
 async def test_the_ids_of_a_received_ihave_are_kept_up_to_a_bound(count: int) -> None:
     log, ids = TraceLog(PeerId("me"), 100), [b"%d" % number for number in range(count)]
