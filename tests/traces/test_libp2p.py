@@ -2,6 +2,7 @@
 
 import base64
 import gzip
+import io
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -293,6 +294,18 @@ def test_each_form_of_the_published_schema_becomes_the_same(tmp_path: Path, form
     (tmp_path / "trace").write_bytes(gzip.compress(forms()[form]))
     events, report = imported(tmp_path / "trace", tmp_path / "out")
     assert events[1:-1] == expected() and (report.skipped, report.cut) == (0, [])
+
+
+def test_the_stream_of_a_remote_tracer_that_still_runs_gives_all_its_batches(tmp_path: Path) -> None:
+    """The tracer flushes after each batch, and writes the end of gzip only when it stops in order."""
+    lines, stream = json_lines(), io.BytesIO()
+    with gzip.GzipFile(fileobj=stream, mode="wb") as packed:
+        for some in (lines[:5], lines[5:]):
+            packed.write(delimited(batch_of(some)))
+            packed.flush()
+        (tmp_path / "trace").write_bytes(stream.getvalue())
+    events, report = imported(tmp_path / "trace", tmp_path / "out")
+    assert events[1:-1] == expected() and (report.skipped, report.cut) == (0, [str(tmp_path / "trace")])
 
 
 def test_a_length_that_looks_like_json_is_a_length(tmp_path: Path) -> None:
