@@ -101,7 +101,7 @@ def _shared_addresses(found: Analysis) -> Iterator[Finding]:
     rows, links, named = (found.tables[name] for name in ("addresses", "mesh_sessions", "suspects"))
     most = rows.groupby(["address", "node"]).size().groupby("address").max()
     crowded = rows[rows["address"].isin(most.index[most > COLOCATED_MAX])].drop_duplicates(["address", "peer"])
-    if not len(crowded):
+    if not len(crowded) or found.selection:  # a selection has no suspects to count
         return
     held = (links["end"] - links["begin"]).clip(lower=1).groupby(links["peer"]).sum()
     shares = crowded["peer"].map(held).fillna(0) / max(1, held.sum())
@@ -267,6 +267,7 @@ def _censored_gossip(found: Analysis, named: set[str]) -> Iterator[_Suspect]:
 
     This names censors outside the meshes. A step counts when a node that gossiped with the peer missed no message of
     it, so that the peer could get them all. The messages of one step count once: they share their IHAVEs.
+    A node is no witness while the peer is in its mesh: it gets no IHAVE then, and no copy of what it sent itself.
     """
     tables, link = found.tables, ["node", "peer"]
     heard = tables["gossip"][tables["gossip"]["k"] == KIND_CODES["recv_rpc"]]
@@ -282,10 +283,14 @@ def _censored_gossip(found: Analysis, named: set[str]) -> Iterator[_Suspect]:
     for topic, of_topic in announced.groupby("topic"):
         steps = tables["publishers"][(tables["publishers"]["topic"] == topic) & (tables["publishers"]["reached"] > 0)]
         t = steps["bucket"].to_numpy() * found.bucket_us
+        meshes = tables["mesh_sessions"][tables["mesh_sessions"]["topic"] == topic]
+        spans, spans_of = meshes[["begin", "end"]].to_numpy(), meshes.groupby(link).indices
         for peer, rows in of_topic.groupby("peer"):
             witnessed = np.zeros(len(steps), dtype=bool)
             for one in steady.iloc[links_of.get(peer, [])].itertuples():
                 during = (t + found.bucket_us > one.first_t) & (t <= one.last_t)
+                for begin, end in spans[spans_of.get((one.node, peer), [])]:
+                    during &= (t + found.bucket_us <= begin) | (end <= t)
                 witnessed |= during & np.isin(steps["bucket"], whole.get(one.node, []))
             active = (t + found.bucket_us > rows["first_t"].min()) & (t <= rows["last_t"].max())
             served = steps["publisher"].isin(shown[topic, peer])

@@ -56,15 +56,15 @@ def unpacked(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[str, pa.Table]
 
 def write_tables(tables: Tables, path: str) -> None:
     """Write tables into one file."""
-    with open(path, "wb") as file, pa.ipc.new_stream(file, _SCHEMA) as stream:
+    with open(path, "wb") as file, pa.ipc.new_file(file, _SCHEMA) as stream:
         for batch in _packed(((0, name, table) for name, table in tables.items()), sys.maxsize):
             stream.write_batch(batch)
 
 
 def read_tables(path: str) -> Tables:
-    """Return the tables that `write_tables` wrote."""
+    """Return the tables that `write_tables` wrote. Raises ``OSError``, and ``ArrowInvalid`` for a cut file."""
     with pa.OSFile(path) as file:
-        return dict(unpacked(pa.ipc.open_stream(file)))
+        return dict(unpacked(pa.ipc.open_file(file).read_all().to_batches()))
 
 
 def _packed(tables: Iterable[tuple[int, str, pa.Table]], rows_max: int) -> Iterator[pa.RecordBatch]:

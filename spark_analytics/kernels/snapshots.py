@@ -37,10 +37,11 @@ def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
     rtts = with_columns(rtts, rtt_us=bucket_of(numbers(rtts, "rtt_us")))
     depths = _up_to(_up_to(depths, "items", _DEPTH_MAX), "bytes", _DEPTH_MAX)
     starts = of_kinds(rows, "node_start")
-    # A connection from before a selected time lasts into it.
     added = scope.read(split, "mesh", "address").drop_null()
+    if scope.window:  # a connection from before a selected time may last into it
+        added = with_columns(added, t=np.maximum(numbers(added, "t"), scope.window[0]))
     return {
-        "addresses": grouped(added, "address node_id peer_id"),
+        "addresses": grouped(scope.selected(added), "address node_id peer_id"),
         "score_levels": grouped(scores, "bucket level", readings=COUNT),
         "link_scores": grouped(scores, "peer node_id", readings=COUNT, milli=("sum", "milli"), lowest=("min", "score")),
         "round_trips": grouped(rtts, "peer rtt_us", readings=COUNT),

@@ -18,7 +18,7 @@ FAN_IN = 64
 def survey_path(file: str) -> str:
     """Return where the survey of a split lies, from one of its files. Raise the number when its tables change."""
     directory, name = os.path.split(file)
-    return os.path.join(os.path.dirname(directory), "_survey", name.removesuffix(".parquet") + ".1.arrows")
+    return os.path.join(os.path.dirname(directory), "_survey", name.removesuffix(".parquet") + ".2.arrow")
 
 
 class SilverSplit:

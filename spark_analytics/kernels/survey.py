@@ -34,13 +34,20 @@ _EVENT = "node_id run source_id seq t k v"
 
 def survey(changes_max: int, split: SilverSplit) -> Tables:
     """Map a split to the tables of the first pass, with the earliest ``changes_max`` changes of meshes."""
-    tables = read_tables(split.survey_file) if split.survey_file else _survey(split)
+    tables = _stored(split) or _survey(split)
     return tables | {"changes": lowest(tables["changes"], changes_max)}
 
 
 def write_survey(split: SilverSplit, path: str) -> None:
     """Store the first pass over a split, which depends on no option, so that reports read its events only once."""
     write_tables(_survey(split), path)
+
+
+def _stored(split: SilverSplit) -> Tables | None:
+    try:
+        return read_tables(split.survey_file) if split.survey_file else None
+    except (OSError, pa.ArrowInvalid):  # a crash or a copy has cut it; the events give the same
+        return None
 
 
 def _survey(split: SilverSplit) -> Tables:
@@ -121,12 +128,11 @@ def _stretches(events: pa.Table) -> pa.Table:
 def rejected_lines(split: SilverSplit) -> pa.Table:
     """(source, error, rows, example): lines that are no events, events that were screened, faults of files."""
     bad = split.read("bad", "source node t kind reason _corrupt")
-    no_node = bad["node"].is_null()
     error = pc.binary_join_element_wise(
         "unknown kind", pc.utf8_slice_codeunits(bad["kind"].fill_null("(none)"), 0, 40), " "
     )
-    error = pc.if_else(pc.or_(no_node, bad["t"].is_null()), "no event: node or t is missing", error)
-    error = pc.if_else(bad["_corrupt"].is_valid(), "no JSON", error)
-    error = pc.if_else(pc.and_(no_node, bad["t"].is_null()), pc.coalesce(bad["reason"], error), error)
+    error = pc.if_else(pc.or_(bad["node"].is_null(), bad["t"].is_null()), "no event: node or t is missing", error)
+    # Only the decoder fills ``_corrupt``. The reason in any other row is a text from the file.
+    error = pc.if_else(bad["_corrupt"].is_valid(), bad["reason"].fill_null("no JSON"), error)
     rows = pa.table({"source": bad["source"].cast(pa.string()), "error": error})
     return grouped(rows, "source error", rows=COUNT, example=("min", pc.utf8_slice_codeunits(bad["_corrupt"], 0, 200)))

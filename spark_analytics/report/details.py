@@ -56,7 +56,7 @@ class DetailPages:
             )
             for n, name in enumerate(names):
                 said = "".join(
-                    f"<p><span class={item.level}>{item.kind}</span> {escape(item.text)}"
+                    f"<p><span class={item.level}>{escape(item.kind)}</span> {escape(item.text)}"
                     for item in self._findings
                     if item.subject == name
                 )

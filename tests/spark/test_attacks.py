@@ -8,7 +8,7 @@ import pytest
 from bench.spark.attacks import HEALTHY, judge
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.scoring.params import ScoreParams
-from dep2p.spark_analytics.api import analyze
+from dep2p.spark_analytics.api import TraceSelection, analyze
 from dep2p.spark_analytics.findings.attacks import COLOCATED_MAX, ROUTER_LIMITS
 from dep2p.testing import Scenario, simulate
 from dep2p.testing.simulator.attacks import ATTACKS
@@ -57,7 +57,9 @@ def test_floods_are_named_above_the_limits_and_not_at_them(tmp_path: Path) -> No
     assert {(item.kind, item.subject) for item in analyze(tmp_path).findings} == {(act, act) for act in allowed}
 
 
-@pytest.mark.parametrize("excuse", [None, "ids are not traced", "the link broke", "its neighbour lacks them"])
+@pytest.mark.parametrize(
+    "excuse", [None, "ids are not traced", "the link broke", "its neighbour lacks them", "it was in the mesh"]
+)
 def test_a_peer_that_announces_all_publishers_but_one_is_a_censor(tmp_path: Path, excuse: str | None) -> None:
     nodes: dict[str, list[schema.TraceEvent]] = {node: [schema.JoinEvent(1, node, 0, START_US, "t")] for node in "abn"}
     for number in range(60):
@@ -66,6 +68,9 @@ def test_a_peer_that_announces_all_publishers_but_one_is_a_censor(tmp_path: Path
         for node in nodes.keys() - {author}:
             if (author, node, excuse) != ("b", "n", "its neighbour lacks them"):
                 nodes[node].append(schema.DeliverEvent(1, node, 0, t + 9, msg, "t", author))
+        if (author, excuse) == ("b", "it was in the mesh"):  # it got them from n, and sends none back
+            nodes["n"].append(schema.GraftEvent(1, "n", 0, t - 9, "censor", "t"))
+            nodes["n"].append(schema.PruneEvent(1, "n", 0, t + 1_000_000, "censor", "t"))
         if author == "a" or excuse == "ids are not traced":
             ihave = schema.IHaveRef("t", 1, [msg] if author == "a" else None)
             nodes["n"].append(schema.RecvRpcEvent(1, "n", 0, t + 99, "censor", ihave=[ihave]))
@@ -88,3 +93,20 @@ def test_an_address_with_too_many_peers_is_named_with_its_share_of_the_mesh(tmp_
     write_node(tmp_path, "node", events)
     (shared,) = [item for item in analyze(tmp_path).findings if item.kind == "shared-address"]
     assert (shared.subject, shared.evidence) == ("192.0.2.1", {"n": 11, "suspects": 0, "mesh_share": 0.25})
+    selected = analyze(tmp_path, selection=TraceSelection(nodes=["node"])).findings
+    assert "shared-address" not in {item.kind for item in selected}, "it would count no suspect, since none is sought"
+
+
+def test_a_report_has_only_the_selected_addresses_and_only_in_their_table(tmp_path: Path) -> None:
+    for number, (node, peer, at_s) in enumerate((("a", "x", 0), ("b", "y", 0), ("c", "x", 9))):
+        added = schema.AddPeerEvent(1, node, 0, START_US + at_s * 1_000_000, peer, address=f"192.0.2.{number}")
+        write_node(tmp_path / "in", node, [added])
+    for selection, numbers in (
+        (TraceSelection(nodes=["b"]), "1"),
+        (TraceSelection(peers=["x"]), "02"),
+        (TraceSelection(since=3, until=5), "01"),
+    ):
+        addresses = analyze(tmp_path / "in", selection=selection).tables["addresses"]["address"]
+        assert addresses.tolist() == [f"192.0.2.{number}" for number in numbers]
+    analyze(tmp_path / "in").write(tmp_path / "out", csv=True)
+    assert {path.stem for path in (tmp_path / "out").rglob("*.*") if b"192.0.2." in path.read_bytes()} == {"addresses"}

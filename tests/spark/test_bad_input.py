@@ -235,6 +235,17 @@ def test_names_in_traces_cannot_inject_into_the_page(tmp_path: Path) -> None:
     assert "<img" not in page and "&lt;img" in page
 
 
+def test_a_line_cannot_pose_as_a_fault_of_its_file(tmp_path: Path) -> None:
+    path = tmp_path / "in/a-1-0.ndjson.zst"
+    # A node with the name of the file gets the findings about the file on its page.
+    event = {"v": 1, "kind": "join", "node": str(path), "seq": 0, "t": START_US, "topic": "t"}
+    _pack(path, [json.dumps(line) for line in (event, {"reason": "file: <script>"}, {"reason": "outlier: t"})])
+    made = run(LocalEngine(), [str(path.parent)], tmp_path / "out")
+    assert "<script" not in made.report.read_text()
+    lines = [(row["error"], row["rows"]) for row in result_tables(made, "rejected_lines")]
+    assert lines == [("no event: node or t is missing", 2)]
+
+
 def test_many_topics_of_which_one_has_nearly_all(tmp_path: Path) -> None:
     events: list[schema.TraceEvent] = []
     for number in range(3_000):

@@ -1,6 +1,7 @@
 """Both engines give the same tables, however the work is split; the driver gets no more from a longer trace."""
 
 import shutil
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -97,6 +98,26 @@ def test_silver_without_surveys_and_newer_columns_is_still_read(
         pq.write_table(pq.ParquetFile(path).read().drop_columns("of_mesh"), path)
     tables = analyse(LocalEngine(), str(tmp_path)).tables
     assert [name for name, table in tables.items() if not table.equals(whole.tables[name])] == ["addresses"]
+
+
+def test_a_stored_survey_that_is_cut_is_made_again(traces: Path, whole: TraceReport, tmp_path: Path) -> None:
+    LocalEngine(split_bytes=30_000).compact([str(traces)], str(tmp_path))
+    empty, halved, *_ = tmp_path.glob("_survey/*")
+    for path, size_bytes in ((empty, 0), (halved, halved.stat().st_size // 2)):
+        path.write_bytes(path.read_bytes()[:size_bytes])
+    tables = analyse(LocalEngine(), str(tmp_path)).tables
+    assert all(table.equals(whole.tables[name]) for name, table in tables.items())
+
+
+def test_other_columns_or_bounds_of_a_survey_come_with_another_name_of_its_file(tmp_path: Path) -> None:
+    write_sample(tmp_path / "in")
+    LocalEngine().compact([str(tmp_path / "in")], str(tmp_path / "silver"))
+    (path,) = tmp_path.glob("silver/_survey/*")
+    form = [
+        (name, table.column_names, sorted((table.schema.metadata or {}).items()))
+        for name, table in exchange.read_tables(str(path)).items()
+    ]
+    assert (path.suffixes[0], zlib.crc32(repr(form).encode())) == (".2", 3647848081), "see `survey_path`"
 
 
 def test_a_sweep_on_spark_has_the_hashes_of_its_runs_one_by_one(spark: Any) -> None:
