@@ -180,6 +180,8 @@ def _withholding(found: Analysis) -> Iterator[_Suspect]:
     """
     tables = found.tables
     gossip, copies = tables["gossip"], tables["copies"]
+    if not len(gossip) and tables["mesh_sessions"]["peer"].isin(tables["runs"]["node"]).all():
+        return
     useful = [gossip[gossip["k"] == KIND_CODES["recv_rpc"]], copies]
     since = pd.concat([rows[["peer", "last_t"]] for rows in useful]).groupby("peer")["last_t"].max()
     # A traced peer that receives nothing any more has another finding: killed, silent or lossy.

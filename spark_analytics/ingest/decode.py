@@ -3,7 +3,6 @@
 This file imports of dep2p only what travels to workers by value with it: they need pyarrow and numpy.
 """
 
-import contextlib
 import io
 import itertools
 import json
@@ -424,12 +423,16 @@ def _batch(columns: dict[str, pa.Array], sources: dict[str, pa.Array], file: np.
 
 def _first_fields(block: bytes) -> set[str]:
     """Return the names of the fields in the first lines."""
-    names: set[str] = set()
-    parse = json.JSONDecoder().raw_decode
-    for line in itertools.islice(io.BytesIO(block), _PEEKED_LINES):
-        with contextlib.suppress(ValueError, RecursionError, AttributeError):
-            names |= parse(line.decode())[0].keys()
-    return names
+    return _fields_of(list(itertools.islice(io.BytesIO(block), _PEEKED_LINES)))
+
+
+def _fields_of(texts: list[bytes]) -> set[str]:
+    """Parse all lines at once, which takes half the time; each alone if one is no JSON."""
+    try:
+        events = json.loads(b"[%b]" % b",".join(texts))
+    except (ValueError, RecursionError):
+        return {name for text in texts for name in _fields_of([text])} if len(texts) > 1 else set()
+    return set[str]().union(*(event for event in events if isinstance(event, dict)))
 
 
 class _Unsure(Exception):

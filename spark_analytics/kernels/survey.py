@@ -112,14 +112,16 @@ def _stretches(events: pa.Table) -> pa.Table:
         ends = np.append(starts[1:], len(t))
         # Events come in bursts: only pauses that reach into another second say how long a node usually rests.
         rests = pauses[np.diff(t // 1_000_000) > 0]
-        columns = np.broadcast_arrays(
+        columns = (
             *(node, source, np.arange(len(starts)), np.append(0, ranks[kept]), run),
             *(seq[rows[starts]], seq[rows[ends - 1]], np.minimum.reduceat(t, starts), np.maximum.reduceat(t, starts)),
             *(ends - starts, int(np.median(rests)) if len(rests) else 0),
             *(np.add.reduceat(k == KIND_CODES[kind], starts, dtype=np.int64) for kind in ("node_start", "node_stop")),
             *(v.max(), v.min()),
         )
-        found.append(np.stack(columns))
+        found.append(block := np.empty((len(_STRETCH), len(starts)), dtype=np.int64))
+        for number, column in enumerate(columns):
+            block[number] = column
     return stretched(
         pa.table(list(np.concatenate(found, axis=1)), list(_STRETCH)), NODE_JUMPS_MAX, " ".join(_STRETCH.values())
     )

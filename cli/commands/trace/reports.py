@@ -1,6 +1,7 @@
 """``dep2p trace``: reports from traces; imports of foreign traces; the events of trace files; live traces."""
 
 import dataclasses
+import os
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from dep2p.cli.commands.trace.request_options import request_options
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import byte_count, duration, table
+from dep2p.concurrency.imports import lasting_objects
 from dep2p.error_codes import EXIT_OK
 from dep2p.outside_text import printable
 from dep2p.spark_analytics.request import AnalysisRequest, check_rules
@@ -37,7 +39,10 @@ def analyze(run: Invocation, /, places: PlacesArgument, **given: object) -> int:
     """Make a report of traces: how messages spread, what was lost, who is slow."""
     with job_errors():
         request = AnalysisRequest.parsed(places=places, **given)
-        from dep2p.spark_analytics.launch import launch
+        # The threads of numpy's OpenBLAS spin after their start, and no large matrix needs them.
+        os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+        with lasting_objects():
+            from dep2p.spark_analytics.launch import launch
 
         request.check(launch(request, lambda text: run.say(printable(text)), lambda made: _show(run, made)).figures)
     return EXIT_OK
