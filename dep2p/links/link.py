@@ -7,7 +7,7 @@ only answers. So a side that pauses receiving never holds up the answers to its 
 import copy
 import logging
 from abc import ABC, abstractmethod
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
@@ -54,6 +54,27 @@ class Link(ABC):
     `run` is its writer; the link is over when that returns. The two ends differ in what they do with frames.
     """
 
+    # With more than 30 attributes outside of slots, each link would get a dict of 1.5 KB.
+    __slots__ = (
+        "_abort",
+        "_decoder",
+        "_fairness",
+        "_is_half_closing",
+        "_is_in_line",
+        "_paused",
+        "_waiting_frames",
+        "_writing",
+        "connection",
+        "counters",
+        "error",
+        "gate",
+        "limits",
+        "out",
+        "peer",
+        "stream",
+        "was_used",
+    )
+
     def __init__(
         self,
         stream: ByteStream,
@@ -67,7 +88,7 @@ class Link(ABC):
         """``fairness``: gives the peer its turns among others; without it all that comes is taken at once."""
         self.stream = stream
         self._fairness = fairness
-        self._waiting_frames: deque[Frame] = deque()
+        self._waiting_frames: list[Frame] = []
         """Frames that wait for their member's turn; the link receives nothing meanwhile."""
         self._is_in_line = False
         self._is_half_closing = False
@@ -182,10 +203,12 @@ class Link(ABC):
             return False  # `resume` comes back to what waits
         if units <= 0:
             return True
-        frames: list[Frame] = []
-        while waiting and units > 0:
-            frames.append(waiting.popleft())
-            units -= _units_of(frames[-1])
+        count = 0
+        while count < len(waiting) and units > 0:
+            units -= _units_of(waiting[count])
+            count += 1
+        frames = waiting[:count]
+        del waiting[:count]
         if self._receive_safely(frames) and not waiting:
             self._after_frames()
         if self.error is not None:

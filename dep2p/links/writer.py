@@ -1,6 +1,5 @@
 """The sending half of a link: frames of many tasks become few writes (docs/decisions/0005-links-and-batching.md)."""
 
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -54,7 +53,7 @@ class LinkOutput:
         self._on_low = on_low
         self._pieces: list[bytes | memoryview] = []
         self._finish_frame: Callable[[], bytes] | None = None
-        self._waiters: deque[tuple[trio.lowlevel.Task, int]] = deque()
+        self._waiters: list[tuple[trio.lowlevel.Task, int]] = []
         self._promised_items = 0  # admitted callers that have not put their frames yet
         self._promised_bytes = 0
         self._sleeper = Sleeper()
@@ -140,8 +139,9 @@ class LinkOutput:
         if self._closed is None:
             self.close_frame()
             self._closed = error
-            while self._waiters:
-                trio.lowlevel.reschedule(self._waiters.popleft()[0], Error(StreamClosedError(str(error))))
+            for task, _size in self._waiters:
+                trio.lowlevel.reschedule(task, Error(StreamClosedError(str(error))))
+            self._waiters.clear()
             self._sleeper.wake()
 
     def discard(self) -> None:
@@ -203,13 +203,15 @@ class LinkOutput:
             await self._stream.drain(_LOW_BYTES)
 
     def _admit(self) -> None:
-        waiters = self._waiters
+        waiters, admitted = self._waiters, 0
         while (
-            waiters
+            admitted < len(waiters)
             and self.items + self._promised_items < self._items_max
             and self.waiting_bytes + self._promised_bytes < self._bytes_max
         ):
-            task, size = waiters.popleft()
+            task, size = waiters[admitted]
+            admitted += 1
             self._promised_items += 1
             self._promised_bytes += size
             trio.lowlevel.reschedule(task, Value(None))
+        del waiters[:admitted]

@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from dep2p.concurrency.contained import run_contained
 from dep2p.concurrency.wait_queue import Sleeper
 from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError
 from dep2p.host.interface import ByteStream
@@ -85,7 +86,8 @@ class InboundLink(Link):
         self._links = links
         self.finished: trio.Event = trio.Event()
         """Set when the link is over and its notifies are handled."""
-        self._has_notify_task = False
+        self.notifies_handled: trio.Event | None = None
+        """Set when the task of the notify handlers has ended; None until a notify starts it."""
         self._notified_s = -_NEVER
         self._registry = registry
         self._workers = workers
@@ -325,9 +327,9 @@ class InboundLink(Link):
         self._notified_s = now
         self.counters["notifies_received"] += len(inbox) - before
         self._notify_sleeper.wake()
-        if not self._has_notify_task:
-            self._has_notify_task = True
-            self._nursery.start_soon(self._handle_notifies)
+        if self.notifies_handled is None:
+            self.notifies_handled = trio.Event()
+            self._nursery.start_soon(self._run_notify_task, self.notifies_handled)
         if inbox.must_pause:
             self.pause(PAUSED_BY_INBOX)
 
@@ -335,7 +337,7 @@ class InboundLink(Link):
     def notifies_pending(self) -> int:
         """Notifies that are queued or being handled."""
         return len(self.inbox) + (
-            self._has_notify_task and self._notify_sleeper.task is None and not self._inbox_closed
+            self.notifies_handled is not None and self._notify_sleeper.task is None and not self._inbox_closed
         )
 
     async def _wait_for_earlier_links(self) -> None:
@@ -348,6 +350,13 @@ class InboundLink(Link):
                     await link.finished.wait()
                 if not was_busy and link._notified_s < began_s:
                     break
+
+    async def _run_notify_task(self, handled: trio.Event) -> None:
+        try:
+            await run_contained(self._handle_notifies, "the notifies of a served link")
+        finally:
+            self.end(StreamClosedError("this side is closing"), abort=True)  # after a failure; else it has ended
+            handled.set()
 
     async def _handle_notifies(self) -> None:
         """Call the notify handlers of this link, in order, until the link is over and all is handled. One task does

@@ -217,7 +217,7 @@ class Messaging:
             stream.reset()
             return
         # In our own nursery: received messages are still handled when the connection is gone.
-        self._nursery.start_soon(run_contained, partial(self._serve_link, stream), "a served link")
+        self._nursery.start_soon(run_contained, partial(self._serve_link, stream, self._nursery), "a served link")
 
     async def _accept_stream(self, stream: ByteStream) -> None:
         if self._nursery is None:
@@ -225,7 +225,7 @@ class Messaging:
             return
         self._nursery.start_soon(run_contained, partial(self._streams.serve, stream), "a served stream")
 
-    async def _serve_link(self, stream: ByteStream) -> None:
+    async def _serve_link(self, stream: ByteStream, nursery: trio.Nursery) -> None:
         load = self._load(stream.connection.peer)
         if load.links >= _INBOUND_LINKS_PER_PEER_MAX:
             self._counters["links_refused_per_peer_max"] += 1
@@ -234,25 +234,26 @@ class Messaging:
         load.links += 1
         link: InboundLink | None = None
         try:
-            async with trio.open_nursery() as nursery:
-                link = InboundLink(
-                    stream,
-                    self._context,
-                    registry=self._registry,
-                    workers=self._workers,
-                    load=load,
-                    nursery=nursery,
-                    links=self._inbound,
-                )
-                self._inbound[link] = None
-                link.trace_log = self._trace_log
-                if self._is_draining:
-                    link.drain()
-                if self._gate.is_verified(stream.connection):
-                    link.start()
-                else:
-                    link.lose_membership()
-                await link.run()
+            link = InboundLink(
+                stream,
+                self._context,
+                registry=self._registry,
+                workers=self._workers,
+                load=load,
+                nursery=nursery,
+                links=self._inbound,
+            )
+            self._inbound[link] = None
+            link.trace_log = self._trace_log
+            if self._is_draining:
+                link.drain()
+            if self._gate.is_verified(stream.connection):
+                link.start()
+            else:
+                link.lose_membership()
+            await link.run()
+            if link.notifies_handled is not None:
+                await link.notifies_handled.wait()
         finally:
             load.links -= 1
             if link is not None:

@@ -99,10 +99,10 @@ class PeerQueue:
         self._control_bytes_max = max(1, limits.pubsub_out_bytes_max // 8)
         self._on_gossip_dropped = on_gossip_dropped
         self._on_low = on_low
-        self._control: deque[_QueuedRpc] = deque()
+        self._control: list[_QueuedRpc] = []
         self._messages: dict[bytes, UnsentMessage] = {}
         """By id, the oldest first."""
-        self._gossip: deque[_QueuedRpc] = deque()
+        self._gossip: list[_QueuedRpc] = []
         self.bytes_by_lane: list[int] = [0, 0, 0]
         self._sleeper = Sleeper()
         self._is_closed = False
@@ -115,7 +115,7 @@ class PeerQueue:
         self._pace = pace
         self._taken_messages = 0
         self._next_s = 0.0
-        self._sent: deque[tuple[str, bytes]] = deque(maxlen=_SENT_MAX)
+        self._sent: deque[tuple[str, bytes]] | None = None  # only a paced peer needs it
         self._announced: dict[bytes, None] = {}
         self._is_overrun = False
         """The peer has just had a burst, or has dropped messages: it may drop even a few more."""
@@ -266,6 +266,8 @@ class PeerQueue:
         Announced to the peer, they let it ask for those that it does not have. Empty without a pace.
         """
         sent, found = self._sent, dict[str, list[bytes]]()
+        if sent is None:
+            return found
         was_overrun, self._is_overrun = self._is_overrun, len(sent) > _BURST_MIN
         if not (was_overrun or self._is_overrun):
             sent.clear()
@@ -295,13 +297,16 @@ class PeerQueue:
             self._take_rpcs(self._gossip, _GOSSIP, pieces, room)
         return b"".join(pieces) if pieces else None
 
-    def _take_rpcs(self, entries: deque[_QueuedRpc], lane: int, pieces: list[bytes], room: int) -> int:
-        while entries and room > 0:
-            frame = entries.popleft().frame
+    def _take_rpcs(self, entries: list[_QueuedRpc], lane: int, pieces: list[bytes], room: int) -> int:
+        taken = 0
+        while taken < len(entries) and room > 0:
+            frame = entries[taken].frame
             pieces.append(frame)
             room -= len(frame)
             self.bytes_by_lane[lane] -= len(frame)
-            self.items_written += 1
+            taken += 1
+        del entries[:taken]
+        self.items_written += taken
         return room
 
     def _take_messages(self, frame: FrameMessages, pieces: list[bytes], room: int) -> int:
@@ -325,6 +330,7 @@ class PeerQueue:
         self.items_written += len(taken)
         if self._pace is not None:
             self._taken_messages = len(taken)
+            self._sent = self._sent or deque(maxlen=_SENT_MAX)
             self._sent.extend([(message.topic, message.id) for message in taken])
         pieces += frame(taken)
         return room - size

@@ -11,6 +11,9 @@ from dep2p.protocols.wire.frame import HEADERS, Frame, FrameType, encode_header
 from dep2p.protocols.wire.headers import HeaderMap
 from dep2p.protocols.wire.payload import PayloadReader, required_name
 
+_NO_FRAMES: Final = deque[Frame](maxlen=0)
+_NO_BODIES: Final = deque[bytes](maxlen=0)
+"""Shared by the links that have had no notify: an empty deque takes 760 bytes."""
 _ITEM_OVERHEAD_BYTES: Final = 64
 _NOTIFY: Final = int(FrameType.NOTIFY)
 _NOTIFIES: Final = int(FrameType.NOTIFIES)
@@ -55,16 +58,18 @@ class NotifyInbox:
         self._payloads = payloads
         self._items_max = items_max
         self._bytes_max = bytes_max
-        self._frames: deque[Frame] = deque()
+        self._frames: deque[Frame] = _NO_FRAMES
         self._known: HeaderMap = {}  # headers that have been checked
         self._bytes = 0
         self._items = 0  # in the frames
-        self.following: deque[bytes] = deque()
-        """The next bodies, with the headers that `take` gave last. The shell may take them from here."""
+        self.following: deque[bytes] = _NO_BODIES
+        """The next bodies, with the headers that `take` gave last. The shell may take them after a `handle`."""
         self.violation: ProtocolError | None = None
 
     def handle(self, frames: Sequence[Frame], now: float) -> None:
         """Take NOTIFY and NOTIFIES frames as they came; check `must_pause` afterwards."""
+        if self._frames is _NO_FRAMES:
+            self._frames, self.following = deque(), deque()
         self._frames.extend(frames)
         self._items += sum([notifies_in(frame) if frame[2] else 1 for frame in frames])
         self._bytes += sum([len(frame[3]) for frame in frames]) + _ITEM_OVERHEAD_BYTES * len(frames)

@@ -42,16 +42,16 @@ class YamuxMuxer:
         self._yamux.bind(connection.resources, connection.turns)
 
     async def run(self, connection: MuxedConnection, nursery: trio.Nursery) -> str:
-        async with trio.open_nursery() as own:
-            own.start_soon(self._yamux.start)
-            try:
-                while True:
-                    await connection.negotiation_place()
-                    if not self._yamux.is_proven:
-                        await connection.turns.next(STREAM_WEIGHT, is_early=self._yamux.is_early)
-                    connection.serve(YamuxByteStream(await self._yamux.accept_stream(), connection))
-            except MuxedConnUnavailable:
-                connection.end(self._yamux.close_reason)  # before the socket's own, slower end
+        nursery.start_soon(self._yamux.start)
+        try:
+            while True:
+                await connection.negotiation_place()
+                if not self._yamux.is_proven:
+                    await connection.turns.next(STREAM_WEIGHT, is_early=self._yamux.is_early)
+                connection.serve(YamuxByteStream(await self._yamux.accept_stream(), connection))
+        except MuxedConnUnavailable:
+            connection.end(self._yamux.close_reason)  # before the socket's own, slower end
+        await self._yamux.event_closed.wait()
         return self._yamux.close_reason
 
     async def open(self) -> YamuxByteStream:
