@@ -3,6 +3,7 @@
 import os
 import resource
 import sys
+from collections import defaultdict
 from collections.abc import AsyncIterator
 
 import trio
@@ -15,23 +16,31 @@ from dep2p.client import Client
 from dep2p.realm.credentials import Realm
 
 _OPTIONS = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "limits.pubsub_publish_per_s=0")
+_FLOOR = "typer, msgspec, h11, tomllib"
+"""The libraries with which a command reads its arguments and the configuration, and asks a daemon."""
 
 
 async def footprint(run: Run) -> list[Result]:
     """Each start beside that of what it cannot do without."""
-    took: dict[str, list[Sample]] = {name: [] for name in ("daemon", "status", "version", "libp2p", "typer")}
+    took: defaultdict[str, list[Sample]] = defaultdict(list)
+    idle: list[Sample] = []
+    with_queues: list[Sample] = []
     for _ in range(min(3, run.effort.rounds)):
         async with ready_daemon(Realm.generate("bench"), *_OPTIONS) as (pid, directory):
             took["daemon"].append(Sample(process_cpu_s(pid) * 1e3))
             took["status"].append(await _cpu_ms("-m", "dep2p", "--data-dir", directory, "status"))
+            took["command"].append(await _cpu_ms("-m", "dep2p", "--data-dir", directory, "-q", "peer", "ls"))
+            idle.append(Sample(process_rss_kb(pid) / 1e3))
+            await _cpu_ms("-m", "dep2p", "--data-dir", directory, "-q", "queue", "create", "jobs")
+            with_queues.append(Sample(process_rss_kb(pid) / 1e3))
         took["version"].append(await _cpu_ms("-m", "dep2p", "--version"))
-        for module in ("libp2p", "typer"):
+        for module in ("libp2p", "typer", _FLOOR):
             took[module].append(await _cpu_ms("-c", f"import {module}"))
     starts = [
         Result(f"footprint/{name}", "ms", f"import {module}", took[name], took[module])
-        for name, module in (("daemon", "libp2p"), ("status", "typer"), ("version", "typer"))
+        for name, module in (("daemon", "libp2p"), ("status", "typer"), ("command", _FLOOR), ("version", "typer"))
     ]
-    return starts + await _burst(run)
+    return [*starts, Result("footprint/idle", "MB", "with a queue", idle, with_queues), *await _burst(run)]
 
 
 async def _cpu_ms(*arguments: str) -> Sample:

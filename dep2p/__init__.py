@@ -1,9 +1,9 @@
 """dep2p: a peer-to-peer messaging node. Public names load on first use, so that the CLI starts fast."""
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from dep2p._version import __version__
+from dep2p.lazy_names import lazy_names
 
 if TYPE_CHECKING:
     from dep2p.arguments import (
@@ -686,8 +686,4 @@ _HOMES = {
 }
 
 if not TYPE_CHECKING:  # else checkers would accept any name at all
-
-    def __getattr__(name: str) -> object:
-        if name in _HOMES:
-            return getattr(import_module(_HOMES[name]), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    __getattr__ = lazy_names(__name__, _HOMES)

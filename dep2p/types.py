@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Final, Literal, NewType, Protocol
 
-import base58
-
 PeerId = NewType("PeerId", str)
 """A libp2p peer id as base58 text, for example ``12D3KooW…``."""
 
@@ -44,7 +42,7 @@ def peer_id_bytes(peer: PeerId) -> bytes:
 
     Raises ``ValueError`` when the text is no base58.
     """
-    return _decoded(peer) if len(peer) <= _PEER_ID_CHARACTERS_MAX else base58.b58decode(peer)
+    return _decoded(peer) if len(peer) <= _PEER_ID_CHARACTERS_MAX else _from_base58(peer)
 
 
 def peer_id_from_bytes(multihash: bytes) -> PeerId:
@@ -54,11 +52,13 @@ def peer_id_from_bytes(multihash: bytes) -> PeerId:
 
 @lru_cache(_PEER_IDS_CACHED_MAX)
 def _decoded(peer: PeerId) -> bytes:
-    return base58.b58decode(peer)
+    return _from_base58(peer)
 
 
 @lru_cache(_PEER_IDS_CACHED_MAX)
 def _encoded(multihash: bytes) -> PeerId:
+    import base58
+
     return PeerId(base58.b58encode(multihash).decode("ascii"))
 
 
@@ -79,7 +79,7 @@ def parse_peer_id(text: str) -> PeerId:
         raise ValueError(f"{text[:40]!r}… of {len(text)} characters is not a peer id: one has 46 to 73")
     if text.startswith(("1", "Qm")):
         try:
-            raw = base58.b58decode(text)
+            raw = _from_base58(text)
         except ValueError:
             raise ValueError(f"{text!r} is not a peer id: it holds characters outside base58") from None
     else:
@@ -113,7 +113,7 @@ def _cid_multihash(text: str) -> bytes:
             case "k" | "K":
                 raw = _base36(lower)
             case "z":
-                raw = base58.b58decode(digits)
+                raw = _from_base58(digits)
             case "f" | "F":
                 raw = bytes.fromhex(lower)
             case _:
@@ -133,3 +133,9 @@ def _base36(digits: str) -> bytes:
 AnswerOutcome = Literal["taken", "late", "duplicate", "unknown", "full"]
 """The reception of an answer by its author. "late": it has enough, or waits no more. "duplicate": it has one of this
 node. "unknown": it asked for none, or has restarted. "full": it has no room now, and may take another try."""
+
+
+def _from_base58(text: str) -> bytes:
+    import base58  # it loads OpenSSL, which most commands do not need
+
+    return base58.b58decode(text)

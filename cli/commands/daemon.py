@@ -82,7 +82,7 @@ def shutdown(run: Invocation) -> None:
     async def body(client: Client) -> None:
         await client.shutdown()
 
-    run.with_client(body)
+    run.with_calls(body)
     if run.json:
         run.emit({"shutdown": "started"})
     else:

@@ -23,7 +23,7 @@ def show_id(
 
     target = run.target()
     if target.config is None and not new:
-        status = run.with_client(lambda client: client.status())
+        status = run.with_calls(lambda client: client.status())
         _show(run, status.peer_id, list(status.listen), True, None)
         return
     key_file = run.config().key_file
@@ -40,7 +40,7 @@ def show_id(
         return
 
     try:
-        status = run.with_client(lambda client: client.status())
+        status = run.with_calls(lambda client: client.status())
     except DaemonUnreachableError:
         if run.socket is not None:
             raise

@@ -25,7 +25,7 @@ def list_peers(
 ) -> None:
     """List connected peers."""
 
-    peers = run.with_client(lambda client: client.peers())
+    peers = run.with_calls(lambda client: client.peers())
     if run.json:
         run.emit({"peers": peers})
     elif not peers:
@@ -89,7 +89,7 @@ def connect(
         await refuse_self(client, target.rpartition("/p2p/")[2])
         return await client.connect(target, timeout_s=timeout)
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(found)
         return
@@ -121,7 +121,7 @@ def ping(
                 run.print(f"{short_peer(peer)} seq={number} {outcome}")
         return peer, found
 
-    peer, rtts = run.with_client(body)
+    peer, rtts = run.with_calls(body)
     answered = sorted(rtt for rtt in rtts if rtt is not None)
     if run.json:
         run.emit(
@@ -150,7 +150,7 @@ def disconnect(run: Invocation, peer_text: PeerArgument) -> None:
             raise CliError(f"there is no connection to {peer}", "D4005", tries=("dep2p peer ls",))
         return peer
 
-    peer = run.with_client(body)
+    peer = run.with_calls(body)
     if run.json:
         run.emit({"peer": peer, "disconnected": True})
     else:
@@ -168,7 +168,7 @@ def block(
         peer = await resolve_peer(client, peer_text)
         return await client.blocks.add(peer, reason=reason)
 
-    entry = run.with_client(body)
+    entry = run.with_calls(body)
     if run.json:
         run.emit(entry)
     else:
@@ -183,7 +183,7 @@ def unblock(run: Invocation, peer_text: PeerArgument) -> None:
         peer = fitting[0] if len(fitting) == 1 else await resolve_peer(client, peer_text)
         return peer, await client.blocks.remove(peer)
 
-    peer, was_blocked = run.with_client(body)
+    peer, was_blocked = run.with_calls(body)
     if run.json:
         run.emit({"peer": peer, "was_blocked": was_blocked})
     else:
@@ -192,7 +192,7 @@ def unblock(run: Invocation, peer_text: PeerArgument) -> None:
 
 def list_blocked(run: Invocation) -> None:
     """List the peers that this node blocks."""
-    peers, now_s = run.with_client(lambda client: client.blocks.listing()), time.time()
+    peers, now_s = run.with_calls(lambda client: client.blocks.listing()), time.time()
     if run.json:
         run.emit({"peers": peers})
     elif not peers:

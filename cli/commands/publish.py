@@ -118,7 +118,7 @@ def publish(
         source = _PublishSource(data or "", files or (), lines, count, interval)
         return run.with_client(lambda client: _many(run, client, topic, source, place))
     content = read_payload(data, files[0] if files else None)
-    return run.with_client(lambda client: _one(run, client, topic, content, place))
+    return run.with_calls(lambda client: _one(run, client, topic, content, place))
 
 
 async def _one(run: Invocation, client: "Client", topic: str, content: bytes, place: "_Place") -> int:

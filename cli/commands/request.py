@@ -162,7 +162,7 @@ def request(
             show_payload(run, answer, raw=raw)
         return EXIT_OK
 
-    return run.with_client(body)
+    return run.with_calls(body)
 
 
 def _gather(
@@ -270,7 +270,7 @@ def notify(
             run.say(f"sent {len(content)} B to {short_peer(peer)}")
         return EXIT_OK
 
-    return run.with_client(body)
+    return run.with_calls(body)
 
 
 def register(app: typer.Typer) -> None:

@@ -142,7 +142,7 @@ def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None)
         if not found.is_durable:
             run.say("these are in memory only: they end with the daemon")
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 def flush(
@@ -199,7 +199,7 @@ def drop(
             run.say("nothing was lost" if failed else "nothing waits")
         return EXIT_OK if dropped else EXIT_FAILED
 
-    return run.with_client(body)
+    return run.with_calls(body)
 
 
 def replay(
@@ -233,7 +233,7 @@ def replay(
             run.say("nothing was lost")
         return EXIT_OK if replayed else EXIT_FAILED
 
-    return run.with_client(body)
+    return run.with_calls(body)
 
 
 def _check_choice(ids: list[str] | None, peer: str | None, everything: bool) -> None:

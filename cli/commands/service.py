@@ -25,7 +25,7 @@ NameArgument = Annotated[str, typer.Argument(help="The name of the service.", me
 
 def list_services(run: Invocation, realm: RealmOption = None) -> None:
     """List the services of a realm and the members that offer each."""
-    found = run.with_client(lambda client: client.offered_services(realm=realm))
+    found = run.with_calls(lambda client: client.offered_services(realm=realm))
     offers = [offer for each in found.values() for offer in each]
     if run.json:
         run.emit({"services": offers})
@@ -47,7 +47,7 @@ def list_services(run: Invocation, realm: RealmOption = None) -> None:
 
 def info(run: Invocation, name: NameArgument, realm: RealmOption = None) -> int:
     """Ask each member that offers a service for its version, metadata, counts and times."""
-    found = run.with_client(lambda client: client.service_info(name, realm=realm))
+    found = run.with_calls(lambda client: client.service_info(name, realm=realm))
     if run.json:
         _emit(run, found)
         return _status(found)
@@ -79,7 +79,7 @@ def info(run: Invocation, name: NameArgument, realm: RealmOption = None) -> int:
 
 def ping(run: Invocation, name: NameArgument, realm: RealmOption = None) -> int:
     """Measure how long each member that offers a service takes to answer about it."""
-    found = run.with_client(lambda client: client.service_info(name, realm=realm))
+    found = run.with_calls(lambda client: client.service_info(name, realm=realm))
     if run.json:
         _emit(run, found)
         return _status(found)

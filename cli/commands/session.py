@@ -298,7 +298,7 @@ def list_sessions(
     everything: Annotated[bool, typer.Option("--all", help="Those that were over lately, too.")] = False,
 ) -> None:
     """List the ordered sessions of this node, served and opened."""
-    found = run.with_client(lambda client: client.sessions.stats())
+    found = run.with_calls(lambda client: client.sessions.stats())
     sessions = [each for each in found if everything or not each["is_over"]]
     if run.json:
         run.emit({"sessions": sessions})
@@ -316,7 +316,7 @@ def stats(
     ] = None,
 ) -> None:
     """Show everything that is known of sessions: numbers, windows, retransmissions, resumes."""
-    found = run.with_client(lambda client: client.sessions.stats())
+    found = run.with_calls(lambda client: client.sessions.stats())
     sessions = [each for each in found if session is None or str(each["session_id"]).startswith(session)]
     if session is not None and not sessions:
         raise CliError(f"there is no session {session!r}", "D5105")

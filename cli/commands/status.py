@@ -54,21 +54,14 @@ def status(
                 return
             await anyio.sleep(interval)
 
-    if watch or (found := _blocking_status(run)) is None:
+    if watch or wait:
         run.with_client(body)
-    elif run.json:
+        return
+    found = run.with_transport(lambda transport: transport.status())
+    if run.json:
         run.emit(found)
     else:
         run.print(render(found, run))
-
-
-def _blocking_status(run: Invocation) -> "DaemonStatus | None":
-    """Scripts and health checks ask often, so the usual case loads no client."""
-    from dep2p.cli.framework.blocking_call import try_get
-    from dep2p.control_api.replies import DaemonStatus
-
-    target = run.target()
-    return None if target.socket is None or target.token else try_get(target.socket, "/v1/status", DaemonStatus)
 
 
 async def _first_answer(client: "Client", wait_s: float) -> "DaemonStatus":

@@ -4,11 +4,23 @@ import contextlib
 import functools
 import inspect
 import os
+import signal
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec, TypeVar, cast, get_type_hints
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Concatenate,
+    Final,
+    NamedTuple,
+    ParamSpec,
+    TypeVar,
+    cast,
+    get_type_hints,
+)
 
 import typer
 from typer.models import ArgumentInfo, OptionInfo
@@ -24,6 +36,7 @@ if TYPE_CHECKING:
     from msgspec import Struct
 
     from dep2p.client import Client, FeedInterrupted, FeedResumed
+    from dep2p.client.transport import Transport
     from dep2p.config.loader import Config
     from dep2p.config.target import DaemonTarget
 
@@ -34,6 +47,7 @@ _WAITS: Final = (
     "When the daemon goes away, the command says so, waits for it, and goes on when it is back; with --json as lines "
     'whose "event" is "interrupted" or "resumed". --no-reconnect ends it instead.'
 )
+_EXIT_TERMINATED: Final = 128 + signal.SIGTERM
 TERMINATE_S: Final = 5.0
 """From SIGTERM to the end of a command that does not end by itself."""
 
@@ -48,8 +62,7 @@ def _plain(value: object) -> object:
     return str(value)
 
 
-@dataclass(frozen=True, slots=True)
-class Manual:
+class Manual(NamedTuple):
     """Texts of ``dep2p help COMMAND`` beside the options. ``examples``: pairs of a command line and a remark."""
 
     examples: tuple[tuple[str, str], ...] = ()
@@ -167,6 +180,39 @@ class Invocation:
 
         return run_async(main)
 
+    def with_calls(self, body: "Callable[[Client], Awaitable[T]]") -> T:
+        """Do as `with_client`, but start sooner. ``body`` makes plain calls only: no feed, upload, task or sleep."""
+        from dep2p.client.background import Background
+        from dep2p.client.client import Client
+
+        if self.call_reconnect_s:
+            return self.with_client(body)
+        return self.with_transport(lambda transport: body(Client(transport, Background(None))))
+
+    def with_transport(self, body: "Callable[[Transport], Awaitable[T]]") -> T:
+        """Run plain calls of the control API; over a Unix socket without an event loop."""
+        from dep2p.cli.framework.blocking_call import BlockingPool, run_blocking
+        from dep2p.client.opening import transport_for
+
+        target = self.target()
+        if target.socket is not None:
+            with _on_sigterm(lambda: sys.exit(_EXIT_TERMINATED)):
+                return run_blocking(body(transport_for(target, pool=BlockingPool)))
+
+        async def main() -> T:
+            async with contextlib.aclosing(transport_for(target)) as transport:
+                return await body(transport)
+
+        return run_async(main)
+
+
+@contextlib.contextmanager
+def _on_sigterm(act: Callable[[], object]) -> Generator[None, None, None]:
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(ValueError):  # not the main thread, as in some tests
+            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda _number, _frame: act()))
+        yield
+
 
 def feed_fields(change: "FeedInterrupted | FeedResumed") -> dict[str, object]:
     """Return the JSON line of an interruption or of its end."""
@@ -185,13 +231,11 @@ def run_async(main: Callable[[], Awaitable[T]]) -> T:
     the process ends with 143 after TERMINATE_S.
     """
     import asyncio
-    import signal
     import threading
 
     import anyio
 
-    status = 128 + signal.SIGTERM
-    ending = threading.Timer(TERMINATE_S, os._exit, [status])
+    ending = threading.Timer(TERMINATE_S, os._exit, [_EXIT_TERMINATED])
     ending.daemon = True
 
     async def guarded_main() -> T:
@@ -199,20 +243,18 @@ def run_async(main: Callable[[], Awaitable[T]]) -> T:
         loop = asyncio.get_running_loop()
         assert task is not None
 
-        def terminate(*_: object) -> None:
+        def terminate() -> None:
             # Runs also while the loop's own thread waits in a system call, when the loop can take no signal.
             if not ending.is_alive():
                 ending.start()
                 loop.call_soon_threadsafe(task.cancel)
 
-        with contextlib.suppress(ValueError):  # not the main thread, as in some tests
-            before = signal.signal(signal.SIGTERM, terminate)
-            stack.callback(signal.signal, signal.SIGTERM, before)
+        stack.enter_context(_on_sigterm(terminate))
         try:
             return await main()
         except asyncio.CancelledError:
             if ending.is_alive():
-                raise typer.Exit(status) from None
+                raise typer.Exit(_EXIT_TERMINATED) from None
             raise
 
     with contextlib.ExitStack() as stack:

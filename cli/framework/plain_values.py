@@ -1,13 +1,16 @@
 """Values of options that need no conversion pass Typer's converters by.
 
 Newer versions of Typer load pydantic for the first value of any option, even None: 0.1 s and 9 MB for each command and
-daemon. Typer still converts and checks all that a user types, apart from texts.
+daemon. Typer still converts and checks all that a user types, apart from texts and plain numbers in their range.
 """
 
+import re
 from collections.abc import Iterable
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
+
+_PLAIN_NUMBERS: Final = {int: r"[0-9]{1,15}", float: r"[0-9]{1,15}(\.[0-9]{1,15})?"}
 
 
 class _PlainValues:
@@ -29,6 +32,10 @@ class _PlainValues:
                 return value
             if kind in (str, int, float) and type(value) is kind:  # a number is a default: users type texts
                 return value
+            if kind in (int, float) and isinstance(value, str) and re.fullmatch(_PLAIN_NUMBERS[kind], value):
+                number = kind(value)
+                if (param.min is None or param.min <= number) and (param.max is None or number <= param.max):
+                    return number
             if kind == list[str] and type(value) in (list, tuple):
                 return list(value)
         return self._converter().coerce(value, param=param, ctx=ctx)

@@ -1,138 +1,138 @@
 """A client of a running daemon, for asyncio and trio programs alike."""
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
-from dep2p.client.client import Client
-from dep2p.client.delivery import ClientOutbox, ClientReceipt, ClientTopicPublish
-from dep2p.client.gathers import ClientGathering
-from dep2p.client.governance import ClientGovernance
-from dep2p.client.models import Event, FeedInterrupted, FeedResumed
-from dep2p.client.reconnection.outages import ReconnectOptions
-from dep2p.client.rights import ClientBlockList
-from dep2p.client.sessions.served import ClientServedSession, ClientSessionRequest
-from dep2p.client.sessions.sessions import ClientOpenSession, ClientSessions
-from dep2p.client.streams import ClientStream
-from dep2p.client.topics import ClientSubscription, ClientTopic
-from dep2p.client.traces import ClientTracer, TraceOptions
-from dep2p.control_api.dashboard import DashboardLink
-from dep2p.control_api.errors import ControlError, DaemonUnreachableError, FeedEndedError, code_of
-from dep2p.control_api.governance import AuthoritySummary, CertifiedMember, InviteSummary, LedgerReport, RemovedMember
-from dep2p.control_api.monitor import MonitorQuery, MonitorView
-from dep2p.control_api.network import NetworkReport, NetworkSummary
-from dep2p.control_api.replies import (
-    Configuration,
-    ConnectedPeer,
-    ConnectionSummary,
-    DaemonStatus,
-    LimitsSummary,
-    MemberOffer,
-    MemberSummary,
-    OutboxList,
-    OutboxMessage,
-    PeerSummary,
-    RealmSummary,
-    ServiceAnswer,
-    ServiceDetails,
-    ServiceSummary,
-    TopicPeers,
-    TopicSummary,
-    TraceState,
-)
-from dep2p.control_api.rights import BlockedPeer, CreatedToken, TokenSummary
-from dep2p.errors import (
-    AccessDeniedError,
-    AlreadyRespondedError,
-    ChannelNotFoundError,
-    ConfigError,
-    DeliveryExpiredError,
-    DeliveryFailedError,
-    DeliveryQueueFullError,
-    DeliveryUnknownError,
-    Dep2pError,
-    GovernanceError,
-    HandlerError,
-    HeadersTooLargeError,
-    IdentityError,
-    ListenError,
-    LockLostError,
-    MessageTooLargeError,
-    NoHandlerError,
-    NoPeersSubscribedError,
-    NotInFlightError,
-    NotInRealmError,
-    NotMemberError,
-    NotOwnerError,
-    OverloadedError,
-    PartitionMovedError,
-    PeerNotFoundError,
-    ProtocolError,
-    ProtocolNotSupportedError,
-    PublishRefusedError,
-    QueueAccessError,
-    QueueConsumerClosedError,
-    QueueExistsError,
-    QueueFullError,
-    QueueIsDistributedError,
-    QueueMessageNotFoundError,
-    QueueNotFoundError,
-    QueuePartlyPublishedError,
-    RateLimitedError,
-    RealmFileError,
-    RealmSecretError,
-    RejectMessage,
-    RemoteError,
-    RequestTimeoutError,
-    RetryMessage,
-    SealedContentError,
-    ServiceNotFoundError,
-    ServiceUnavailableError,
-    SessionClosedError,
-    SessionFailedError,
-    SessionFullError,
-    SessionGapError,
-    SessionNotFoundError,
-    SessionResetError,
-    SessionTokenError,
-    StoreBehindError,
-    StoreError,
-    StoreFullError,
-    StoreLockedError,
-    StoreUnknownError,
-    StreamClosedError,
-    TooManyTopicsError,
-    TopicNotFoundError,
-    TraceError,
-    TraceRunningError,
-    WireError,
-)
-from dep2p.gossipsub.topic_types import (
-    AcknowledgementOptions,
-    Lagged,
-    MatchedTopicsFull,
-    OnFull,
-    OnNoPeers,
-    PublishedMany,
-    PublishResult,
-    TopicMessage,
-)
-from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
-from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
-from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
-from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
-from dep2p.protocols.realm.member_update import MemberUpdate
-from dep2p.protocols.realm.statement import ServiceOffer
-from dep2p.protocols.services.options import AnyOptions, ServiceOptions
-from dep2p.protocols.sessions.wire import Push
-from dep2p.protocols.timing.backoff import Backoff
+from dep2p.lazy_names import lazy_names
 
 if TYPE_CHECKING:
+    from dep2p.client.client import Client
+    from dep2p.client.delivery import ClientOutbox, ClientReceipt, ClientTopicPublish
+    from dep2p.client.gathers import ClientGathering
+    from dep2p.client.governance import ClientGovernance
+    from dep2p.client.models import Event, FeedInterrupted, FeedResumed
     from dep2p.client.queues.consumer import ClientMessages, ClientQueueMessage
     from dep2p.client.queues.producer import ClientPendingSend, ClientProducer
     from dep2p.client.queues.push_consumer import ClientPushConsumer, ClientPushedMessage
     from dep2p.client.queues.queues import ClientQueueHandle, ClientQueues, ClientSimpleConsumer
     from dep2p.client.queues.relay import ClientOutboxRelay
+    from dep2p.client.reconnection.outages import ReconnectOptions
+    from dep2p.client.rights import ClientBlockList
+    from dep2p.client.sessions.served import ClientServedSession, ClientSessionRequest
+    from dep2p.client.sessions.sessions import ClientOpenSession, ClientSessions
+    from dep2p.client.streams import ClientStream
+    from dep2p.client.topics import ClientSubscription, ClientTopic
+    from dep2p.client.traces import ClientTracer, TraceOptions
+    from dep2p.control_api.dashboard import DashboardLink
+    from dep2p.control_api.errors import ControlError, DaemonUnreachableError, FeedEndedError, code_of
+    from dep2p.control_api.governance import (
+        AuthoritySummary,
+        CertifiedMember,
+        InviteSummary,
+        LedgerReport,
+        RemovedMember,
+    )
+    from dep2p.control_api.monitor import MonitorQuery, MonitorView
+    from dep2p.control_api.network import NetworkReport, NetworkSummary
     from dep2p.control_api.queues import BackupSummary, PublishedMessage, QueuedMany
+    from dep2p.control_api.replies import (
+        Configuration,
+        ConnectedPeer,
+        ConnectionSummary,
+        DaemonStatus,
+        LimitsSummary,
+        MemberOffer,
+        MemberSummary,
+        OutboxList,
+        OutboxMessage,
+        PeerSummary,
+        RealmSummary,
+        ServiceAnswer,
+        ServiceDetails,
+        ServiceSummary,
+        TopicPeers,
+        TopicSummary,
+        TraceState,
+    )
+    from dep2p.control_api.rights import BlockedPeer, CreatedToken, TokenSummary
+    from dep2p.errors import (
+        AccessDeniedError,
+        AlreadyRespondedError,
+        ChannelNotFoundError,
+        ConfigError,
+        DeliveryExpiredError,
+        DeliveryFailedError,
+        DeliveryQueueFullError,
+        DeliveryUnknownError,
+        Dep2pError,
+        GovernanceError,
+        HandlerError,
+        HeadersTooLargeError,
+        IdentityError,
+        ListenError,
+        LockLostError,
+        MessageTooLargeError,
+        NoHandlerError,
+        NoPeersSubscribedError,
+        NotInFlightError,
+        NotInRealmError,
+        NotMemberError,
+        NotOwnerError,
+        OverloadedError,
+        PartitionMovedError,
+        PeerNotFoundError,
+        ProtocolError,
+        ProtocolNotSupportedError,
+        PublishRefusedError,
+        QueueAccessError,
+        QueueConsumerClosedError,
+        QueueExistsError,
+        QueueFullError,
+        QueueIsDistributedError,
+        QueueMessageNotFoundError,
+        QueueNotFoundError,
+        QueuePartlyPublishedError,
+        RateLimitedError,
+        RealmFileError,
+        RealmSecretError,
+        RejectMessage,
+        RemoteError,
+        RequestTimeoutError,
+        RetryMessage,
+        SealedContentError,
+        ServiceNotFoundError,
+        ServiceUnavailableError,
+        SessionClosedError,
+        SessionFailedError,
+        SessionFullError,
+        SessionGapError,
+        SessionNotFoundError,
+        SessionResetError,
+        SessionTokenError,
+        StoreBehindError,
+        StoreError,
+        StoreFullError,
+        StoreLockedError,
+        StoreUnknownError,
+        StreamClosedError,
+        TooManyTopicsError,
+        TopicNotFoundError,
+        TraceError,
+        TraceRunningError,
+        WireError,
+    )
+    from dep2p.gossipsub.topic_types import (
+        AcknowledgementOptions,
+        Lagged,
+        MatchedTopicsFull,
+        OnFull,
+        OnNoPeers,
+        PublishedMany,
+        PublishResult,
+        TopicMessage,
+    )
+    from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
+    from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
+    from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
     from dep2p.protocols.queues.admin import (
         ChannelConsumers,
         ChannelLocks,
@@ -151,6 +151,12 @@ if TYPE_CHECKING:
     from dep2p.protocols.queues.operations.schedules import ScheduleInfo
     from dep2p.protocols.queues.operations.stats import ChannelLatency, ChannelStats
     from dep2p.protocols.queues.options import ConsumeOptions, MessageOptions, QueueOptions
+    from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
+    from dep2p.protocols.realm.member_update import MemberUpdate
+    from dep2p.protocols.realm.statement import ServiceOffer
+    from dep2p.protocols.services.options import AnyOptions, ServiceOptions
+    from dep2p.protocols.sessions.wire import Push
+    from dep2p.protocols.timing.backoff import Backoff
     from dep2p.storage.app_outbox import create_outbox, publish_in
 
 __all__ = [
@@ -336,29 +342,55 @@ __all__ = [
     "publish_in",
 ]
 
-_QUEUE_MODULES = (
-    "dep2p.client.queues.consumer",
-    "dep2p.client.queues.producer",
-    "dep2p.client.queues.push_consumer",
-    "dep2p.client.queues.queues",
-    "dep2p.client.queues.relay",
-    "dep2p.control_api.queues",
-    "dep2p.protocols.queues.admin",
-    "dep2p.protocols.queues.clients.settings",
-    "dep2p.protocols.queues.flow.limits",
-    "dep2p.protocols.queues.flow.schedule",
-    "dep2p.protocols.queues.operations.schedules",
-    "dep2p.protocols.queues.operations.stats",
-    "dep2p.protocols.queues.options",
-    "dep2p.storage.app_outbox",
-)
-"""These load at the first use of one of their names: they are a third of the client."""
+_HOMES = {
+    **dict.fromkeys(__all__, "dep2p"),  # the names that a node has, too
+    "Client": ".client",
+    "ClientBlockList": ".rights",
+    "ClientGathering": ".gathers",
+    "ClientGovernance": ".governance",
+    "ClientMessages": ".queues.consumer",
+    "ClientOpenSession": ".sessions.sessions",
+    "ClientOutbox": ".delivery",
+    "ClientOutboxRelay": ".queues.relay",
+    "ClientPendingSend": ".queues.producer",
+    "ClientProducer": ".queues.producer",
+    "ClientPushConsumer": ".queues.push_consumer",
+    "ClientPushedMessage": ".queues.push_consumer",
+    "ClientQueueHandle": ".queues.queues",
+    "ClientQueueMessage": ".queues.consumer",
+    "ClientQueues": ".queues.queues",
+    "ClientReceipt": ".delivery",
+    "ClientServedSession": ".sessions.served",
+    "ClientSessionRequest": ".sessions.served",
+    "ClientSessions": ".sessions.sessions",
+    "ClientSimpleConsumer": ".queues.queues",
+    "ClientStream": ".streams",
+    "ClientSubscription": ".topics",
+    "ClientTopic": ".topics",
+    "ClientTopicPublish": ".delivery",
+    "ClientTracer": ".traces",
+    "Configuration": "dep2p.control_api.replies",
+    "ConnectionSummary": "dep2p.control_api.replies",
+    "CreatedToken": "dep2p.control_api.rights",
+    "DaemonStatus": "dep2p.control_api.replies",
+    "DashboardLink": "dep2p.control_api.dashboard",
+    "Event": ".models",
+    "FeedInterrupted": ".models",
+    "FeedResumed": ".models",
+    "LimitsSummary": "dep2p.control_api.replies",
+    "MemberOffer": "dep2p.control_api.replies",
+    "MonitorQuery": "dep2p.control_api.monitor",
+    "MonitorView": "dep2p.control_api.monitor",
+    "QueuedMany": "dep2p.control_api.queues",
+    "ReconnectOptions": ".reconnection.outages",
+    "ServiceAnswer": "dep2p.control_api.replies",
+    "ServiceDetails": "dep2p.control_api.replies",
+    "ServiceSummary": "dep2p.control_api.replies",
+    "TokenSummary": "dep2p.control_api.rights",
+    "TraceOptions": ".traces",
+    "TraceState": "dep2p.control_api.replies",
+    "code_of": "dep2p.control_api.errors",
+}
 
 if not TYPE_CHECKING:  # else checkers would accept any name at all
-
-    def __getattr__(name: str) -> object:
-        if name in __all__:
-            for module in map(import_module, _QUEUE_MODULES):
-                if name in vars(module):
-                    return globals().setdefault(name, vars(module)[name])
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    __getattr__ = lazy_names(__name__, _HOMES)

@@ -27,7 +27,8 @@ async def tasks() -> AsyncGenerator[anyio.abc.TaskGroup, None]:
 class Background:
     """The handlers of a client: each runs until its client's block ends. An error of one ends the block."""
 
-    def __init__(self, group: anyio.abc.TaskGroup) -> None:
+    def __init__(self, group: anyio.abc.TaskGroup | None) -> None:
+        """``group``: None for a client without an event loop, which can have no handlers."""
         self._group = group
         self._starting: dict[anyio.Event, None] = {}
         self.error: Exception | None = None
@@ -35,6 +36,8 @@ class Background:
 
     def start(self, work: Work) -> Callable[[], None]:
         """Run ``work`` in the background; return a function that ends it."""
+        if (group := self._group) is None:
+            raise RuntimeError("a handler needs an event loop")
         scope, started = anyio.CancelScope(), anyio.Event()
         self._starting[started] = None
 
@@ -48,11 +51,11 @@ class Background:
                     await work(has_started)
             except Exception as error:  # raised as it is where the block ends, not in a group
                 self.error = self.error or error
-                self._group.cancel_scope.cancel()
+                group.cancel_scope.cancel()
             finally:
                 has_started()
 
-        self._group.start_soon(run)
+        group.start_soon(run)
         return scope.cancel
 
     async def all_started(self) -> None:

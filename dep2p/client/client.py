@@ -33,7 +33,7 @@ from dep2p.client.sessions.sessions import ClientSessions
 from dep2p.client.streams import ClientStream
 from dep2p.client.topics import ClientSubscription, ClientTopic, TopicPlace, publish, publish_from, publish_reliably
 from dep2p.client.traces import ClientTracer
-from dep2p.client.transport import Transport
+from dep2p.client.transport import LOOK_TIMEOUT_S, Transport
 from dep2p.config.target import TargetArguments
 from dep2p.control_api.calls import (
     ConnectPeer,
@@ -98,7 +98,6 @@ if TYPE_CHECKING:
     from dep2p.client.queues.queues import ClientQueues
     from dep2p.realm.credentials import Realm, RealmChoice
 
-_LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
 _MARGIN_S: Final = 10.0  # how much longer than the daemon the client waits for a call that has a timeout of its own
 _LONGEST_S: Final = 3_600.0  # for a call whose time the daemon chooses
 _EVERYONE: Final = "*"
@@ -218,29 +217,29 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
 
     async def status(self) -> DaemonStatus:
         """Peer id, version, uptime, addresses, peers, realms and more."""
-        return await self._transport.ask("GET", "/v1/status", DaemonStatus, timeout_s=_LOOK_TIMEOUT_S)
+        return await self._transport.status()
 
     async def config(self) -> Configuration:
         """The configuration in effect, and where each value is from."""
-        return await self._transport.ask("GET", "/v1/config", Configuration, timeout_s=_LOOK_TIMEOUT_S)
+        return await self._transport.ask("GET", "/v1/config", Configuration, timeout_s=LOOK_TIMEOUT_S)
 
     async def bounds(self) -> LimitsSummary:
         """Every bound of the node and of the control API, by name."""
-        return await self._transport.ask("GET", "/v1/limits", LimitsSummary, timeout_s=_LOOK_TIMEOUT_S)
+        return await self._transport.ask("GET", "/v1/limits", LimitsSummary, timeout_s=LOOK_TIMEOUT_S)
 
     async def metrics(self) -> str:
         """The metrics in Prometheus' text format."""
-        return (await self._transport.raw("GET", "/metrics", timeout_s=_LOOK_TIMEOUT_S))[1].decode("utf-8")
+        return (await self._transport.raw("GET", "/metrics", timeout_s=LOOK_TIMEOUT_S))[1].decode("utf-8")
 
     async def healthy(self) -> bool:
         """Whether the node inside the daemon runs."""
-        return (await self._transport.raw("GET", "/healthz", timeout_s=_LOOK_TIMEOUT_S, accept_statuses=(503,)))[
+        return (await self._transport.raw("GET", "/healthz", timeout_s=LOOK_TIMEOUT_S, accept_statuses=(503,)))[
             0
         ] == 200
 
     async def ready(self) -> tuple[bool, list[str]]:
         """Whether the node takes work, and if not, the reasons."""
-        status, content = await self._transport.raw("GET", "/readyz", timeout_s=_LOOK_TIMEOUT_S, accept_statuses=(503,))
+        status, content = await self._transport.raw("GET", "/readyz", timeout_s=LOOK_TIMEOUT_S, accept_statuses=(503,))
         return status == 200, list(self._transport.reply(status, content, Readiness).reasons)
 
     async def drain(self) -> None:
@@ -272,7 +271,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
 
     async def peers(self) -> list[PeerSummary]:
         """List the connected peers, with their connections, addresses and realms."""
-        return list((await self._transport.ask("GET", "/v1/peers", PeerList, timeout_s=_LOOK_TIMEOUT_S)).peers)
+        return list((await self._transport.ask("GET", "/v1/peers", PeerList, timeout_s=LOOK_TIMEOUT_S)).peers)
 
     async def connect(self, addr: str, *, timeout_s: float | None = None) -> ConnectedPeer:
         """Dial ``addr`` (a peer id, or an address ending in ``/p2p/PEER``) and prove membership in each joined realm.
@@ -306,7 +305,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
 
     async def realms(self) -> list[RealmSummary]:
         """The joined realms, in the order of joining."""
-        return list((await self._transport.ask("GET", "/v1/realms", RealmList, timeout_s=_LOOK_TIMEOUT_S)).realms)
+        return list((await self._transport.ask("GET", "/v1/realms", RealmList, timeout_s=LOOK_TIMEOUT_S)).realms)
 
     async def join_realm(self, realm: "Realm", addrs: Sequence[str] = ()) -> RealmSummary:
         """Join a realm and, in the background, dial ``addrs`` (each ending in ``/p2p/PEER``). Idempotent; the daemon
@@ -326,7 +325,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     async def members(self, realm: "RealmChoice" = None) -> list[MemberSummary]:
         """List the members that the node knows, with their states, addresses and times. Raises NotInRealmError."""
         path = f"{await self._realm_path(realm)}/members"
-        return list((await self._transport.ask("GET", path, MemberList, timeout_s=_LOOK_TIMEOUT_S)).members)
+        return list((await self._transport.ask("GET", path, MemberList, timeout_s=LOOK_TIMEOUT_S)).members)
 
     async def invite(self, realm: "RealmChoice" = None, addrs: Sequence[str] = ()) -> str:
         """Make an invite: a text with the realm's secret and ``addrs`` (this node's own when empty). Raises
@@ -619,7 +618,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
 
     async def topics(self) -> list[TopicSummary]:
         """The joined topics, in counts: those of all realms, then those of the public network."""
-        return list((await self._transport.ask("GET", "/v1/topics", TopicList, timeout_s=_LOOK_TIMEOUT_S)).topics)
+        return list((await self._transport.ask("GET", "/v1/topics", TopicList, timeout_s=LOOK_TIMEOUT_S)).topics)
 
     async def topic_peers(self, topic: str, *, realm: "RealmChoice" = None, public: bool = False) -> TopicPeers:
         """The neighbours that are in a topic, those in the mesh, and their scores.
@@ -627,7 +626,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         Raises TopicNotFoundError when neither this node nor a neighbour is in it.
         """
         place = TopicPlace(topic=topic, realm=realm_text(realm), public=public)
-        return await self._transport.ask("GET", place.path, TopicPeers, params=place.params, timeout_s=_LOOK_TIMEOUT_S)
+        return await self._transport.ask("GET", place.path, TopicPeers, params=place.params, timeout_s=LOOK_TIMEOUT_S)
 
     # Handlers
 

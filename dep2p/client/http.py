@@ -7,15 +7,18 @@ subscription or stream that is left early warns under trio; and importing it tak
 import select
 import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
 import anyio.abc
 import h11
+from msgspec import Struct
 
-from dep2p.client.tls import TlsTrust
+if TYPE_CHECKING:
+    from dep2p.client.tls import TlsTrust
+
 
 _READ_BYTES: Final = 262_144
 _IDLE_MAX: Final = 8
@@ -32,14 +35,13 @@ LOST: Final = (
 """Errors that any call here raises when the other side is not there, goes away, or does not speak HTTP."""
 
 
-@dataclass(frozen=True, slots=True)
-class DaemonAddress:
+class DaemonAddress(Struct, frozen=True):
     """The address of the daemon: a Unix socket, or host and port."""
 
     socket: Path | None
     host: str = ""
     port: int = 0
-    tls: TlsTrust | None = None
+    tls: "TlsTrust | None" = None
     """For a control API over TLS: by what its certificate is known."""
 
     @property
@@ -158,6 +160,10 @@ class HttpPool:
     def __init__(self, address: DaemonAddress) -> None:
         self._address = address
         self._idle: list[HttpExchange] = []
+
+    def whole_call(self, timeout_s: float) -> AbstractContextManager[object]:
+        """Return the block of one exchange, which raises TimeoutError after so many seconds."""
+        return anyio.fail_after(timeout_s)
 
     async def take(self) -> HttpExchange:
         """Return an idle connection, or a new one. Raises OSError, TimeoutError."""

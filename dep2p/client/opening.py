@@ -2,8 +2,8 @@
 
 import os
 
+from dep2p.client.http import HttpPool
 from dep2p.client.reconnection.outages import ReconnectBounds
-from dep2p.client.tls import TlsTrust
 from dep2p.client.transport import Transport
 from dep2p.config.target import DaemonTarget, TargetArguments, find_daemon
 
@@ -13,10 +13,16 @@ def transport_to(given: TargetArguments, bounds: ReconnectBounds | None = None) 
     return transport_for(find_daemon(given, os.environ), bounds)
 
 
-def transport_for(target: DaemonTarget, bounds: ReconnectBounds | None = None) -> Transport:
+def transport_for(
+    target: DaemonTarget, bounds: ReconnectBounds | None = None, pool: type[HttpPool] = HttpPool
+) -> Transport:
     """Return the transport to a daemon that is known. Raises ConfigError."""
-    trust = TlsTrust(target.fingerprint, target.ca_file) if target.is_tls else None
-    transport = Transport(target.socket, target.tcp or None, target.token or None, trust, bounds)
+    trust = None
+    if target.is_tls:
+        from dep2p.client.tls import TlsTrust  # with OpenSSL
+
+        trust = TlsTrust(target.fingerprint, target.ca_file)
+    transport = Transport(target.socket, target.tcp or None, target.token or None, trust, bounds, pool)
     if target.origin != "default" and not target.origin.startswith("argument"):
         transport.where += f" ({target.origin})"
     return transport

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import urlencode
 
 import anyio
@@ -16,12 +16,16 @@ from msgspec import Struct
 
 from dep2p.client.http import LOST, DaemonAddress, HttpExchange, HttpPool
 from dep2p.client.reconnection.outages import DaemonWatch, ReconnectBounds, repeated
-from dep2p.client.tls import TlsTrust
-from dep2p.control_api.calls import Call
 from dep2p.control_api.encoding import LineSplitter, fields_of
 from dep2p.control_api.errors import ControlError, DaemonUnreachableError, error_from_problem
+from dep2p.control_api.replies import DaemonStatus
 from dep2p.errors import ConfigError, Dep2pError
 
+if TYPE_CHECKING:
+    from dep2p.client.tls import TlsTrust
+    from dep2p.control_api.calls import Call
+
+LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
 _LINE_BYTES_MAX: Final = 268_435_456
 _ANSWER_TIMEOUT_S: Final = 60.0
 _BODY_TOO_LARGE: Final = "D1007"
@@ -38,8 +42,9 @@ class Transport:
         socket: Path | None,
         tcp: str | None,
         token: str | None,
-        tls: TlsTrust | None = None,
+        tls: "TlsTrust | None" = None,
         bounds: ReconnectBounds | None = None,
+        pool: type[HttpPool] = HttpPool,
     ) -> None:
         """Raises ConfigError when ``tcp`` is not HOST:PORT."""
         self._socket = socket
@@ -52,7 +57,7 @@ class Transport:
         host, _, port = (tcp or ":0").rpartition(":")
         if not port.isdecimal() or int(port) > 65_535 or (socket is None and not host):
             raise ConfigError(f"{tcp!r} is not HOST:PORT: write it like 127.0.0.1:4780")
-        self._pool = HttpPool(DaemonAddress(socket, host.strip("[]"), int(port), tls))
+        self._pool = pool(DaemonAddress(socket, host.strip("[]"), int(port), tls))
 
     async def aclose(self) -> None:
         """Close the connections that are idle; those in use end with their calls."""
@@ -82,7 +87,7 @@ class Transport:
         method: str,
         path: str,
         kind: type[R],
-        call: Call | None = None,
+        call: "Call | None" = None,
         *,
         params: Mapping[str, str] | None = None,
         timeout_s: float = _ANSWER_TIMEOUT_S,
@@ -92,6 +97,10 @@ class Transport:
         body = None if call is None else fields_of(call)
         status, content = await self.raw(method, path, body, params=params, timeout_s=timeout_s, repeatable=repeatable)
         return self.reply(status, content, kind)
+
+    async def status(self) -> DaemonStatus:
+        """Ask for the status. It is here since scripts ask often, and the rest of the client takes 30 ms to load."""
+        return await self.ask("GET", "/v1/status", DaemonStatus, timeout_s=LOOK_TIMEOUT_S)
 
     def reply(self, status: int, content: bytes, kind: type[R]) -> R:
         """Decode the answer in ``content``. Raises ControlError D3007 for one that is not of that kind."""
@@ -123,7 +132,7 @@ class Transport:
 
         async def attempt() -> tuple[int, bytes]:
             try:
-                with anyio.fail_after(timeout_s):
+                with self._pool.whole_call(timeout_s):
                     async with self._exchange(method, path, body, params) as exchange:
                         content = await self._whole(exchange)
             except TimeoutError as error:

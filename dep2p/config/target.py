@@ -1,9 +1,11 @@
 """Which daemon a program means: its arguments, else the environment, else the selected context, else the default."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from dep2p.config import environment
 from dep2p.config.contexts import DEFAULT, Context, ContextsFile, check_remote, contexts_path, fingerprint_of
@@ -21,8 +23,7 @@ _OF_A_DAEMON: Final = (
 """Variables that say which daemon here is meant."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TargetArguments:
+class TargetArguments(Struct, frozen=True, kw_only=True):
     """The arguments of a program that say which daemon it means; None where it gives none."""
 
     socket: Path | str | None = None
@@ -34,8 +35,7 @@ class TargetArguments:
     context: str | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DaemonTarget:
+class DaemonTarget(Struct, frozen=True, kw_only=True):
     """Where a daemon is, and who said so."""
 
     origin: str

@@ -10,10 +10,11 @@ import os
 import textwrap
 import types
 from collections.abc import Iterable
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Final, Literal, get_args, get_origin, get_type_hints
+
+from msgspec import Struct
 
 from dep2p.encoding.shapes import is_sequence
 from dep2p.errors import ConfigError
@@ -29,8 +30,7 @@ _WORDS: Final[dict[object, str]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class ConfigKey:
+class ConfigKey(Struct, frozen=True):
     """One configuration key, derived from a dataclass field."""
 
     section: str

@@ -1,7 +1,6 @@
 """One row of the table of D-codes (`dep2p.error_codes`), and the command line's exit codes."""
 
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -13,8 +12,7 @@ EXIT_REFUSED: Final = 6
 EXIT_INTERRUPTED: Final = 130
 
 
-@dataclass(frozen=True, slots=True)
-class ErrorInfo:
+class ErrorInfo(NamedTuple):
     """One row of the table."""
 
     code: str

@@ -3,8 +3,9 @@
 Names load on first use, so that the simulator needs no I/O library.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from dep2p.lazy_names import lazy_names
 
 if TYPE_CHECKING:
     from dep2p.testing.memory import MemoryConnection, MemoryHost, MemoryNetwork, MemoryStream
@@ -34,26 +35,22 @@ __all__ = [
 ]
 
 _HOMES = {
-    "MemoryConnection": "memory",
-    "MemoryHost": "memory",
-    "MemoryNetwork": "memory",
-    "MemoryStream": "memory",
-    "FaultProxy": "proxy",
-    "open_nodes": "nodes",
-    "Report": "simulator.simulator",
-    "Scenario": "simulator.simulator",
-    "simulate": "simulator.simulator",
-    "Attack": "simulator.attacks",
-    "Stage": "simulator.attacks",
-    "Sybil": "simulator.attacks",
-    "Churn": "simulator.faults",
-    "Partition": "simulator.faults",
-    "Latency": "simulator.topology",
+    "MemoryConnection": ".memory",
+    "MemoryHost": ".memory",
+    "MemoryNetwork": ".memory",
+    "MemoryStream": ".memory",
+    "FaultProxy": ".proxy",
+    "open_nodes": ".nodes",
+    "Report": ".simulator.simulator",
+    "Scenario": ".simulator.simulator",
+    "simulate": ".simulator.simulator",
+    "Attack": ".simulator.attacks",
+    "Stage": ".simulator.attacks",
+    "Sybil": ".simulator.attacks",
+    "Churn": ".simulator.faults",
+    "Partition": ".simulator.faults",
+    "Latency": ".simulator.topology",
 }
 
 if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        if name in _HOMES:
-            return getattr(import_module(f"dep2p.testing.{_HOMES[name]}"), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    __getattr__ = lazy_names(__name__, _HOMES)

@@ -20,7 +20,9 @@ NAMES = {
     "stream": {"stream"},
     "dial": {"dial", "dial/request"},
     "memory": {"memory/idle", "memory/peer"},
-    "footprint": {f"footprint/{each}" for each in ("daemon", "status", "version", "burst", "burst/after")},
+    "footprint": {
+        f"footprint/{each}" for each in ("daemon", "status", "command", "version", "idle", "burst", "burst/after")
+    },
     "growth": {f"growth/{each}/10" for each in ("table/join", "table/idle-hour", "table/expiry", "topic", "hub/join")}
     | {f"growth/{each}/10" for each in ("hub/idle", "live/join", "live/spread", "live/idle", "live/leave")},
     "ordered": {"ordered/p2p", "ordered/handover"},

@@ -6,8 +6,8 @@ import json
 import sys
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +20,7 @@ import msgspec
 import pytest
 
 from dep2p.cli import tree
+from dep2p.cli.framework.blocking_call import run_blocking
 from dep2p.cli.framework.command import Invocation
 from dep2p.client import ControlError, DaemonUnreachableError, IncomingRequest, Lagged, Notification, Request
 from dep2p.control_api.calls import base64_text
@@ -331,6 +332,23 @@ class FakeClient:
         return IncomingRequest(request, respond)
 
 
+def _use_client(
+    monkeypatch: pytest.MonkeyPatch, opened: Callable[[Invocation], AbstractAsyncContextManager[FakeClient]]
+) -> None:
+    """Give commands this client. Plain calls run without an event loop, as they do with a daemon."""
+
+    def with_calls(run: Invocation, body: Callable[[FakeClient], Awaitable[object]]) -> object:
+        async def main() -> object:
+            async with opened(run) as client:
+                return await body(client)
+
+        return run_blocking(main())
+
+    monkeypatch.setattr(Invocation, "client", opened)
+    monkeypatch.setattr(Invocation, "with_calls", with_calls)
+    monkeypatch.setattr(Invocation, "with_transport", with_calls)
+
+
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeClient:
     """A daemon in one realm with two other members, of whom one is connected."""
@@ -403,7 +421,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeClient:
     async def opened(self: Invocation) -> AsyncGenerator[FakeClient, None]:
         yield client
 
-    monkeypatch.setattr(Invocation, "client", opened)
+    _use_client(monkeypatch, opened)
     return client
 
 
@@ -416,7 +434,7 @@ def no_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
         raise DaemonUnreachableError("cannot reach the daemon at /x/control.sock: no such socket")
         yield FakeClient()
 
-    monkeypatch.setattr(Invocation, "client", opened)
+    _use_client(monkeypatch, opened)
 
 
 @pytest.fixture

@@ -62,14 +62,16 @@ sys.exit(main(sys.argv[1:]))
     assert done.returncode == 0
 
 
-def test_status_loads_no_client_and_no_event_loop(data_dir: Path, start: Start) -> None:
+def test_plain_commands_load_no_event_loop_and_status_no_client(data_dir: Path, start: Start) -> None:
     start(data_dir).wait_ready()
-    script = "import sys; from dep2p.cli.tree import run; run(sys.argv[1:]); print(*sys.modules, file=sys.stderr)"
-    patient = "from dep2p.cli.framework import blocking_call; blocking_call._TIMEOUT_S = 50; "
-    command = [sys.executable, "-c", patient + script, "--data-dir", str(data_dir), "status"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert done.stdout.startswith("Node "), done.stderr
-    assert {"anyio", "asyncio", "dep2p.client", "pydantic", "ssl"} & set(done.stderr.split()) == set()
+    script = "import sys; from dep2p.cli.tree import run; assert not run(sys.argv[1:]); print(*sys.modules)"
+    for words in ("status --interval 1.5", "peer ls", "queue ls"):
+        command = [sys.executable, "-c", script, "--data-dir", str(data_dir), *words.split()]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, done.stderr
+        loaded = set(done.stdout.split())
+        assert {"asyncio", "trio", "pydantic", "ssl"} & loaded == set(), words
+        assert ("dep2p.client.client" in loaded) == words.endswith("ls")
 
 
 def test_shutdown_by_the_api(data_dir: Path, start: Start) -> None:

@@ -24,13 +24,13 @@ def dashboard(
     if logout:
         if read_only:
             raise typer.BadParameter("--logout ends all logins: leave --read-only out")
-        ended = run.with_client(lambda client: client.dashboard_logout())
+        ended = run.with_calls(lambda client: client.dashboard_logout())
         if run.json:
             run.emit({"logins": ended})
         else:
             run.say(f"logins ended: {ended}")
         return
-    link = run.with_client(lambda client: client.dashboard_link(read_only=read_only))
+    link = run.with_calls(lambda client: client.dashboard_link(read_only=read_only))
     if run.json:
         run.emit(link)
         return

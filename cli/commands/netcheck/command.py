@@ -19,7 +19,7 @@ def netcheck(
     ] = NETCHECK_TIMEOUT_S,
 ) -> None:
     """Check the network: how this node is reached, and how it reaches each member of its realms."""
-    report = run.with_client(lambda client: client.netcheck(realm=realm, timeout_s=timeout))
+    report = run.with_calls(lambda client: client.netcheck(realm=realm, timeout_s=timeout))
     if run.json:
         run.emit(report)
     else:

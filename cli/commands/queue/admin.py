@@ -143,7 +143,7 @@ def create(
         nodes = await nodes_of(client, node)
         return await (await queues.create(queue, options, access=access or None, nodes=nodes)).info()
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
     else:
@@ -157,7 +157,7 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
     async def body(client: "Client") -> "list[QueueSummary]":
         return await (await at.queues(client)).listing()
 
-    queues = run.with_client(body)
+    queues = run.with_calls(body)
     if run.json:
         run.emit({"queues": [reply_fields(each) for each in queues]})
     elif not queues:
@@ -187,7 +187,7 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     async def body(client: "Client") -> "QueueInfo":
         return await (await at.queues(client)).info(queue)
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
         return
@@ -240,7 +240,7 @@ def peek(
     async def body(client: "Client") -> "list[MessageInfo]":
         return await (await at.queues(client)).peek(queue, channel, count=count)
 
-    show_messages(run, run.with_client(body))
+    show_messages(run, run.with_calls(body))
 
 
 @with_target
@@ -262,7 +262,7 @@ def pause(
         else:
             await queues.pause(queue, channel)
 
-    run.with_client(body)
+    run.with_calls(body)
     _done(run, queue, channel, "paused")
 
 
@@ -285,7 +285,7 @@ def resume(
         else:
             await queues.resume(queue, channel)
 
-    run.with_client(body)
+    run.with_calls(body)
     _done(run, queue, channel, "resumed")
 
 
@@ -320,7 +320,7 @@ def empty(
             return await queues.empty_all(queue)
         return await queues.empty(queue, channel)
 
-    dropped = run.with_client(body)
+    dropped = run.with_calls(body)
     if run.json:
         run.emit({"queue": queue, "channel": channel, "messages": dropped})
     else:
@@ -345,7 +345,7 @@ def remove(
     async def body(client: "Client") -> "list[PendingDeletion]":
         return await (await at.queues(client)).delete(queue, force=force)
 
-    for each in run.with_client(body):
+    for each in run.with_calls(body):
         run.warn(f"the part {printable(each.shard)} at {each.node} is deleted when that node is back")
     _done(run, queue, None, "deleted")
 
@@ -360,7 +360,7 @@ def remove_channel(
     async def body(client: "Client") -> None:
         await (await at.queues(client)).delete_channel(queue, channel)
 
-    run.with_client(body)
+    run.with_calls(body)
     _done(run, queue, channel, "deleted")
 
 

@@ -43,7 +43,7 @@ def list_dead(
         queues = await at.queues(client)
         return await queues.dead_letters(queue, channel, after=after, count=count)
 
-    dead_letters = run.with_client(body)
+    dead_letters = run.with_calls(body)
     if run.json:
         for each in dead_letters:
             run.emit(message_fields(each, each.body))
@@ -83,7 +83,7 @@ def show_dead(
         queues = await at.queues(client)
         return await queues.dead_letters(queue, channel, after=dead_id - 1, count=1)
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if not found or found[0].id != dead_id:
         raise CliError(
             f"channel {printable(channel)} has no dead letter {dead_id}",
@@ -128,7 +128,7 @@ def replay(
             return await queues.replay_all(queue, channel)
         return await queues.replay(queue, channel, ids or ())
 
-    _report(run, queue, channel, run.with_client(body), "replayed")
+    _report(run, queue, channel, run.with_calls(body), "replayed")
 
 
 @with_target
@@ -150,7 +150,7 @@ def remove(
             return await queues.delete_all_dead_letters(queue, channel)
         return await queues.delete_dead_letters(queue, channel, ids or ())
 
-    _report(run, queue, channel, run.with_client(body), "removed")
+    _report(run, queue, channel, run.with_calls(body), "removed")
 
 
 def _require_chosen(ids: list[int] | None, everything: bool) -> None:

@@ -23,7 +23,7 @@ def stats(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     async def body(client: "Client") -> "list[ChannelStats]":
         return await (await at.queues(client)).stats(queue)
 
-    channels = run.with_client(body)
+    channels = run.with_calls(body)
     if run.json:
         run.emit({"channels": [reply_fields(each) for each in channels]})
     elif not channels:
@@ -70,7 +70,7 @@ def limit(
             await queues.set_limits(queue, limits)
         return limits
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
     else:
@@ -119,7 +119,7 @@ def limit_channel(
             await queues.set_channel_limits(queue, channel, limits)
         return limits, info.options
 
-    found, options = run.with_client(body)
+    found, options = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
         return

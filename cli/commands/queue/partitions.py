@@ -58,7 +58,7 @@ def expand(
         queues = await at.queues(client)
         return await queues.expand(queue, partitions, nodes=await nodes_of(client, node))
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
     elif found.added:
@@ -112,7 +112,7 @@ def route(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     async def body(client: "Client") -> "QueueRoute":
         return await (await at.queues(client)).route(queue)
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
         return
@@ -156,7 +156,7 @@ def consumers(
     async def body(client: "Client") -> "ChannelConsumers":
         return await (await at.queues(client)).consumers(queue, channel)
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
     elif not found.consumers:

@@ -105,7 +105,7 @@ def ack(
             return error.handles
         return ()
 
-    refused = run.with_client(body)
+    refused = run.with_calls(body)
     if run.json:
         run.emit({"acknowledged": len(handles) - len(refused), "refused": refused})
     for handle in refused:
@@ -129,7 +129,7 @@ def invisible(
     async def body(client: "Client") -> float:
         return await (await at.queues(client)).simple_consumer(queue, channel).change_invisible(handle, seconds)
 
-    left_s = run.with_client(body)
+    left_s = run.with_calls(body)
     if run.json:
         run.emit({"handle": handle, "invisible_s": left_s})
     elif left_s:

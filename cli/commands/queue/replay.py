@@ -72,7 +72,7 @@ def retain(
         queues = await at.queues(client)
         await queues.set_retention(queue, retention_s=seconds, retention_items=items, retention_bytes=size)
 
-    run.with_client(body)
+    run.with_calls(body)
     if run.json:
         run.emit({"queue": queue, "retention_s": seconds, "retention_items": items, "retention_bytes": size})
     else:
@@ -96,7 +96,7 @@ def seek(
     async def body(client: "Client") -> int:
         return await (await at.queues(client)).seek(queue, channel, position)
 
-    waiting = run.with_client(body)
+    waiting = run.with_calls(body)
     if run.json:
         run.emit({"queue": queue, "channel": channel, "messages": waiting})
     else:
@@ -123,7 +123,7 @@ def create_channel(
         queues = await at.queues(client)
         await queues.create_channel(queue, channel, start=position, filter=filter_text, exclusive=fifo)
 
-    run.with_client(body)
+    run.with_calls(body)
     if run.json:
         run.emit({"queue": queue, "channel": channel})
     else:

@@ -73,7 +73,7 @@ def set_schedule(
             queue, schedule, timing, payload, key=key or "", tags=tag or (), priority=priority, headers=headers
         )
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit(message_fields(found, found.body))
     else:
@@ -107,7 +107,7 @@ def list_schedules(run: Invocation, queue: QueueArgument, *, at: QueueTarget) ->
     async def body(client: "Client") -> "list[ScheduleInfo]":
         return await (await at.queues(client)).schedules(queue)
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         run.emit({"schedules": [message_fields(each, each.body) for each in found]})
     elif not found:
@@ -138,7 +138,7 @@ def remove_schedule(run: Invocation, queue: QueueArgument, schedule: ScheduleArg
     async def body(client: "Client") -> None:
         await (await at.queues(client)).delete_schedule(queue, schedule)
 
-    run.with_client(body)
+    run.with_calls(body)
     if run.json:
         run.emit({"queue": queue, "schedule": schedule})
     else:
@@ -160,7 +160,7 @@ def list_deferred(
     async def body(client: "Client") -> "list[MessageInfo]":
         return await (await at.queues(client)).deferred(queue, channel, after=after or "", count=count)
 
-    found = run.with_client(body)
+    found = run.with_calls(body)
     if run.json:
         for each in found:
             run.emit(message_fields(each, each.body))
@@ -182,7 +182,7 @@ def cancel(
     async def body(client: "Client") -> int:
         return await (await at.queues(client)).cancel_deferred(queue, ids, channel=channel)
 
-    _report(run, run.with_client(body), len(set(ids)), "cancelled")
+    _report(run, run.with_calls(body), len(set(ids)), "cancelled")
 
 
 @with_target
@@ -201,7 +201,7 @@ def reschedule(
     async def body(client: "Client") -> int:
         return await (await at.queues(client)).reschedule(queue, ids, delay_s, channel=channel)
 
-    _report(run, run.with_client(body), len(set(ids)), "rescheduled")
+    _report(run, run.with_calls(body), len(set(ids)), "rescheduled")
 
 
 def _report(run: Invocation, count: int, asked: int, done: str) -> None:

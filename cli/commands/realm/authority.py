@@ -45,7 +45,7 @@ def propose(
 ) -> None:
     """Print a proposal for the next authority. Nothing changes yet."""
     life_s = None if certificate_life is None else parse_seconds(certificate_life, "--certificate-life")
-    proposal = run.with_client(
+    proposal = run.with_calls(
         lambda client: client.governance(realm).propose_authority(keys, threshold=threshold, certificate_life_s=life_s)
     )
     _print(run, proposal)
@@ -64,7 +64,7 @@ def sign(run: Invocation, file: KeyFileArgument) -> None:
 def apply(run: Invocation) -> None:
     """Read a signed proposal from standard input, and put it in force."""
     proposal = _read()
-    ledger = run.with_client(lambda client: client.governance(proposal.realm_id).replace_authority(proposal))
+    ledger = run.with_calls(lambda client: client.governance(proposal.realm_id).replace_authority(proposal))
     if run.json:
         run.emit(ledger)
     elif ledger.authority is not None:

@@ -355,7 +355,7 @@ def leave(
 
     running = True
     try:
-        run.with_client(body)
+        run.with_calls(body)
     except DaemonUnreachableError:
         running = False
     directory = run.config().realms_dir

@@ -38,7 +38,7 @@ def show_ledger(
     full: Annotated[bool, typer.Option("--full", help="Print whole peer ids.")] = False,
 ) -> None:
     """Show who is a member on which terms, who was removed and why, the epoch, and the authority."""
-    ledger = run.with_client(lambda client: client.governance(realm).ledger())
+    ledger = run.with_calls(lambda client: client.governance(realm).ledger())
     if run.json:
         run.emit(ledger)
         return
@@ -94,7 +94,7 @@ def remove(
         after = await client.governance(realm).remove(found, reason=reason, authority=key)
         await _report(run, client, before, after, f"removed {found}")
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 def rotate(
@@ -120,7 +120,7 @@ def rotate(
         after = await client.governance(realm).rotate(without=peers, authority=key)
         await _report(run, client, before, after, "rotated" + (f" without {', '.join(peers)}" if peers else ""))
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 def admit(
@@ -143,12 +143,12 @@ def admit(
         now = [f"{e.role}, name {e.name or '-'}, rights {_rights(e)}" for e in after.members if e.peer == found]
         await _report(run, client, before, after, ": ".join([found, *now]))
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 def list_invites(run: Invocation, realm: RealmArgument = None) -> None:
     """List the invites of all admins: open, used, expired or withdrawn."""
-    ledger = run.with_client(lambda client: client.governance(realm).ledger())
+    ledger = run.with_calls(lambda client: client.governance(realm).ledger())
     if run.json:
         run.emit({"realm": ledger.realm, "invites": ledger.invites})
         return
@@ -183,7 +183,7 @@ def withdraw(
         after = await client.governance(realm).withdraw(invite)
         await _report(run, client, after, after, f"withdrew {printable(invite)}")
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 async def _member(client: "Client", ledger: "LedgerReport", text: str) -> str:

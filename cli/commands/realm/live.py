@@ -47,7 +47,7 @@ def list_realms(run: Invocation) -> None:
 
     joined: list[RealmSummary] | None = None
     try:
-        joined = run.with_client(lambda client: client.realms())
+        joined = run.with_calls(lambda client: client.realms())
         rows = [
             [printable(realm.name), short_realm(realm.realm_id), str(realm.members_known), str(realm.members_up)]
             for realm in joined
@@ -106,7 +106,7 @@ def members(
                 else:
                     run.warn(f"lagged: {change.count} changes were dropped, because this reader was too slow")
 
-    run.with_client(body)
+    (run.with_client if watch else run.with_calls)(body)
 
 
 async def _list_members(run: Invocation, client: "Client", realm: str, *, full: bool) -> None:
@@ -166,7 +166,7 @@ def set_fields(
         if not key or not separator:
             raise CliError(f"{pair!r} is not KEY=VALUE", "D1001", tries=("dep2p realm set status='at lunch'",))
         fields[key] = value or None
-    said = run.with_client(lambda client: client.set_fields(fields, realm=realm))
+    said = run.with_calls(lambda client: client.set_fields(fields, realm=realm))
     if run.json:
         run.emit({"fields": dict(said)})
     else:
@@ -225,7 +225,7 @@ def invite(
         made = await make(client, name)
         return name, made, await _missing(client, name, _addrs_of(made))
 
-    name, line, missing = run.with_client(body)
+    name, line, missing = run.with_calls(body)
     named = _addrs_of(line)
     reach = widest_scope(named)
     if run.json:

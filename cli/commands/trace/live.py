@@ -55,7 +55,7 @@ def start(
         run.say(f"tracing to {status.directory}")
         run.say(f"a file appears every {duration(status.settings.roll_s)}, and with: dep2p trace stop")
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 def stop(run: Invocation) -> None:
@@ -72,7 +72,7 @@ def stop(run: Invocation) -> None:
             _say_counts(run, status)
             run.say(f"next: dep2p trace analyze {status.directory} --out report")
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 def status(run: Invocation) -> None:
@@ -92,7 +92,7 @@ def status(run: Invocation) -> None:
             if found.error:
                 run.warn(f"the last write failed: {printable(found.error)}; events are lost until it works")
 
-    run.with_client(body)
+    run.with_calls(body)
 
 
 def _say_counts(run: Invocation, found: "TraceState") -> None:

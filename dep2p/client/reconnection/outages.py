@@ -4,16 +4,18 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from typing import Final, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
 
 import anyio
+from msgspec import Struct
 
-from dep2p.client.models import FeedInterrupted, FeedResumed
 from dep2p.control_api.errors import DaemonUnreachableError, FeedEndedError, code_of, unexpected_answer
 from dep2p.errors import Dep2pError
 from dep2p.outside_text import one_line
 from dep2p.protocols.timing.backoff import Backoff
+
+if TYPE_CHECKING:
+    from dep2p.client.models import FeedInterrupted, FeedResumed
 
 T = TypeVar("T")
 
@@ -46,8 +48,7 @@ NOT_NOW: Final = frozenset(
 """Codes of the errors after which a feed that was open waits. Any other ends it: the same call would fail again."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReconnectBounds:
+class ReconnectBounds(Struct, frozen=True):
     """How long a client goes on without its daemon. Raises ValueError."""
 
     feed_s: float = math.inf
@@ -113,7 +114,7 @@ class DaemonWatch:
         with anyio.move_on_after(seconds):
             await self._back.wait()
 
-    def report(self, change: FeedInterrupted | FeedResumed) -> None:
+    def report(self, change: "FeedInterrupted | FeedResumed") -> None:
         """Call the callbacks."""
         for callback in list(self.callbacks):
             callback(change)
@@ -139,7 +140,7 @@ class Outages:
         """Whether the feed waits."""
         return self._lost_s is not None
 
-    def lost(self, error: Exception) -> FeedInterrupted:
+    def lost(self, error: Exception) -> "FeedInterrupted":
         """Note a loss. Raises ``error`` when the client does not wait, FeedEndedError when waiting is useless."""
         self._raise_if_never(error)
         if not self._watch.bounds.feed_s:
@@ -150,6 +151,8 @@ class Outages:
             self._tries = 0
         self._said = ""
         self._say(error)
+        from dep2p.client.models import FeedInterrupted  # each feed has loaded it; a plain call needs none
+
         change = FeedInterrupted(0, self.feed, str(error))
         self._watch.report(change)
         return change
@@ -193,10 +196,12 @@ class Outages:
         self._end = DaemonUnreachableError(f"{waited}: {error or 'the daemon did not answer'}")
         raise self._end from error
 
-    def resumed(self) -> FeedResumed:
+    def resumed(self) -> "FeedResumed":
         """Note that the feed is open again."""
         assert self._lost_s is not None
         self._opened_s = anyio.current_time()
+        from dep2p.client.models import FeedResumed
+
         change = FeedResumed(0, self.feed, self._opened_s - self._lost_s, self._loses)
         self._lost_s = None
         if self._said:
