@@ -86,7 +86,7 @@ class Link(ABC):
         fairness: Fairness | None = None,
     ) -> None:
         """``fairness``: gives the peer its turns among others; without it all that comes is taken at once."""
-        self.stream = stream
+        self.stream: ByteStream = stream
         self._fairness = fairness
         self._waiting_frames: list[Frame] = []
         """Frames that wait for their member's turn; the link receives nothing meanwhile."""
@@ -94,11 +94,11 @@ class Link(ABC):
         self._is_half_closing = False
         self.connection: Connection = stream.connection
         self.peer: PeerId = stream.connection.peer
-        self.gate = gate
-        self.limits = limits
-        self.counters = counters
+        self.gate: RealmGate = gate
+        self.limits: Limits = limits
+        self.counters: Counter[str] = counters
         self.out: LinkOutput = LinkOutput(stream, limits, self._output_low)
-        self.was_used = True
+        self.was_used: bool = True
         """Whether the link was used since the last idle check, which clears it: no clock is read per frame."""
         self.error: Dep2pError | None = None
         """Why the link is over; None while it lives."""

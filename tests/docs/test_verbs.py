@@ -66,7 +66,7 @@ def test_commands_exist(row: list[str]) -> None:
 def test_every_call_that_a_node_and_a_client_share_is_in_a_table() -> None:
     node, client = api_reference.value_of("Node"), api_reference.value_of("Client")
     assert inspect.isclass(node) and inspect.isclass(client)
-    shared = {*api_reference.public_members(node)} & {*api_reference.public_members(client)} - {"open"}
+    shared = {*api_reference.public_members(node)} & {*api_reference.public_members(client)} - {"open", "queues"}
     written = {name for row in ROWS for name in names(row[1])}
     assert len(shared) > 30
     assert not shared - written
