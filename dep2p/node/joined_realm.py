@@ -1,6 +1,6 @@
 """The parts of a node for one joined realm."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import trio
@@ -32,15 +32,6 @@ class Joined:
         rights = self.membership.rights
         up = (each.peer for each in self.membership.members() if each.state == "up" and each.peer != rights.own)
         return [peer for peer in up if rights.allows(peer, RightKind.SERVE, name)]
-
-
-@dataclass(slots=True, eq=False)
-class Registration:
-    """A handler that applies to every realm joined now or later, or to one of them."""
-
-    realm_id: RealmId | None
-    register: Callable[[Messaging], Callable[[], None]]
-    undo: dict[RealmId, Callable[[], None]]
 
 
 def counters_of(host: Host, realms: Iterable[Joined]) -> dict[str, int]:

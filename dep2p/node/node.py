@@ -47,12 +47,13 @@ from dep2p.messaging.offered_services import offered_service
 from dep2p.messaging.service import MessageStream, Messaging, NotifyHandler, RequestHandler, StreamHandler
 from dep2p.node.host_factory import NetworkOptions, libp2p_host
 from dep2p.node.incoming import NodeIncoming
-from dep2p.node.joined_realm import Joined, Registration, chosen_realm, counters_of
+from dep2p.node.joined_realm import Joined, chosen_realm, counters_of
 from dep2p.node.members import NodeMembers
 from dep2p.node.network import NodeNetwork
 from dep2p.node.outbox import Outbox
 from dep2p.node.pubsub_networks import PubSubs
 from dep2p.node.queue_store import NodeQueueStore
+from dep2p.node.registrations import Registrations
 from dep2p.node.services import NodeServices, OutboxKind, RealmParts, RealmServices
 from dep2p.node.sessions import Sessions
 from dep2p.node.summaries import (
@@ -125,7 +126,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         self._joined: dict[RealmId, Joined] = {}
         host.avoid_relays(lambda peer: any(each.membership.is_removed(peer) for each in self._joined.values()))
         self._joining: dict[RealmId, trio.Event] = {}
-        self._registrations: list[Registration] = []
+        self._registrations = Registrations()
         self._member_listeners: dict[object, Callable[[RealmId, MemberEvent], None]] = {}
         self._rng = random.SystemRandom()
         self._responder = RealmResponder(host, identity.peer_id, limits, rng=self._rng)
@@ -334,8 +335,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         services = self._services.of_realm(RealmParts(realm, membership, messaging, pubsub))
         messaging.offered.announce_by(membership.set_services)
         joined = Joined(realm, membership, messaging, pubsub, services, trio.CancelScope(), trio.Event())
-        for registration in self._registrations:
-            self._apply(registration, joined)
+        self._registrations.joined(joined)
         self.tracer.attach(pubsub, messaging, services.delivery, services.sessions)
         membership.subscribe(lambda event: self._notify_members(realm.realm_id, event))
         await self._nursery.start(self._run_realm, joined)
@@ -357,8 +357,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         finally:
             self._joined.pop(joined.realm.realm_id, None)
             self._realms_changed()
-            for registration in self._registrations:
-                registration.undo.pop(joined.realm.realm_id, None)
+            self._registrations.left(joined.realm.realm_id)
             joined.ended.set()
 
     def _realms_changed(self) -> None:
@@ -714,43 +713,15 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
     ) -> Callable[[H], H]:
         def decorate(function: H) -> H:
             check_handler(function)
-            self._add_registration(realm, lambda messaging: register(messaging, function))
+            self.handle(realm, lambda messaging: register(messaging, function))
             return function
 
         return decorate
 
     def handle(self, realm: RealmChoice, register: Callable[[Messaging], Callable[[], None]]) -> Callable[[], None]:
         """Register a handler on every realm joined now or later (or the given one); returns a function that ends it."""
-        registration = self._add_registration(realm, register)
-
-        def unregister() -> None:
-            if registration in self._registrations:
-                self._registrations.remove(registration)
-            for undo in registration.undo.values():
-                undo()
-            registration.undo.clear()
-
-        return unregister
-
-    def _add_registration(
-        self, realm: RealmChoice, register: Callable[[Messaging], Callable[[], None]]
-    ) -> Registration:
         only = None if realm is None else self._pick(realm).realm.realm_id
-        registration = Registration(only, register, {})
-        try:
-            for joined in self._joined.values():
-                self._apply(registration, joined)
-        except BaseException:  # register in every realm, or in none
-            for undo in registration.undo.values():
-                undo()
-            raise
-        self._registrations.append(registration)
-        return registration
-
-    def _apply(self, registration: Registration, joined: Joined) -> None:
-        realm_id = joined.realm.realm_id
-        if registration.realm_id in (None, realm_id):
-            registration.undo[realm_id] = registration.register(joined.messaging)
+        return self._registrations.add(only, register, self._joined.values())
 
     # Running it
 

@@ -1,0 +1,59 @@
+"""The handlers of a node, each for one realm or for all that it joins now or later."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from dep2p.messaging.service import Messaging
+from dep2p.node.joined_realm import Joined
+from dep2p.types import RealmId
+
+Register = Callable[[Messaging], Callable[[], None]]
+"""Gives a handler to a realm's messaging, and returns a function that removes it."""
+
+
+@dataclass(slots=True, eq=False)
+class _Registration:
+    realm_id: RealmId | None
+    register: Register
+    undo: dict[RealmId, Callable[[], None]]
+
+    def apply(self, joined: Joined) -> None:
+        realm_id = joined.realm.realm_id
+        if self.realm_id in (None, realm_id):
+            self.undo[realm_id] = self.register(joined.messaging)
+
+
+class Registrations:
+    """Keeps the handlers in step with the realms."""
+
+    def __init__(self) -> None:
+        self._all: dict[_Registration, None] = {}
+
+    def add(self, only: RealmId | None, register: Register, realms: Iterable[Joined]) -> Callable[[], None]:
+        """Register in each of the realms that applies, or in none; return a function that ends it."""
+        registration = _Registration(only, register, {})
+
+        def unregister() -> None:
+            self._all.pop(registration, None)
+            for undo in registration.undo.values():
+                undo()
+            registration.undo.clear()
+
+        try:
+            for joined in realms:
+                registration.apply(joined)
+        except BaseException:
+            unregister()
+            raise
+        self._all[registration] = None
+        return unregister
+
+    def joined(self, joined: Joined) -> None:
+        """Give a new realm its handlers."""
+        for registration in self._all:
+            registration.apply(joined)
+
+    def left(self, realm_id: RealmId) -> None:
+        """Forget the handlers of a realm that has ended."""
+        for registration in self._all:
+            registration.undo.pop(realm_id, None)
