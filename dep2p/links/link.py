@@ -143,36 +143,35 @@ class Link(ABC):
             self.lose_membership()
             return
         decoder = self._decoder
-        skipped = decoder.skipped_frames
         frames = decoder.feed(data)
-        if decoder.skipped_frames != skipped:
-            self.counters["frames_skipped_extension"] += decoder.skipped_frames - skipped
-        if frames:
-            fairness = self._fairness
-            if fairness is not None and (
-                self._waiting_frames or not fairness.admits(self.peer, _units_of(frames[0]) * len(frames))
-            ):
-                self._wait_for_turn(fairness, frames)
-                return
-            if not self._receive_safely(frames):
-                return
-        self._after_frames()
+        if decoder.skipped_frames:
+            self.counters["frames_skipped_extension"] += decoder.skipped_frames
+            decoder.skipped_frames = 0
+        fairness = self._fairness
+        if (
+            frames
+            and fairness is not None
+            and (self._waiting_frames or not fairness.admits(self.peer, _units_of(frames[0]) * len(frames)))
+        ):
+            self._wait_for_turn(fairness, frames)
+        else:
+            self._take_frames(frames)
 
-    def _receive_safely(self, frames: list[Frame]) -> bool:
-        """Whether the link is still alive, but for what the decoder found behind the frames."""
+    def _take_frames(self, frames: list[Frame]) -> None:
+        """Receive frames; after the last of those that have come, act on what the decoder found behind them."""
         try:
-            self.receive(frames)
+            if frames:
+                self.receive(frames)
         except Exception:  # a fault of ours must not take the connection's reader down
             logger.exception("a link to %s failed", self.peer)
             self.counters["links_failed_internally"] += 1
             self.end(StreamClosedError("an internal error ended the link"), abort=True)
-            return False
-        return True
-
-    def _after_frames(self) -> None:
+            return
+        if frames and self._waiting_frames:
+            return
         if self._decoder.error is not None:
             self.violate(self._decoder.error, self._decoder.error_req_id)
-        elif self.out.is_over_bounds:
+        elif self.out.waiting_bytes and self.out.is_over_bounds:
             # The peer asks but does not read our answers: take no more from it until it reads them.
             self.pause(_PAUSED_BY_OUTPUT)
 
@@ -209,8 +208,7 @@ class Link(ABC):
             count += 1
         frames = waiting[:count]
         del waiting[:count]
-        if self._receive_safely(frames) and not waiting:
-            self._after_frames()
+        self._take_frames(frames)
         if self.error is not None:
             return False
         if waiting:

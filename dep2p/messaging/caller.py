@@ -1,7 +1,7 @@
 """The asking end of a link, and the calls that use it: request with retries, and notify."""
 
 import logging
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -33,6 +33,7 @@ from dep2p.protocols.wire.payload import (
     check_body,
     compressed_body,
     payload_bytes_max,
+    plain_bytes_max,
 )
 from dep2p.types import PeerId, Rng
 
@@ -57,6 +58,8 @@ class OutboundLink(Link):
         limits, zstd = context.limits, context.zstd_for(stream.connection)
         super().__init__(stream, context.gate, limits, context.counters, payload_bytes_max=payload_bytes_max(limits))
         self._timer = context.timer
+        self.time: Callable[[], float] = trio.lowlevel.current_clock().current_time
+        """`trio.current_time`, without its look-up of the run for each message."""
         self.compression: Compression | None = None if zstd is None else Compression(zstd, limits.compress_bytes_min)
         self.requester: Requester[trio.lowlevel.Task] = Requester(
             PayloadReader(limits, zstd), in_flight_max=limits.requests_in_flight_per_peer_max
@@ -93,7 +96,7 @@ class OutboundLink(Link):
         req_id = requester.start(trio.lowlevel.current_task(), deadline)
         self.was_used = True
         size = len(head) + len(body)
-        header = encode_header(_REQUEST, size, flags=flags, req_id=req_id)
+        header = HEADER.pack(VERSION, _REQUEST, flags, req_id, size)
         try:
             if requester.in_flight == 1 and self._batch <= 1 and size <= _URGENT_BYTES:
                 self.out.put_urgent(b"".join((header, head, body)))
@@ -102,7 +105,8 @@ class OutboundLink(Link):
         except BaseException:
             requester.give_up(req_id)
             raise
-        self._timer.schedule(deadline)
+        if deadline < self._timer.at:
+            self._timer.schedule(deadline)
 
         def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
             self._give_up(req_id)
@@ -123,7 +127,7 @@ class OutboundLink(Link):
 
     def receive(self, frames: list[Frame]) -> None:
         requester = self.requester
-        answers = requester.handle(frames, trio.current_time())
+        answers = requester.handle(frames, self.time())
         self._batch = len(answers)
         reschedule = trio.lowlevel.reschedule
         for task, answer in answers:
@@ -197,8 +201,21 @@ class Caller:
         self._is_verified = context.gate.is_verified
         self._open: dict[str, _OpenNotifies] = {}
         """By peer."""
-        uncompressed_max = self._limits.compress_bytes_min - 1 if self._limits.compress_bytes_min else _JOINED_BYTES_MAX
-        self._joined_bytes_max = min(_JOINED_BYTES_MAX, uncompressed_max, self._limits.message_bytes_max)
+        self._plain_bytes_max = plain_bytes_max(self._limits)
+        self._joined_bytes_max = min(_JOINED_BYTES_MAX, self._plain_bytes_max)
+        self._timeout_ms = _timeout_ms(self._limits.request_timeout_s)
+
+    def request_now(self, peer: PeerId, name: str, data: bytes) -> Awaitable[bytes] | None:
+        """Send a small request without options over an open link, and return the wait for its answer: see
+        `OutboundLink.ask`. Returns None, with nothing done, when `request` must do it."""
+        if type(peer) is not str or type(data) is not bytes or len(data) > self._plain_bytes_max:
+            return None
+        link = self._pool.ready(peer)
+        if link is None or link.out.is_full or link.requester.is_full:
+            return None
+        head = self._encoder.encode(name, self._timeout_ms)
+        self._counters["requests_sent"] += 1
+        return link.ask(head, HEADERS, data, link.time() + self._limits.request_timeout_s)
 
     async def request(self, peer: PeerId, call: MessageCall) -> bytes:
         """See `Messaging.request`."""

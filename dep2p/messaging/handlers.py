@@ -19,7 +19,7 @@ from dep2p.protocols.messaging.request import Job, RequestPolicy
 from dep2p.protocols.wire.headers import app_headers
 from dep2p.protocols.wire.payload import check_name
 from dep2p.tracing.event_log import TraceLog
-from dep2p.types import PeerId, RealmId
+from dep2p.types import Headers, PeerId, RealmId
 
 if TYPE_CHECKING:
     from dep2p.messaging.message_stream import MessageStream
@@ -74,6 +74,8 @@ class AnsweringLink(Protocol):
         """The place of a work goes to the next one."""
         ...
 
+    def answer_now(self, job: Job, data: bytes) -> bool: ...
+
     async def answer(self, job: Job, data: bytes) -> None: ...
 
     async def answer_error(self, job: Job, code: ErrorCode, text: str) -> None: ...
@@ -85,7 +87,7 @@ class RequestWork:
     """One request: it waits for a place, or runs in a worker. Its place is free when its handler has returned: the
     answer may wait until the peer reads."""
 
-    __slots__ = ("entry", "has_place", "is_cancelled", "is_started", "job", "link", "outcome", "scope")
+    __slots__ = ("entry", "has_place", "is_cancelled", "is_started", "job", "link", "scope")
 
     def __init__(self, link: AnsweringLink, entry: RequestEntry, job: Job) -> None:
         self.link: AnsweringLink = link
@@ -101,45 +103,44 @@ class RequestWork:
         link, job = self.link, self.job
         log = link.trace_log
         began = 0.0 if log is None else trio.current_time()
-        self.outcome: str = "cancelled"
+        outcome = "cancelled"
         try:
-            if not self.is_cancelled:
-                await self._answer(link, job)
+            if self.is_cancelled:
+                return
+            try:
+                headers: Headers = app_headers(job.headers) if job.has_app_headers else {}
+                data = await self.entry.fn(
+                    Request(link.peer, job.name, job.data, headers, job.deadline, job.idempotent, link.realm_id)
+                )
+                if type(data) is not bytes:
+                    raise TypeError(f"the handler {job.name!r} gave {type(data).__name__}: it must give bytes")
+            except Exception as error:
+                outcome = "handler_failed"
+                await self._answer_failure(error)
+            else:
+                outcome = "ok"
+                if not link.answer_now(job, data):
+                    link.handler_ended(self)
+                    await link.answer(job, data)
         except StreamClosedError:
             link.counters["responses_dropped_link_ended"] += 1
         finally:
             link.work_ended(self)
             if log is not None:
                 took_s = trio.current_time() - began
-                trace_request(log, TracedCall(link.peer, job.name, "in", len(job.data)), self.outcome, took_s, None)
+                trace_request(log, TracedCall(link.peer, job.name, "in", len(job.data)), outcome, took_s, None)
 
-    async def _answer(self, link: AnsweringLink, job: Job) -> None:
-        try:
-            headers = app_headers(job.headers)
-            data = await self.entry.fn(
-                Request(link.peer, job.name, job.data, headers, job.deadline, job.idempotent, link.realm_id)
-            )
-            if type(data) is not bytes:
-                raise TypeError(f"the handler {job.name!r} gave {type(data).__name__}: it must give bytes")
-        except HandlerGoneError as error:
-            # NO_HANDLER: the caller may ask another member, since nothing was done or doing it twice does no harm.
-            is_safe = job.idempotent or not error.has_begun
-            await self._answer_failure(link, str(error), ErrorCode.NO_HANDLER if is_safe else ErrorCode.HANDLER_FAILED)
-        except HandlerError as error:
-            await self._answer_failure(link, str(error))
-        except Exception:
-            logger.exception("the handler of requests %r failed", job.name)
-            await self._answer_failure(link, "the handler failed")
-        else:
-            self.outcome = "ok"
-            link.handler_ended(self)
-            await link.answer(job, data)
-
-    async def _answer_failure(self, link: AnsweringLink, text: str, code: ErrorCode = ErrorCode.HANDLER_FAILED) -> None:
-        self.outcome = "handler_failed"
-        link.counters["handlers_failed"] += 1
-        link.handler_ended(self)
-        await link.answer_error(self.job, code, text)
+    async def _answer_failure(self, error: Exception) -> None:
+        code = ErrorCode.HANDLER_FAILED
+        text = str(error) if isinstance(error, HandlerError) else "the handler failed"
+        if not isinstance(error, HandlerError):
+            logger.error("the handler of requests %r failed", self.job.name, exc_info=error)
+        elif isinstance(error, HandlerGoneError) and (self.job.idempotent or not error.has_begun):
+            # The caller may ask another member, since nothing was done or doing it twice does no harm.
+            code = ErrorCode.NO_HANDLER
+        self.link.counters["handlers_failed"] += 1
+        self.link.handler_ended(self)
+        await self.link.answer_error(self.job, code, text)
 
 
 def start_waiting(queue: "HandlerQueue[RequestWork]") -> None:

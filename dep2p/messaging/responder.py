@@ -23,9 +23,15 @@ from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.messaging.notify import NotifyInbox, notifies_in
 from dep2p.protocols.messaging.request import Abandon, Begin, Job, Responder, ResponderEffect
 from dep2p.protocols.wire.compression import Compression
-from dep2p.protocols.wire.frame import HEADER_BYTES, Frame, FrameType, encode_error, encode_header
+from dep2p.protocols.wire.frame import HEADER, HEADER_BYTES, VERSION, Frame, FrameType, encode_error
 from dep2p.protocols.wire.headers import HeaderMap, app_headers
-from dep2p.protocols.wire.payload import PayloadReader, compressed_body, payload_bytes_max, required_name
+from dep2p.protocols.wire.payload import (
+    PayloadReader,
+    compressed_body,
+    payload_bytes_max,
+    plain_bytes_max,
+    required_name,
+)
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import Headers, RealmId
 
@@ -93,6 +99,8 @@ class InboundLink(Link):
         self._workers = workers
         self._load = load
         self._timer = context.timer
+        self._time = trio.lowlevel.current_clock().current_time  # saves a look-up of the run for each message
+        self._plain_bytes_max = plain_bytes_max(limits)
         self._compression = None if zstd is None else Compression(zstd, limits.compress_bytes_min)
         payloads = PayloadReader(limits, zstd)
         self.responder: Responder = Responder(
@@ -116,9 +124,9 @@ class InboundLink(Link):
     # Frames
 
     def receive(self, frames: list[Frame]) -> None:
-        now = trio.current_time()
-        notifies = [frame for frame in frames if frame[0] in NOTIFY_TYPES]
-        if notifies:
+        now = self._time()
+        is_one_request = len(frames) == 1 and frames[0][0] not in NOTIFY_TYPES
+        if not is_one_request and (notifies := [frame for frame in frames if frame[0] in NOTIFY_TYPES]):
             self._receive_notifies(notifies, now)
             if len(notifies) == len(frames):
                 return
@@ -139,9 +147,9 @@ class InboundLink(Link):
 
     def _begin(self, job: Job) -> None:
         self.counters["requests_received"] += 1
-        work = RequestWork(self, self._registry.requests[job.name], job)
-        self._works[job] = work
-        self._timer.schedule(job.deadline)
+        work = self._works[job] = RequestWork(self, self._registry.requests[job.name], job)
+        if job.deadline < self._timer.at:
+            self._timer.schedule(job.deadline)
         if self.out.is_full:
             self._hold(work)
         else:
@@ -263,6 +271,13 @@ class InboundLink(Link):
 
     # Answers
 
+    def answer_now(self, job: Job, data: bytes) -> bool:
+        """Send a small RESPONSE if the output has space. Returns False, with nothing done, when `answer` must do it."""
+        if len(data) > self._plain_bytes_max or self.out.is_full:
+            return False
+        self._put_answer(job, 0, data)
+        return True
+
     async def answer(self, job: Job, data: bytes) -> None:
         """Send a RESPONSE, or ERROR/MESSAGE_TOO_LARGE; waits while the peer does not read, up to the deadline."""
         if len(data) > self.limits.message_bytes_max:
@@ -270,16 +285,18 @@ class InboundLink(Link):
             await self.answer_error(job, ErrorCode.MESSAGE_TOO_LARGE, text)
             return
         flags, body = compressed_body(self._compression, data)
-        size = len(body)
-        out = self.out
-        if out.is_full and not await self._wait_until_read(job, size):
-            return
-        if self._is_expected(job):
-            header = encode_header(_RESPONSE, size, flags=flags, req_id=job.req_id)
+        if not self.out.is_full or await self._wait_until_read(job, len(body)):
+            self._put_answer(job, flags, body)
+
+    def _put_answer(self, job: Job, flags: int, body: bytes | memoryview) -> None:
+        del self._works[job]
+        if self.responder.finish(job) and self.error is None:
+            size = len(body)
+            header = HEADER.pack(VERSION, _RESPONSE, flags, job.req_id, size)
             if self._batch <= 1 and size <= _URGENT_BYTES and not self.responder.in_flight:
-                out.put_urgent(header + body)
+                self.out.put_urgent(header + body)
             else:
-                out.put((header, body), HEADER_BYTES + size)
+                self.out.put((header, body), HEADER_BYTES + size)
             self.counters["responses_sent"] += 1
 
     async def answer_error(self, job: Job, code: ErrorCode, text: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import partial
@@ -353,6 +353,12 @@ class Messaging:
         ProtocolNotSupportedError, MessageTooLargeError (nothing was sent), or ``ValueError`` for bad headers.
         """
         return await self._request(peer, MessageCall(name, body, timeout_s, idempotent, headers))
+
+    @unchecked
+    def request_now(self, peer: PeerId, name: str, body: bytes) -> Awaitable[bytes] | None:
+        """Begin a `request` without options, and return its wait, which the caller awaits in the same step. Returns
+        None, with nothing done, when it cannot be sent at once."""
+        return self._caller.request_now(peer, name, body) if self._trace_log is None else None
 
     async def request_once(self, peer: PeerId, call: MessageCall) -> bytes:
         """As `request`, for a caller that tries again itself: ``call`` says so."""

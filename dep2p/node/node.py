@@ -516,7 +516,12 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         realm: RealmChoice = None,
     ) -> bytes:
         """Ask a peer and return its answer. ``timeout_s`` bounds all tries together; see :meth:`Messaging.request`."""
-        messaging, peer = self.messaging(realm), self.roster.resolve(peer, realm)
+        messaging = (self._only_messaging if realm is None else None) or self.messaging(realm)
+        if timeout_s is None and idempotent is False and headers is None:  # the usual call takes a short way
+            answer = messaging.request_now(PeerId(peer), name, body)
+            if answer is not None:
+                return await answer
+        peer = self.roster.resolve(peer, realm)
         return await messaging.request(peer, name, body, timeout_s=timeout_s, idempotent=idempotent, headers=headers)
 
     @unchecked

@@ -11,7 +11,7 @@ import msgspec
 from dep2p.errors import ErrorCode, ProtocolError, WireError, error_from_wire
 from dep2p.protocols.messaging.admission import PeerLoad, Refusal
 from dep2p.protocols.wire.frame import HEADERS, REQ_ID_MAX, Frame, FrameType, decode_error, encode_error
-from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, header_uint
+from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers, header_uint
 from dep2p.protocols.wire.payload import PayloadReader, required_name, retry_after_headers
 
 Token = TypeVar("Token")
@@ -156,6 +156,17 @@ class Job(msgspec.Struct, frozen=True, eq=False, gc=False):
     headers: HeaderMap
     deadline: float
     idempotent: bool
+    has_app_headers: bool = True
+
+
+class _RequestHead(msgspec.Struct, frozen=True, gc=False):
+    """The headers of a request, read. A peer repeats its header maps, so the last one is kept."""
+
+    headers: HeaderMap
+    name: str
+    timeout_s: float
+    idempotent: bool
+    has_app_headers: bool
 
 
 class Begin(msgspec.Struct, frozen=True, gc=False):
@@ -186,6 +197,7 @@ class Responder:
     __slots__ = (
         "_default_timeout_s",
         "_denial",
+        "_head",
         "_jobs",
         "_load",
         "_next_check",
@@ -212,6 +224,7 @@ class Responder:
         self._policies = policies
         self._load = load
         self._default_timeout_s = default_timeout_s
+        self._head: _RequestHead | None = None
         self._jobs: dict[int, Job] = {}
         self._next_check = _NEVER  # never later than the earliest deadline
         self.is_draining: bool = False
@@ -243,37 +256,46 @@ class Responder:
         return effects
 
     def _request(self, frame: Frame, now: float) -> Begin | SendAnswer:
-        req_id = frame.req_id
+        _, flags, req_id, payload = frame
         if not req_id:
             raise ProtocolError("REQUEST with req_id 0")
         if req_id in self._jobs:
             raise ProtocolError(f"req_id {req_id} is in flight already")
-        payloads, flags = self._payloads, frame.flags
-        headers, body = payloads.split(frame)
-        name = required_name(headers)
-        timeout_ms = header_uint(headers, _TIMEOUT_MS) if _TIMEOUT_MS in headers else None
-        refusal = self._admit(name, payloads.content_bytes(flags, body), timeout_ms, now)
+        payloads, head = self._payloads, self._head
+        is_plain = flags == HEADERS and len(payload) <= payloads.body_bytes_max  # nearly all
+        headers, body = payloads.split_headers(payload) if is_plain else payloads.split(frame)
+        if head is None or head.headers is not headers:
+            head = self._head = self._read_head(headers)
+        refusal = self._admit(head, len(body) if is_plain else payloads.content_bytes(flags, body), now)
         if refusal is not None:
             return SendAnswer(self.refusal_frame(req_id, refusal))
-        body = payloads.content(flags, body)
-        deadline = now + (self._default_timeout_s if timeout_ms is None else timeout_ms / 1000)
-        job = Job(req_id, name, body, headers, deadline, headers.get(_IDEMPOTENT) is True)
-        self._jobs[req_id] = job
+        if not is_plain:
+            body = payloads.content(flags, body)
+        deadline = now + head.timeout_s
+        job = self._jobs[req_id] = Job(
+            req_id, head.name, body, headers, deadline, head.idempotent, head.has_app_headers
+        )
         self._load.begin(len(body))
         if deadline < self._next_check:
             self._next_check = deadline
         return Begin(job)
 
-    def _admit(self, name: str, body_bytes: int, timeout_ms: int | None, now: float) -> Refusal | None:
+    def _read_head(self, headers: HeaderMap) -> _RequestHead:
+        name, timeout_ms = required_name(headers), header_uint(headers, _TIMEOUT_MS)
+        timeout_s = self._default_timeout_s if timeout_ms is None else timeout_ms / 1000
+        return _RequestHead(headers, name, timeout_s, headers.get(_IDEMPOTENT) is True, bool(app_headers(headers)))
+
+    def _admit(self, head: _RequestHead, body_bytes: int, now: float) -> Refusal | None:
         if self.is_draining:
             return Refusal(ErrorCode.OVERLOADED, "this node is about to stop")
+        name = head.name
         denial = self._denial(name)  # first, so that a peer without the right does not learn which handlers exist
         if denial is not None:
             return Refusal(ErrorCode.DENIED, denial)
         policy = self._policies.get(name)
         if policy is None:
             return Refusal(ErrorCode.NO_HANDLER, f"no handler for requests {name[:200]!r}")
-        if timeout_ms == 0:
+        if not head.timeout_s:
             return Refusal(ErrorCode.TIMEOUT, "the request's time was over when it came")
         return self._load.admit_request(name, policy.rate_per_s, body_bytes, now)
 

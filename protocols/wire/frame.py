@@ -63,7 +63,7 @@ HEADERS: Final = 0x0008
 
 _QUEUE_TYPES = range(0x40, 0x60)
 _KNOWN_TYPES: Final = frozenset({*(int(t) for t in FrameType), *_QUEUE_TYPES})
-_KNOWN_FLAGS: Final = COMPRESSED | FINAL | HEADERS
+_UNKNOWN_FLAGS: Final = 0xFFFF & ~(COMPRESSED | FINAL | HEADERS)
 
 
 class Frame(NamedTuple):
@@ -138,6 +138,11 @@ class FrameDecoder:
         """
         if self.error is not None:
             raise LocalProtocolError("feed() after a protocol error: close the stream instead")
+        if HEADER_BYTES <= len(data) <= _LARGE_BYTES and not (self._rest or self._large_bytes or self._skip_bytes):
+            version, type_, flags, req_id, length = HEADER.unpack_from(data)
+            is_plain = version == VERSION and type_ in _KNOWN_TYPES and not flags & _UNKNOWN_FLAGS
+            if is_plain and len(data) - HEADER_BYTES == length <= self._payload_bytes_max:  # a lone small frame
+                return [_new_frame(Frame, (type_, flags, req_id, bytes(data[HEADER_BYTES:])))]
         frames: list[Frame] = []
         if self._large_bytes:
             large = self._large
@@ -189,7 +194,7 @@ class FrameDecoder:
             version, type_, flags, req_id, length = unpack(data, position)
             start = position + HEADER_BYTES
             end = start + length
-            if version != VERSION or type_ not in _KNOWN_TYPES or flags & ~_KNOWN_FLAGS or length > length_max:
+            if version != VERSION or type_ not in _KNOWN_TYPES or flags & _UNKNOWN_FLAGS or length > length_max:
                 error = self._header_error(version, type_, flags, length)
                 if error is not None:
                     self.error = error
@@ -232,7 +237,7 @@ class FrameDecoder:
             return ProtocolError(f"unknown frame type 0x{type_:02x}")
         if flags & ENCRYPTED:
             return ProtocolError("flag ENCRYPTED is reserved")
-        if flags & ~_KNOWN_FLAGS:
+        if flags & _UNKNOWN_FLAGS:
             return ProtocolError(f"unknown frame flags 0x{flags:04x}")
         return None
 

@@ -1,6 +1,6 @@
 """A frame's payload as headers and body, both ways: flags HEADERS and COMPRESSED (docs/spec/frame.md). Pure."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from dep2p.arguments import WrongTypeError
@@ -23,14 +23,22 @@ def payload_bytes_max(limits: Limits) -> int:
     return limits.message_bytes_max + limits.headers_bytes_max
 
 
+def plain_bytes_max(limits: Limits) -> int:
+    """Return the size up to which a body is sent as it is: neither too large, nor worth compressing."""
+    compressed_min = limits.compress_bytes_min
+    return min(limits.message_bytes_max, compressed_min - 1) if compressed_min else limits.message_bytes_max
+
+
 class PayloadReader:
     """Splits payloads of one link. ``zstd`` is None when the peer did not offer compression."""
 
-    __slots__ = ("_body_bytes_max", "_headers", "_zstd")
+    __slots__ = ("_headers", "_zstd", "body_bytes_max", "split_headers")
 
     def __init__(self, limits: Limits, zstd: Zstd | None) -> None:
-        self._body_bytes_max = limits.message_bytes_max
+        self.body_bytes_max: int = limits.message_bytes_max
         self._headers = HeaderReader(limits.headers_bytes_max)
+        self.split_headers: Callable[[bytes], tuple[HeaderMap, bytes]] = self._headers.split
+        """Returns the headers (shared: never change them) and the bytes behind them. Raises :class:`ProtocolError`."""
         self._zstd = zstd
 
     def split(self, frame: Frame) -> tuple[HeaderMap, bytes]:
@@ -46,8 +54,8 @@ class PayloadReader:
         if flags & COMPRESSED:
             if self._zstd is None:
                 raise ProtocolError("flag COMPRESSED without zstd having been offered")
-        elif len(body) > self._body_bytes_max:
-            raise too_large(self._body_bytes_max)
+        elif len(body) > self.body_bytes_max:
+            raise too_large(self.body_bytes_max)
         return headers, body
 
     def content_bytes(self, flags: int, body: bytes) -> int:
@@ -62,18 +70,14 @@ class PayloadReader:
             return self._zstd.decompress(body)
         return body
 
-    def split_headers(self, payload: bytes) -> tuple[HeaderMap, bytes]:
-        """Return the headers (shared: never change them) and the bytes behind them. Raises :class:`ProtocolError`."""
-        return self._headers.split(payload)
-
     def check_body(self, body: bytes) -> None:
         """Raises :class:`ProtocolError` for a body that is too large."""
-        if len(body) > self._body_bytes_max:
-            raise too_large(self._body_bytes_max)
+        if len(body) > self.body_bytes_max:
+            raise too_large(self.body_bytes_max)
 
     def read(self, frame: Frame) -> tuple[HeaderMap, bytes]:
         """Return the headers (shared: never change them) and the decompressed body. Raises :class:`ProtocolError`."""
-        if frame[1] == HEADERS and len(frame[3]) <= self._body_bytes_max:  # nearly all
+        if frame[1] == HEADERS and len(frame[3]) <= self.body_bytes_max:  # nearly all
             return self._headers.split(frame[3])
         headers, body = self.split(frame)
         return headers, self.content(frame.flags, body)

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -261,6 +262,7 @@ async def test_a_request_goes_to_another_member_by_what_its_error_says_of_the_ha
         await answer(link, job, data)
 
     monkeypatch.setattr(InboundLink, "answer", first_fails)
+    monkeypatch.setattr(InboundLink, "answer_now", Mock(return_value=False))
     async with realm_of(3) as (a, b, c):
         offer(b)
         offer(c)

@@ -19,6 +19,7 @@ MESSAGE_BYTES_MAX = 65_535
 PLAINTEXT_BYTES_MAX = MESSAGE_BYTES_MAX - TAG_BYTES
 WIRE_BYTES_MAX = LENGTH_BYTES + MESSAGE_BYTES_MAX
 """Bytes of one message with its length, as sent."""
+_OVERHEAD_BYTES = LENGTH_BYTES + TAG_BYTES
 KEY_BYTES = 32
 BURST_BYTES_MAX = 16_384
 _PACKET_BYTES = 1_448 - LENGTH_BYTES - TAG_BYTES
@@ -114,8 +115,11 @@ class NoiseOpener:
         Raises ProtocolError for a length or tag that is wrong, after everything before it was passed on. What
         ``on_plaintext`` raises passes through. The opener is of no use after an error.
         """
-        position, end, filled = 0, len(data), 0
-        rest = self._rest
+        end, rest = len(data), self._rest
+        if not rest and end > _OVERHEAD_BYTES and end == LENGTH_BYTES + (data[0] << 8 | data[1]):  # a lone message
+            on_plaintext(scratch[: self._open(data[LENGTH_BYTES:], scratch)])
+            return
+        position = filled = 0
         if rest:
             position = self._complete(rest, data)
             if position < 0:

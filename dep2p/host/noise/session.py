@@ -108,6 +108,7 @@ class NoiseSession(ISecureConn):
         self._opener = NoiseOpener(result.receive_key)
         self._scratch = Scratch() if scratch is None else scratch
         self._socket = _socket_of(raw)
+        self._fileno: Callable[[], int] = _no_file if self._socket is None else _fileno_of(self._socket)
         self._plain = bytearray()  # decrypted and not yet read
         self._unsent = bytearray()  # encrypted, and the socket did not take it yet
         self._written_bytes = 0  # that the socket took
@@ -163,9 +164,10 @@ class NoiseSession(ISecureConn):
         """
         sealed = self._sealer.seal_in_packets(plaintext) if self.is_far else self._sealer.seal(plaintext)
         try:
-            sent = self._write_some(sealed)
-        except ConnectionClosedError:
+            sent = os.write(self._fileno(), sealed)
+        except OSError:
             sent = 0
+        self._written_bytes += sent
         if sent == len(sealed):
             return True
         self._unsent += sealed[sent:] if sent else sealed
@@ -232,16 +234,17 @@ class NoiseSession(ISecureConn):
                 await turn()
             view = memoryview(data)
         else:
+            received = self._scratch.received
             try:
                 await trio.lowlevel.wait_readable(self._fd())
                 if turn is not None:
                     await turn()
-                size = os.readv(self._fd(), [self._scratch.received[:bytes_max]])
+                size = os.readv(self._fileno(), (received if bytes_max == RECEIVE_BYTES_MAX else received[:bytes_max],))
             except BlockingIOError:
                 return True  # woken for nothing: the caller comes again, as after a part of a message
             except (OSError, trio.ClosedResourceError) as error:
                 raise ConnectionClosedError(f"receiving failed: {error}", transport="tcp") from error
-            view = self._scratch.received[:size]
+            view = received[:size]
         if not view:
             return False
         self._opener.feed(view, self._scratch.plain, on_plaintext)
@@ -266,8 +269,8 @@ class NoiseSession(ISecureConn):
 
     def _fd(self) -> int:
         # Asked for each time: after a close from outside the number may belong to another file.
-        fd = -1 if self._socket is None or self.is_closed else self._socket.socket.fileno()
-        if fd < 0:
+        fd = self._fileno()
+        if fd < 0 or self.is_closed:
             raise ConnectionClosedError("the connection is closed", transport="tcp")
         return fd
 
@@ -483,3 +486,13 @@ def _socket_of(raw: IRawConnection) -> trio.SocketStream | None:
     if type(raw) is not RawConnection or type(raw.stream) is not TrioTCPStream:
         return None
     return raw.stream.stream
+
+
+def _fileno_of(stream: trio.SocketStream) -> Callable[[], int]:
+    """Return the `fileno` of the system's socket, which gives -1 after a close. trio's wrapper of it costs a call."""
+    plain: socket.socket = vars(stream.socket)["_sock"]
+    return plain.fileno
+
+
+def _no_file() -> int:
+    return -1

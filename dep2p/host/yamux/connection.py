@@ -33,8 +33,7 @@ from dep2p.host.noise.session import RECEIVE_BYTES_MAX, Fill, NoiseSession, Turn
 from dep2p.host.resources.ledger import ConnectionResources
 from dep2p.host.resources.turns import EARLY_WEIGHT_MAX, Turns
 from dep2p.host.scopes import shielded
-from dep2p.host.yamux.frames import DATA, HEADER_BYTES, GoAway, encode_header
-from dep2p.host.yamux.send_queue import QUANTUM_BYTES
+from dep2p.host.yamux.frames import GoAway
 from dep2p.host.yamux.session import ACCEPT_BACKLOG_MAX, YamuxCore
 from dep2p.host.yamux.stream_state import StreamState
 from dep2p.limits import Limits
@@ -426,20 +425,12 @@ class YamuxConnection(IMuxedConn):
             if stream.is_left(now):
                 stream.reset_state("the peer did not end its side in time", "resets_lingering")
 
-    def send_urgently(self, stream: "YamuxStream", data: bytes | bytearray | memoryview) -> bool:
-        """Put a write of ``stream``, which has nothing unsent, on the wire from this step; False if that cannot be."""
-        send_queue, pipe, size = self._core.send_queue, self._pipe, len(data)
-        if (
-            not pipe.can_send_now
-            or send_queue.has_data
-            or size > stream.send_window
-            or not 0 < size <= QUANTUM_BYTES
-            or stream.is_write_closed
-        ):
+    def send_urgently(self, stream: "YamuxStream", data: bytes | bytearray) -> bool:
+        """Put a write of an open stream with nothing unsent on the wire from this step; False if that cannot be."""
+        pipe = self._pipe
+        plaintext = self._core.send_queue.frame_now(stream, data) if pipe.can_send_now else None
+        if plaintext is None:
             return False
-        stream.send_window -= size
-        plaintext = b"".join((send_queue.take_control(), encode_header(DATA, 0, stream.id, size), data))
-        send_queue.count_sent(HEADER_BYTES + size)
         try:
             if not pipe.send_now(plaintext):
                 self._writer.unpark_all()
@@ -628,11 +619,11 @@ class YamuxStream(StreamState, IMuxedStream):
 
     def write_nowait(self, data: bytes | bytearray | memoryview, *, urgent: bool = False) -> None:
         """See `dep2p.host.interface.ByteStream.write_nowait`. Raises StreamClosedError."""
-        if type(data) is memoryview:
+        if isinstance(data, memoryview):
             data = bytes(data)
-        if urgent and not self.unsent_bytes and self._connection.send_urgently(self, data):
-            return
-        self.enqueue(data)
+        is_clear = not (self.unsent_bytes or self.write_ended) and self.error is None
+        if not (urgent and is_clear and self._connection.send_urgently(self, data)):
+            self.enqueue(data)
 
     async def drain(self, low_bytes: int = 0) -> None:
         """Wait until ``unsent_bytes <= low_bytes``. Raises StreamClosedError."""

@@ -49,11 +49,6 @@ class YamuxSendQueue:
         """Bytes of the frames without a body that wait."""
         return len(self._control)
 
-    @property
-    def has_data(self) -> bool:
-        """True when bytes of a stream wait to be sent that the peer's window allows."""
-        return bool(self._ring or self._fresh)
-
     def send_control(self, kind: int, flags: int, stream_id: int, length: int) -> bool:
         """Queue a frame without a body; False when too many wait already, because the peer does not read."""
         if self.is_closed:
@@ -67,20 +62,23 @@ class YamuxSendQueue:
             self._on_output()
         return True
 
-    def take_control(self) -> bytes:
-        """Take all queued control frames, to go before the bytes that the caller sends next."""
-        if not self._control:
-            return b""
-        frames = bytes(self._control)
-        self._control.clear()
-        self.frames_out += len(frames) // HEADER_BYTES
+    def frame_now(self, stream: StreamState, data: bytes | bytearray) -> bytes | None:
+        """Return the frame of a write that skips the queue, behind the waiting control frames; the caller sends them.
+
+        Returns None, with nothing done, when the write has to wait for other streams or for its window.
+        """
+        size = len(data)
+        if self._ring or self._fresh or not 0 < size <= QUANTUM_BYTES or size > stream.send_window:
+            return None
+        stream.send_window -= size
+        frames = HEADER.pack(VERSION, DATA, 0, stream.id, size) + data
+        if self._control:
+            self.frames_out += len(self._control) // HEADER_BYTES
+            frames = bytes(self._control) + frames
+            self._control.clear()
+        self.frames_out += 1
         self.bytes_out += len(frames)
         return frames
-
-    def count_sent(self, size: int) -> None:
-        """Count a frame of ``size`` bytes that was sent without `fill`."""
-        self.frames_out += 1
-        self.bytes_out += size
 
     def schedule(self, stream: StreamState) -> None:
         """Give the stream a turn: it has bytes to send and a window for them."""

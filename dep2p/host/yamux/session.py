@@ -259,44 +259,33 @@ class YamuxCore(Generic[S]):
         position, end = 0, len(data)
         frames_end = self.frames_in + frames_max
         self.bytes_in += end
-        streams = self.streams
-        unpack = HEADER.unpack_from
-        while self.error is None and self.frames_in < frames_end:
-            left = end - position
+        while position < end and self.error is None and self.frames_in < frames_end:
             if self._body_left:
-                if not left:
-                    break
-                size = min(self._body_left, left)
+                size = min(self._body_left, end - position)
                 self._body_left -= size
                 self._take_body(data[position : position + size])
                 position += size
                 continue
-            if self._header or left < HEADER_BYTES:
-                if not left:
-                    break
-                size = min(HEADER_BYTES - len(self._header), left)
+            if self._header or end - position < HEADER_BYTES:
+                size = min(HEADER_BYTES - len(self._header), end - position)
                 self._header += data[position : position + size]
                 position += size
                 if len(self._header) < HEADER_BYTES:
                     break
-                version, kind, flags, stream_id, length = unpack(self._header)
+                version, kind, flags, stream_id, length = HEADER.unpack(self._header)
                 self._header.clear()
             else:
-                version, kind, flags, stream_id, length = unpack(data, position)
+                version, kind, flags, stream_id, length = HEADER.unpack_from(data, position)
                 position += HEADER_BYTES
             self.frames_in += 1
             if kind == DATA and length and not flags and version == VERSION:
-                stream = streams.get(stream_id)
-                if (
-                    stream is not None
-                    and length <= stream.receive_credit
-                    and length <= end - position
-                    and not stream.read_ended
-                ):
+                stream, stop = self.streams.get(stream_id), position + length
+                if stream is not None and length <= stream.receive_credit and stop <= end and not stream.read_ended:
                     # The common case in one step: a whole frame of a live stream.
                     stream.receive_credit -= length
-                    stop = position + length
                     stream.deliver(data[position:stop])
+                    if stop == end:
+                        return end
                     position = stop
                     continue
             if version != VERSION:

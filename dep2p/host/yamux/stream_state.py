@@ -24,6 +24,7 @@ SLOW_CREDIT_BYTES = 16_384
 """Bytes taken from which on credit is granted though half of the window is not used up,"""
 SLOW_CREDIT_S = 1.0
 """when so many seconds have passed: it shows the sender on a slow link that its bytes arrive."""
+_CLOCK_BYTES = 1_024  # a stream reads the clock once for so many bytes, not for each small frame
 _JOIN_BYTES_MAX = 4_096  # writes up to this size are joined; larger ones are kept as they are, without a copy
 
 
@@ -184,7 +185,11 @@ class StreamState:
     def deliver(self, data: memoryview) -> None:
         """Take received bytes, already checked against the window."""
         if self._on_data is not None and not self.is_paused:
-            if self._push(data) and self.error is None:
+            try:
+                self._on_data(data)
+            except Exception:
+                self._receiver_failed()
+            else:
                 self.consume(len(data))
         elif self.is_discarding:
             self._discard(len(data))
@@ -194,18 +199,10 @@ class StreamState:
         else:
             self.reset_state("the connection holds too many unread bytes", "resets_buffer_full")
 
-    def _push(self, data: memoryview) -> bool:
-        on_data = self._on_data
-        if on_data is None:
-            return False
-        try:
-            on_data(data)
-        except Exception:
-            self.core.counts["receiver_failures"] += 1
-            logger.exception("the receiver of stream %d failed; the stream is reset", self.id)
-            self.reset_state("the receiver failed")
-            return False
-        return True
+    def _receiver_failed(self) -> None:
+        self.core.counts["receiver_failures"] += 1
+        logger.exception("the receiver of stream %d failed; the stream is reset", self.id)
+        self.reset_state("the receiver failed")
 
     def _discard(self, size: int) -> None:
         self.discarded_bytes += size
@@ -220,7 +217,7 @@ class StreamState:
             return
         if consumed * 2 >= self.receive_window:
             self.core.send_credit(self, may_grow=True)
-        else:
+        elif consumed % _CLOCK_BYTES < size:
             now = self.core.now_s()
             if self.credited_at_s < 0:
                 self.credited_at_s = now
@@ -264,11 +261,14 @@ class StreamState:
                 self._push_buffered()
 
     def _push_buffered(self) -> None:
-        while self.buffer and not self.is_paused:
+        while self.buffer and not self.is_paused and self._on_data is not None:
             data = self.buffer
             self.buffer = bytearray()
             self.core.unbuffered(self, len(data))
-            if not self._push(memoryview(data)):
+            try:
+                self._on_data(memoryview(data))
+            except Exception:
+                self._receiver_failed()
                 return
             self.consume(len(data))
         if (self.read_ended and not self.is_paused) or self.error is not None:
