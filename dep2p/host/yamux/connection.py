@@ -67,6 +67,8 @@ FAR_RTT_S = 0.02
 """The round trip from which a peer counts as far: its packets cost more time than their encryption."""
 _RTTS_KEPT = 3
 """Probes of which the shortest counts as the round trip. An older one, of a shorter path, would keep windows small."""
+PING_SLOTS = 15
+"""Moments of an interval at which the pings of all connections leave: waking the process costs more than a ping."""
 _LIVENESS_LOOKS = 4
 """Looks at what moves, in the time for the answer to a ping."""
 LINGER_S = 60.0
@@ -397,7 +399,8 @@ class YamuxConnection(IMuxedConn):
             self.rtt_s_min = min(rtts_s)
             self._pipe.is_far = self.rtt_s_min >= FAR_RTT_S
             self._end_leftovers(now)
-            await trio.sleep_until(max(now, sent_s + interval_s))
+            due_s = sent_s + interval_s
+            await trio.sleep_until(max(now, due_s - due_s % (interval_s / PING_SLOTS)))
 
     async def _wait_ponged(self, ahead_bytes: int) -> None:
         """Wait for the answer to a ping that ``ahead_bytes`` of this connection go ahead of.

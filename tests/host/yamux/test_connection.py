@@ -3,6 +3,7 @@
 import os
 import unittest.mock
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
@@ -354,6 +355,24 @@ async def test_a_peer_that_stops_is_noticed_within_interval_and_timeout(
         with pytest.raises(StreamClosedError, match="liveness"):
             await mine.read()
         assert theirs.unsent_bytes == 0
+
+
+async def test_connections_that_began_apart_ping_together(
+    open_pair: Any, autojump_clock: trio.testing.MockClock
+) -> None:
+    ponged_s: set[float] = set()
+
+    def note(_value: int) -> None:
+        ponged_s.add(trio.current_time())
+
+    async with AsyncExitStack() as stack:
+        for _ in range(4):
+            await trio.sleep(0.2)
+            one, _ = await stack.enter_async_context(open_pair("memory", limits=Limits()))
+            await trio.testing.wait_all_tasks_blocked()
+            one.on_pong = note
+        await trio.sleep(15)
+    assert len(ponged_s) == 1
 
 
 async def test_the_round_trip_follows_a_path_that_becomes_longer(
