@@ -13,6 +13,8 @@ FIXED32: Final = 5
 
 def encode_field(number: int, value: bytes) -> bytes:
     """A length-delimited field; its number is below 16."""
+    if len(value) < 0x80:  # most are that short
+        return bytes((number << 3 | LENGTH, len(value))) + value
     return bytes((number << 3 | LENGTH,)) + encode_varint(len(value)) + value
 
 

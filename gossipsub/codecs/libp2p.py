@@ -4,6 +4,7 @@ Signed are the bytes ``libp2p-pubsub:`` and the message without its signature an
 order; a message that came otherwise is written anew before it is judged, as go does.
 """
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -32,6 +33,13 @@ _SIGNATURE: Final = 5
 _KEY: Final = 6
 _SIGNATURE_FIELD_BYTES: Final = 66
 """An Ed25519 signature with its tag and length."""
+_USUAL_HEAD: Final = re.compile(
+    rb"(?s)\x12([\x80-\xff]{0,2}[\x01-\x7f])\x0a\x26(.{38})\x12([\x80-\xff]{0,2}[\x01-\x7f])"
+)
+_USUAL_TAIL: Final = re.compile(rb"(?s)\x1a\x08(.{8})\x22([\x01-\x7f])(.{1,127}?)\x2a\x40(.{64})(?:\x32\x24(.{36}))?")
+"""The bytes around the data of nearly every RPC: one message of an Ed25519 author, in the shortest encoding. js adds
+the key."""
+_USUAL_FIELD_BYTES_MAX: Final = 64
 
 Sign = Callable[[bytes], bytes]
 
@@ -43,7 +51,19 @@ class Libp2pCodec:
     it (Ed25519); ``ids``: the id function, see :class:`~dep2p.gossipsub.messages.message_id.MessageIds`.
     """
 
-    __slots__ = ("_author", "_ids", "_key", "_keys", "_limits", "_message_bytes_max", "_policy", "_sign", "_split")
+    __slots__ = (
+        "_author",
+        "_author_field",
+        "_ids",
+        "_key",
+        "_keys",
+        "_limits",
+        "_message_bytes_max",
+        "_policy",
+        "_sign",
+        "_split",
+        "_takes_usual",
+    )
 
     def __init__(
         self,
@@ -57,12 +77,15 @@ class Libp2pCodec:
         limits: DecodeLimits | None = None,
     ) -> None:
         self._author = author
+        self._author_field = encode_field(_FROM, author)
         self._sign = sign
         self._ids = ids
         self._policy = policy
         self._key = key
         self._keys = AuthorKeys()
         self._limits = limits or DecodeLimits(topic_bytes_max=params.topic_bytes_max)
+        caps = self._limits.author_bytes_max, self._limits.key_bytes_max, self._limits.signature_bytes_max
+        self._takes_usual = min(caps) >= _USUAL_FIELD_BYTES_MAX and self._limits.messages_max > 0
         self._message_bytes_max = params.message_bytes_max
         self._split = replace(SplitLimits.of(params), rpc_bytes_max=min(params.rpc_bytes_max, LIBP2P_RPC_BYTES_MAX))
 
@@ -80,7 +103,7 @@ class Libp2pCodec:
             return RpcMessage(message_id, b"", b"", topic, data, wire=wire, signed_end=len(wire))
         signed = b"".join(
             (
-                encode_field(_FROM, self._author),
+                self._author_field,
                 encode_field(_DATA, data),
                 encode_field(_SEQNO, seqno),
                 encode_field(_TOPIC, topic.encode("utf-8")),
@@ -122,6 +145,8 @@ class Libp2pCodec:
 
     def decode(self, payload: bytes) -> Rpc:
         """One payload. Unknown fields are passed over. Raises :class:`ProtocolError`."""
+        if self._takes_usual and (usual := self._usual_message(payload)) is not None:
+            return Rpc((usual,))
         reader = ProtoReader(payload, 0, len(payload))
         limits = self._limits
         subscriptions: list[SubscriptionChange] = []
@@ -154,6 +179,32 @@ class Libp2pCodec:
             tuple(control.graft),
             tuple(control.prune),
             tuple(control.idontwant),
+        )
+
+    def _usual_message(self, payload: bytes) -> RpcMessage | None:
+        """Read an RPC of the usual form in a sixth of the time. Returns None for any other, and for a faulty one."""
+        head = _USUAL_HEAD.match(payload)
+        if head is None:
+            return None
+        message_bytes, author, data_bytes = head.groups()
+        start, data_start = 1 + len(message_bytes), head.end()
+        data_end = data_start + _short_varint(data_bytes)
+        tail = _USUAL_TAIL.fullmatch(payload, data_end)
+        if tail is None or start + _short_varint(message_bytes) != len(payload):
+            return None
+        seqno, topic_bytes, encoded_topic, signature, key = tail.groups(b"")
+        if not topic_bytes[0] == len(encoded_topic) <= self._limits.topic_bytes_max:
+            return None
+        if data_end - data_start > self._message_bytes_max:
+            return None
+        try:
+            topic = encoded_topic.decode("utf-8")
+        except UnicodeDecodeError:
+            return None
+        data, signed_bytes = payload[data_start:data_end], tail.end(3) - start
+        message_id = self._ids(author, seqno, topic, data, key)
+        return RpcMessage(
+            message_id, author, seqno, topic, data, signature, key, b"", b"", payload[start:], 0, signed_bytes
         )
 
     def _message(self, payload: bytes, start: int, end: int) -> RpcMessage | None:
@@ -204,6 +255,12 @@ class Libp2pCodec:
         signature, key = fields[_SIGNATURE] or b"", fields[_KEY] or b""
         message_id = self._ids(author, seqno, topic, data, key)
         return RpcMessage(message_id, author, seqno, topic, data, signature, key, b"", b"", wire, 0, signed_bytes)
+
+
+def _short_varint(encoded: bytes) -> int:
+    """Return the value of a varint of up to three bytes."""
+    bits = int.from_bytes(encoded, "little")
+    return bits & 0x7F | bits >> 1 & 0x3F80 | bits >> 2 & 0x1FC000
 
 
 def _subscription(reader: ProtoReader, limits: DecodeLimits) -> SubscriptionChange:

@@ -4,6 +4,7 @@ import hashlib
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -11,7 +12,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from dep2p.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
 from dep2p.encoding.protobuf import encode_field
@@ -261,3 +262,42 @@ def test_a_length_above_the_cap_is_an_error_before_anything_is_buffered() -> Non
     endless = LengthPrefixedDecoder(100)
     assert endless.feed(b"\xff" * 9) == []
     assert endless.error is not None
+
+
+def decoded(by: Libp2pCodec, payload: bytes) -> object:
+    """All that decoding gives, the encoding of the messages too."""
+    try:
+        rpc = by.decode(payload)
+    except ProtocolError:
+        return "refused"
+    return rpc, [astuple(each) for each in rpc.messages]
+
+
+@pytest.mark.parametrize("key", [b"", AUTHOR[2:]], ids=["go", "js"])
+@pytest.mark.parametrize("size", [1, 127, 128, 16_384])
+@pytest.mark.parametrize("topic", ["t", "grüße", "*@" * 40, "t" * 127])
+def test_the_short_way_reads_the_usual_rpc_and_each_damage_of_it_as_the_long_way_does(
+    key: bytes, size: int, topic: str
+) -> None:
+    short, long = codec(key=key), codec(limits=DecodeLimits(author_bytes_max=63))  # so low a cap turns it off
+    (payload,) = short.encode(Rpc((short.compose(topic, b"\x1a" * size, SEQNO),)))
+    with patch.object(Libp2pCodec, "_message", side_effect=AssertionError):
+        assert short.decode(payload).messages[0].topic == topic
+    around_data = [at for at in range(len(payload)) if not 52 < at < size + 40]
+    damaged = [
+        payload[:at] + instead + payload[at + 1 :]
+        for at in around_data
+        for instead in (b"", b"\x00", b"\x2a", bytes([payload[at] ^ 1]), bytes([payload[at] | 0x80, 0]))
+    ]
+    for each in (payload, payload * 2, payload + b"\x1a\x00", *damaged):
+        assert decoded(short, each) == decoded(long, each)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"params": GossipParams(message_bytes_max=1_023)}, {"limits": DecodeLimits(topic_bytes_max=4)}],
+    ids=["data", "topic"],
+)
+def test_the_usual_rpc_keeps_to_the_limits(options: dict[str, object]) -> None:
+    (payload,) = codec().encode(Rpc((codec().compose("topic", bytes(1_024), SEQNO),)))
+    assert decoded(codec("go", SigningPolicy.STRICT_SIGN, **options), payload) == "refused"
