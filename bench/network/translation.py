@@ -8,6 +8,8 @@ import struct
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from bench.network.weather import with_checksum
+
 Kind = Literal["none", "cone", "restricted", "strict", "symmetric"]
 """none: routes only. cone: one public port for all destinations, open to all senders. restricted: the same, open to
 hosts that were sent to. strict: the same, open to the ports that were sent to; most home routers are such a
@@ -20,6 +22,8 @@ _ICMP: Final = 1
 _ICMP6: Final = 58
 _CHECKSUM_AT: Final = {_TCP: 16, _UDP: 6, _ICMP: 2, _ICMP6: 2}
 _ECHO_TYPES: Final = (8, 0, 128, 129)
+_UNREACHABLE: Final = 3
+_ICMP_HEADER_BYTES: Final = 8
 _FIRST_RANDOM_PORT: Final = 20_000
 
 
@@ -133,7 +137,7 @@ class Translator:
         """Return the packet to send on; None drops it."""
         found = _parse(packet)
         if found is None:
-            return None
+            return self._inbound_error(packet)
         return self._inbound(packet, found) if found.destination[0] in self.public else self._outbound(packet, found)
 
     def _outbound(self, packet: bytes, found: _Packet) -> bytes | None:
@@ -170,6 +174,23 @@ class Translator:
             self.dropped += 1
             return None
         return _rewritten(packet, found, mapping.inside, is_source=False)
+
+    def _inbound_error(self, packet: bytes) -> bytes | None:
+        """Pass on "destination unreachable" of IPv4 for a packet that has left by a mapping (RFC 5508, REQ-4)."""
+        at = (packet[0] & 15) * 4
+        if packet[0] >> 4 != 4 or packet[9] != _ICMP or packet[at] != _UNREACHABLE:
+            return None
+        quoted = packet[at + _ICMP_HEADER_BYTES :]
+        found = _parse(quoted)
+        mapping = None if found is None else self._by_public.get((found.protocol, found.source))
+        if found is None or mapping is None or found.protocol != _UDP or found.destination not in mapping.contacted:
+            return None
+        body = packet[at : at + 2] + bytes(2) + packet[at + 4 : at + _ICMP_HEADER_BYTES]
+        body += _rewritten(quoted, found, mapping.inside, is_source=True)
+        inside = ipaddress.ip_address(mapping.inside[0]).packed
+        header_checksum = _corrected(struct.unpack_from("!H", packet, 10)[0], packet[16:20], inside)
+        header = packet[:10] + struct.pack("!H", header_checksum) + packet[12:16] + inside + packet[20:at]
+        return header + with_checksum(body, b"")
 
     def _admits(self, mapping: _Mapping, sender: Endpoint) -> bool:
         if self.kind == "cone":

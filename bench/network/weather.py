@@ -90,7 +90,7 @@ def too_large_answer(frame: bytes, mtu_bytes: int) -> bytes | None:
         if not packet[6] & 0x40:
             return None
         body = struct.pack("!BBHHH", 3, 4, 0, 0, mtu_bytes) + packet[:_QUOTED_BYTES_IP4]
-        body = _with_checksum(body, b"")
+        body = with_checksum(body, b"")
         header = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(body), 0, 0, 64, _ICMP, 0) + packet[16:20] + packet[12:16]
         return ethernet + header[:10] + struct.pack("!H", _checksum(header)) + header[12:] + body
     if packet[6] == _ICMP6:
@@ -98,11 +98,12 @@ def too_large_answer(frame: bytes, mtu_bytes: int) -> bytes | None:
     quoted = packet[: _IP6_MTU_MIN - 48]
     body = struct.pack("!BBHI", 2, 0, 0, mtu_bytes) + quoted
     addresses = packet[24:40] + packet[8:24]
-    body = _with_checksum(body, addresses + struct.pack("!II", len(body), _ICMP6))
+    body = with_checksum(body, addresses + struct.pack("!II", len(body), _ICMP6))
     return ethernet + struct.pack("!IHBB", 0x6000_0000, len(body), _ICMP6, 64) + addresses + body
 
 
-def _with_checksum(body: bytes, pseudo_header: bytes) -> bytes:
+def with_checksum(body: bytes, pseudo_header: bytes) -> bytes:
+    """Return an ICMP message, whose checksum is zero so far, with its checksum."""
     return body[:2] + struct.pack("!H", _checksum(pseudo_header + body)) + body[4:]
 
 

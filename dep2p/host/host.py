@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -59,9 +60,10 @@ from dep2p.host.network_watch import NetworkWatch
 from dep2p.host.port_mapping.gateway import find_gateway
 from dep2p.host.port_mapping.service import MappedHost, PortMappingService, all_protocols
 from dep2p.host.reachability.client import ReachabilityClient
+from dep2p.host.reachability.closed_ports import check_port
 from dep2p.host.reachability.dial_back import BackDialer, has_route, source_address
 from dep2p.host.reachability.observations import Observations
-from dep2p.host.reachability.path_probes import answers_udp, has_public_ipv6, path_mtu
+from dep2p.host.reachability.path_probes import ask_udp, has_public_ipv6, path_mtu
 from dep2p.host.reachability.server import DialBackServer
 from dep2p.host.scopes import new_scope, shielded
 from dep2p.host.supervisor import Supervisor
@@ -130,7 +132,14 @@ class LibP2PHost:
             identity.peer_id, limits.peers_known_max, self._counters, path=options.peerstore_path
         )
         upgrader = new_upgrader(self._key_pair, limits, self._counters)
-        self._swarm = Swarm(identity.peer_id, upgrader, limits, self._counters, is_pinned=self._peer_store.is_pinned)
+        self._swarm = Swarm(
+            identity.peer_id,
+            upgrader,
+            limits,
+            self._counters,
+            is_pinned=self._peer_store.is_pinned,
+            check_port=partial(check_port, self._peer_store.addrs),
+        )
         self._loopback = LoopbackConnection(identity.peer_id, self._swarm.handlers, limits, self._counters)
         self._advertise = [_advertised(text) for text in options.advertise]
         self._discovery = list(options.discovery)
@@ -501,7 +510,7 @@ class LibP2PHost:
         return path_mtu(connection.remote_addr)
 
     async def answers_udp(self, addr: str, *, timeout_s: float) -> bool:
-        return await answers_udp(addr, timeout_s=timeout_s)
+        return await ask_udp(addr, timeout_s=timeout_s) == "answered"
 
     @property
     def loopback(self) -> Connection:

@@ -445,6 +445,10 @@ class MuxedConnection(Connection, Protocol):
         """Negotiate and handle an inbound stream in a task of its own."""
         ...
 
+    def stalled(self) -> None:
+        """Note that the peer answers no repeated packet. For a transport that has no reset."""
+        ...
+
     def end(self, reason: str) -> None:
         """Mark the connection closed and notify the host, once."""
         ...

@@ -6,6 +6,7 @@ import struct
 import pytest
 
 from bench.network.translation import Endpoint, Kind, Translator
+from bench.network.weather import with_checksum
 
 INNER, FIRST, SECOND = ("192.168.1.10", 4001), ("203.0.113.1", 53), ("203.0.113.2", 53)
 INNER6, FIRST6 = ("fd00:1::10", 4001), ("2001:db8::1", 53)
@@ -52,6 +53,22 @@ def test_there_and_back(kind: Kind, inner: Endpoint, first: Endpoint, public: st
     seen, _ = ends(router.translate(udp(inner, first)))
     assert seen[0] == public
     assert ends(router.translate(udp(first, seen))) == (first, inner)
+
+
+def unreachable(refused: bytes) -> bytes:
+    """The answer of the machine whose port is closed for a UDP packet."""
+    body = with_checksum(struct.pack("!BBHI", 3, 3, 0, 0) + refused, b"")
+    head = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(body), 1, 0, 64, 1, 0) + refused[16:20] + refused[12:16]
+    return head[:10] + struct.pack("!H", 0xFFFF - total(head)) + head[12:] + body
+
+
+@pytest.mark.parametrize("kind", ["cone", "strict", "symmetric"])
+def test_an_error_about_a_packet_that_has_left_reaches_its_sender(kind: Kind) -> None:
+    router = Translator(kind, ["203.0.113.9"])
+    left = router.translate(udp(INNER, FIRST))
+    assert left is not None
+    assert router.translate(unreachable(left)) == unreachable(udp(INNER, FIRST))
+    assert router.translate(unreachable(udp(ends(left)[0], SECOND))) is None
 
 
 def test_a_symmetric_router_alone_has_a_port_for_each_destination() -> None:

@@ -50,8 +50,9 @@ class ConnectionContext(Struct, frozen=True, kw_only=True):
 
     ``handlers``: the handlers of inbound streams, by protocol. ``on_end``: called once for each connection, with the
     reason.
-    ``watch``: probes a connection whose muxer does not do so itself, and ends it when the peer is silent. ``ledger``:
-    accounts for the memory that they hold. ``turns``: the order in which unproven peers do work.
+    ``watch``: probes a connection whose muxer does not do so itself, and ends it when the peer is silent.
+    ``check_port``: ends a stalled one whose peer is gone. ``ledger``: accounts for the memory that they hold.
+    ``turns``: the order in which unproven peers do work.
     """
 
     limits: Limits
@@ -60,6 +61,7 @@ class ConnectionContext(Struct, frozen=True, kw_only=True):
     gates: ProtocolGates
     on_end: Callable[["PeerConnection", str], None]
     watch: Callable[["PeerConnection"], Awaitable[None]]
+    check_port: Callable[["PeerConnection"], Awaitable[None]] | None
     ledger: Ledger
     turns: Turns
 
@@ -84,10 +86,8 @@ class PeerConnection:
         self._muxer = upgraded.muxer
         self._limits = context.limits
         self._counters = context.counters
-        self._handlers = context.handlers
-        self._gates = context.gates
-        self._on_end = context.on_end
-        self._watch = context.watch
+        self._context = context
+        self._is_checking_port = False
         self._ledger = context.ledger
         self.turns: Turns = context.turns
         self.resources: ConnectionResources = context.ledger.open_connection(
@@ -169,7 +169,7 @@ class PeerConnection:
                 async with trio.open_nursery() as nursery:
                     self._nursery = nursery
                     if not self._muxer.probes_itself:
-                        nursery.start_soon(self._watch, self)
+                        nursery.start_soon(self._context.watch, self)
                     reason = await self._muxer.run(self, nursery)
                     self.end(reason)
                     nursery.cancel_scope.cancel()  # the peer of these handlers is gone
@@ -182,6 +182,17 @@ class PeerConnection:
             self._nursery = None  # else it and this keep each other
             with shielded(self._limits.close_timeout_s):
                 await self._close_muxer()
+
+    def stalled(self) -> None:
+        """The peer answers no repeated packet: find out whether it is gone, unless that is under way."""
+        check = self._context.check_port
+        if check is not None and self._nursery is not None and not (self._closed or self._is_checking_port):
+            self._is_checking_port = True
+            self._nursery.start_soon(self._check_port, check)
+
+    async def _check_port(self, check: Callable[["PeerConnection"], Awaitable[None]]) -> None:
+        await check(self)
+        self._is_checking_port = False
 
     async def _close_muxer(self) -> None:
         try:
@@ -203,7 +214,7 @@ class PeerConnection:
                 reason = f"{spent} ({reason})"
             self.end_reason = reason
             self._ledger.close_connection(self.resources)
-            self._on_end(self, reason)
+            self._context.on_end(self, reason)
 
     def abort(self, reason: str) -> None:
         """End it from a synchronous caller; `run` cleans up."""
@@ -269,9 +280,9 @@ class PeerConnection:
         try:
             protocol = await respond(
                 stream,
-                self._gates.seen_by(self),
+                self._context.gates.seen_by(self),
                 timeout_s=timeout_s,
-                before_refusal=lambda name: self._gates.wait(name, self),
+                before_refusal=lambda name: self._context.gates.wait(name, self),
             )
         except ProtocolError as error:
             self._refuse(stream, "inbound_stream_malformed_negotiation", str(error))
@@ -284,7 +295,7 @@ class PeerConnection:
             return
         finally:
             self._give_negotiation_place()
-        handler = self._handlers.get(protocol)
+        handler = self._context.handlers.get(protocol)
         if handler is None:  # removed between the answer and now
             self._refuse(stream, "inbound_stream_handler_removed", protocol)
             return

@@ -57,6 +57,7 @@ class Swarm:
         counters: Counters,
         *,
         is_pinned: Callable[[PeerId], bool],
+        check_port: Callable[[PeerConnection], Awaitable[None]] | None = None,
     ) -> None:
         self.own_peer = own_peer
         self.upgrader = upgrader
@@ -73,6 +74,7 @@ class Swarm:
             gates=self.gates,
             on_end=self._ended,
             watch=liveness.watch,
+            check_port=check_port,
             ledger=self.ledger,
             turns=Turns(UNPROVEN_WEIGHT_MAX),
         )

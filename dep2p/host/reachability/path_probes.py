@@ -3,7 +3,7 @@
 import secrets
 import socket
 import sys
-from typing import Final
+from typing import Final, Literal
 
 import trio
 
@@ -51,27 +51,27 @@ def has_public_ipv6() -> bool:
     return address_scope(f"/ip6/{host}/udp/{_PORT_ANY}") is AddressScope.PUBLIC
 
 
-async def answers_udp(addr: str, *, timeout_s: float) -> bool:
-    """Ask a QUIC server at a multiaddr for its versions, from a fresh port; whether it answers in time.
+async def ask_udp(addr: str, *, timeout_s: float) -> Literal["answered", "closed", "silent"]:
+    """Ask a QUIC server at a multiaddr for its versions, from a fresh port.
 
-    False also for an address that is none of QUIC by IP.
+    "closed": its machine says that no socket has the port. "silent" also for an address that is none of QUIC by IP.
     """
     address = _ip_address(addr)
     if address is None or address.transport != "quic":
-        return False
+        return "silent"
     source_id = secrets.token_bytes(ID_BYTES)
-    with trio.socket.socket(socket_family(address), socket.SOCK_DGRAM) as probe:
-        try:
+    try:
+        with trio.socket.socket(socket_family(address), socket.SOCK_DGRAM) as probe:
             await probe.connect((address.host, address.port))
             for _ in range(_ASKS):
                 await probe.send(ask(source_id, secrets.token_bytes(ID_BYTES)))
                 with trio.move_on_after(timeout_s / _ASKS):
                     while True:
                         if is_answer(await probe.recv(_DATAGRAM_BYTES_MAX), source_id):
-                            return True
-        except OSError:  # no route, or the port is closed there
-            return False
-    return False
+                            return "answered"
+    except OSError as error:  # else there is no route, or no free descriptor
+        return "closed" if isinstance(error, ConnectionRefusedError) else "silent"
+    return "silent"
 
 
 def _ip_address(addr: str) -> Address | None:

@@ -409,7 +409,7 @@ class _QuicMuxer(UpstreamMuxer):
     """Ends at once when the peer says goodbye; py-libp2p waits until aioquic has drained the connection, about 2 s."""
 
     def __init__(self, connection: QUICConnection, received: _ReceivedBytes) -> None:
-        self._sender = OneSender(connection)
+        self._sender = OneSender(connection, self._stalled)
         super().__init__(connection, partial(_QuicByteStream, sender=self._sender))
         self._quic = connection
         self._received = received
@@ -428,6 +428,10 @@ class _QuicMuxer(UpstreamMuxer):
             "datagrams_copied": self._sender.datagrams_copied,
             "datagrams_too_large": self._sender.datagrams_too_large,
         }
+
+    def _stalled(self) -> None:
+        if self._connection is not None:
+            self._connection.stalled()
 
     def _peer_closed(self) -> None:
         if self._connection is not None:

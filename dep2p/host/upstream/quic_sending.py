@@ -15,7 +15,7 @@ import struct
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
 
@@ -41,6 +41,7 @@ _ACK_DELAY_S = 0.015
 """The wait of one packet for its ACK; aioquic promises 25 ms. Two get theirs at once (RFC 9000, 13.2)."""
 _NEWS_S = 0.2
 """The longest wait after an acknowledgement, which may show that a frame of control is lost."""
+STALL_S = 0.25
 _LOOK_S = 2.0
 """The longest sleep of the loop: aioquic's timers are by the wall clock, which may step."""
 
@@ -84,7 +85,11 @@ class OneSender:
     segments: bool = sys.platform == "linux"
     """Whether the kernel cuts buffers; false from the first time that it refused."""
 
-    def __init__(self, connection: QUICConnection) -> None:
+    def __init__(self, connection: QUICConnection, on_stall: Callable[[], None] = lambda: None) -> None:
+        """``on_stall`` is called at each probe timeout, once nothing has come for `STALL_S` since the first."""
+        self._on_stall = on_stall
+        self._silence = (-2, 0.0)
+        """The highest number of a packet that had come at a probe timeout, and the time of the first such timeout."""
         self.datagrams_copied: int = 0
         self.datagrams_too_large: int = 0
         self._connection = connection
@@ -217,11 +222,20 @@ class OneSender:
             timer_s = self._quic.get_timer()
             if timer_s is not None and timer_s <= time.time():
                 self._quic.handle_timer(now=time.time())
+                if self._quic._loss._pto_count:
+                    self._note_silence()
             await take_events(self._connection)
             await self.transmit()
             with new_scope() as self._sleep:
                 self._arm()
                 await trio.sleep_forever()
+
+    def _note_silence(self) -> None:
+        highest, now_s = self._space.largest_received_packet, trio.current_time()
+        if highest != self._silence[0]:
+            self._silence = highest, now_s
+        elif now_s - self._silence[1] >= STALL_S:
+            self._on_stall()
 
     def _arm(self) -> None:
         timer_s = self._quic.get_timer()

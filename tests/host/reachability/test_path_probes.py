@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from dep2p.host.host import LibP2PHost
-from dep2p.host.reachability.path_probes import answers_udp, path_mtu
+from dep2p.host.reachability.path_probes import ask_udp, path_mtu
 from dep2p.identity import Identity
 
 pytestmark = pytest.mark.real
@@ -16,16 +16,16 @@ async def test_a_quic_listener_answers_a_datagram_and_a_silent_port_does_not() -
         silent.bind(("127.0.0.1", 0))
         async with LibP2PHost.open(Identity.generate(), listen=["/ip4/127.0.0.1/udp/0/quic-v1"]) as host:
             addr = host.listen_addrs()[0]
-            assert await answers_udp(addr, timeout_s=30)
+            assert await ask_udp(addr, timeout_s=30) == "answered"
             assert await host.answers_udp(addr, timeout_s=30)
         port = silent.getsockname()[1]
-        assert not await answers_udp(f"/ip4/127.0.0.1/udp/{port}/quic-v1", timeout_s=0.3)
-    assert not await answers_udp(f"/ip4/127.0.0.1/udp/{port}/quic-v1", timeout_s=0.3), "the port is closed now"
+        assert await ask_udp(f"/ip4/127.0.0.1/udp/{port}/quic-v1", timeout_s=0.3) == "silent"
+    assert await ask_udp(f"/ip4/127.0.0.1/udp/{port}/quic-v1", timeout_s=30) == "closed"
 
 
 @pytest.mark.parametrize("addr", ["", "x", "/ip4/127.0.0.1/tcp/4001", "/dns4/example.org/udp/4001/quic-v1"])
 async def test_what_is_no_quic_address_answers_nothing(addr: str) -> None:
-    assert not await answers_udp(addr, timeout_s=30)
+    assert await ask_udp(addr, timeout_s=30) == "silent"
 
 
 def test_the_mtu_of_a_path_is_what_the_kernel_knows() -> None:
