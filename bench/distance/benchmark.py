@@ -37,7 +37,7 @@ _TIMEOUT_S = 300.0
 _MODULE = "bench.distance.worker"
 _MESH_MIN = 4
 _CHOICE_RTTS = 200
-"""Round trips of requests in which nodes with both transports choose one."""
+"""Round trips of requests in which nodes with default settings choose a transport."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ async def _between_two(run: Run, plan: Plan, lab: Lab, results: list[Result]) ->
     with tempfile.TemporaryDirectory(prefix="dep2p-distance-") as directory:
         async with run.crew() as crew:
             pairs = [await _pair(run, crew, hosts, transport) for transport in ("plain", "tcp", "quic")]
-            both = await _pair(run, crew, hosts, "both")
+            default = await _pair(run, crew, hosts, "default")
             files = FileSenders(Path(directory), hosts)
             try:
                 await trio.to_thread.run_sync(files.join)
@@ -132,7 +132,7 @@ async def _between_two(run: Run, plan: Plan, lab: Lab, results: list[Result]) ->
                     _set(hosts, far)
                     run.load.begin(crew.pids)
                     results += await _at(run, plan, pairs, files, far)
-                    results.append(await _with_both(run, plan, both, far))
+                    results.append(await _by_default(run, plan, default, far))
                     run.load.end(crew.pids)
             finally:
                 files.close()
@@ -170,8 +170,8 @@ async def _at(run: Run, plan: Plan, pairs: Sequence[_Pair], files: FileSenders, 
     ]
 
 
-async def _with_both(run: Run, plan: Plan, pair: _Pair, far: Far) -> Result:
-    """Requests between nodes that listen on TCP and QUIC. They begin on TCP."""
+async def _by_default(run: Run, plan: Plan, pair: _Pair, far: Far) -> Result:
+    """Requests between nodes with default settings: they begin on TCP, and move to QUIC on a lossy path."""
     await pair.client.call("connect", timeout_s=_TIMEOUT_S, secret=run.secret, address=pair.address)
     if far.loss:
         await _ask(pair, _CHOICE_RTTS * far.rtt_s)

@@ -27,7 +27,7 @@ class FileSenders:
         """Start the daemons in one realm, one of them receiving."""
         receiver, sender = self._daemons
         for daemon in self._daemons:
-            daemon.start(listen=[_LISTEN])
+            daemon.start("--set", "node.lossy_paths=off", listen=[_LISTEN])
         for daemon in self._daemons:
             daemon.wait_started()
         receiver.run("realm", "new", "team")

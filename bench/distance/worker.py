@@ -1,7 +1,7 @@
 """A process on a machine of the laboratory, driven as :mod:`bench.messaging.worker` is.
 
-Its side is ``TRANSPORT@ADDRESS``, with the transport ``plain`` (TCP without a node), ``tcp``, ``quic`` or ``both``,
-and ``pubsub+TRANSPORT@ADDRESS`` for a subscribed node.
+Its side is ``TRANSPORT@ADDRESS``, with the transport ``plain`` (TCP without a node), ``tcp``, ``quic`` or ``default``
+(TCP, and QUIC on a lossy path), and ``pubsub+TRANSPORT@ADDRESS`` for a subscribed node.
 """
 
 import os
@@ -25,7 +25,9 @@ def load_side(name: str) -> Side:
         return PlainSide(address)
     from bench.sides.node import NodeSide
 
-    return NodeSide([text.format(address) for each, text in _LISTEN.items() if transport in (each, "both")])
+    if transport == "default":
+        return NodeSide([_LISTEN["tcp"].format(address)])
+    return NodeSide([_LISTEN[transport].format(address)], lossy_paths="off")
 
 
 class DistanceCommands(Commands):

@@ -4,7 +4,9 @@ import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from bench.sides.interface import Arrivals, DialTimes, Send
 from dep2p.limits import Limits
@@ -63,8 +65,9 @@ class NodeSide:
 
     limits = Limits()
 
-    def __init__(self, listen: Sequence[str] = _LISTEN) -> None:
+    def __init__(self, listen: Sequence[str] = _LISTEN, *, lossy_paths: Literal["auto", "off"] = "auto") -> None:
         self._listen = listen
+        self._open = partial(Node.open, limits=self.limits, lossy_paths=lossy_paths)
 
     @asynccontextmanager
     async def serve(self, secret: str) -> AsyncGenerator[NodeServer, None]:
@@ -75,7 +78,7 @@ class NodeSide:
     @asynccontextmanager
     async def _serve(self, secret: str, *, data_dir: Path | None = None) -> AsyncGenerator[NodeServer, None]:
         arrivals = Arrivals()
-        async with Node.open(realm_of(secret), listen=self._listen, data_dir=data_dir, limits=self.limits) as node:
+        async with self._open(realm_of(secret), listen=self._listen, data_dir=data_dir) as node:
 
             @node.on_request(_REQUEST, concurrency=256)
             async def echo(request: Request) -> bytes:
@@ -96,7 +99,7 @@ class NodeSide:
     @asynccontextmanager
     async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient, None]:
         """A new node, connected and verified."""
-        async with Node.open(realm_of(secret), listen=self._listen if listen else (), limits=self.limits) as node:
+        async with self._open(realm_of(secret), listen=self._listen if listen else ()) as node:
             peer = await dial(node, address)
             yield NodeClient(node, peer)
 

@@ -57,6 +57,9 @@ class NodeConfig:
     port_mapping: Literal["auto", "off"] = "auto"
     """"auto" asks the router of this machine to pass connections from the internet on to the ports in listen (PCP,
     NAT-PMP, UPnP), unless the machine has a public address itself; "off" asks for nothing."""
+    lossy_paths: Literal["auto", "off"] = "auto"
+    """"auto" moves the traffic with a member from TCP to QUIC while their path loses packets. A node without QUIC in
+    listen then opens the numbers of its TCP ports for UDP, too. "off" opens no further port and moves nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

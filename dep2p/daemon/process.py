@@ -153,6 +153,7 @@ class _Daemon:
                     rendezvous=config.node.rendezvous,
                     relay=config.node.relay,
                     port_mapping=config.node.port_mapping,
+                    lossy_paths=config.node.lossy_paths,
                     limits=config.limits,
                     pubsub_params=gossip_params(config.pubsub, config.limits),
                     public_pubsub=public_pubsub(config.pubsub),

@@ -17,7 +17,7 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 
 from dep2p._version import __version__
 from dep2p.errors import ListenError, PeerNotFoundError, StreamClosedError
-from dep2p.host.addresses import parse_address
+from dep2p.host.addresses import Address, parse_address
 from dep2p.host.connection_interest import ConnectionInterest
 from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.connections.dialer import Dialer
@@ -30,7 +30,7 @@ from dep2p.host.connections.identify import (
     PingServer,
     ping,
 )
-from dep2p.host.connections.lossy_paths import LossyPaths
+from dep2p.host.connections.lossy_paths import LOSSY_PATH, LossyPaths, PathHost
 from dep2p.host.connections.peerstore import PeerStore
 from dep2p.host.connections.reconnect import Reconnector
 from dep2p.host.connections.signed_records import open_signed_record
@@ -40,7 +40,7 @@ from dep2p.host.counters import Counters
 from dep2p.host.discovery.bootstrap import BootstrapDiscovery
 from dep2p.host.discovery.interface import Discovery, run_source
 from dep2p.host.discovery.named_peers import NamedPeers
-from dep2p.host.hole_punching.dials import DirectDials
+from dep2p.host.hole_punching.dials import RANDOM_BYTES, DirectDials
 from dep2p.host.hole_punching.service import HolePunching
 from dep2p.host.interface import (
     Connection,
@@ -105,6 +105,7 @@ class HostOptions:
     ``peerstore_path``: a file that keeps peers' addresses; None keeps them in memory. ``advertise``: addresses to
     announce besides those in use, for example of a forwarded port. ``agent``: the software that
     identify names; "" names dep2p and its version. ``port_mapping``: whether the router is asked for ports.
+    ``lossy_paths``: whether traffic with a member moves to QUIC while their path loses packets.
     """
 
     limits: Limits = field(default_factory=Limits)
@@ -114,6 +115,7 @@ class HostOptions:
     agent: str = ""
     advertise: Sequence[str] = ()
     port_mapping: PortMappingMode = "off"
+    lossy_paths: Literal["auto", "off"] = "off"
 
 
 class LibP2PHost:
@@ -175,6 +177,7 @@ class LibP2PHost:
             network=source_address,
         )
         self._back_dialer: BackDialer | None = None
+        self._lossy_paths = options.lossy_paths
         self._relay_mode: RelayMode = options.relay
         self._relay_client: RelayClient | None = None
         self._relay_server: RelayServer | None = None
@@ -248,10 +251,8 @@ class LibP2PHost:
         for text in listen:
             await self._transports.listen(listenable(text))
         self._start_reachability(nursery)
-        if any(listenable(text).transport == "quic" for text in listen):
-            dials = DirectDials(self._transports, self._counters, random.SystemRandom())
-            paths = LossyPaths(self._swarm.connections, self._peer_store.addrs, dials.dial, self._counters)
-            nursery.start_soon(self._supervisor.run, "lossy paths", paths.run)
+        if self._lossy_paths == "auto":
+            self._start_lossy_paths(nursery)
         if self._relay_mode != "off":
             self._start_relaying(nursery)
         for source in self._discovery:
@@ -328,6 +329,33 @@ class LibP2PHost:
     async def _replace_silent(self, what: str) -> None:
         await self._swarm.probe_all(what)
         self._reconnector.network_changed()
+
+    # Lossy paths
+
+    def _start_lossy_paths(self, nursery: trio.Nursery) -> None:
+        host = PathHost(
+            connections=self._swarm.connections,
+            is_member=self.is_protected,
+            known_addrs=self._peer_store.addrs,
+            listen_quic=self._listen_quic,
+            punch=lambda address: self._transports.send_random(address, RANDOM_BYTES),
+            dial=DirectDials(self._transports, self._counters, random.SystemRandom()).dial,
+            prefer=self._swarm.prefer,
+        )
+        paths = LossyPaths(host, self._counters)
+        self.set_stream_handler(LOSSY_PATH, paths.serve)
+        nursery.start_soon(self._supervisor.run, "lossy paths", paths.run)
+
+    async def _listen_quic(self, remote: Address) -> int:
+        is_new = await self._transports.listen_quic_beside_tcp(remote)
+        port = self._transports.quic_port(remote)
+        if is_new:
+            logger.info("a path loses packets: this node listens for QUIC on UDP port %d (node.lossy_paths)", port)
+            self._announce_addrs()
+            self._reachability.wake()
+            if self._port_mapping is not None:
+                self._port_mapping.wake()
+        return port
 
     # Port mapping
 

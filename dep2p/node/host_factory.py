@@ -24,6 +24,7 @@ class NetworkOptions(Struct, frozen=True, kw_only=True):
     rendezvous: Sequence[str]
     relay: RelayMode
     port_mapping: Literal["auto", "off"]
+    lossy_paths: Literal["auto", "off"]
 
 
 def libp2p_host(
@@ -49,5 +50,6 @@ def libp2p_host(
             ),
             relay=network.relay,
             port_mapping=network.port_mapping,
+            lossy_paths=network.lossy_paths,
         ),
     )

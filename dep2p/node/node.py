@@ -171,6 +171,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         rendezvous: Sequence[str] = (),
         relay: Literal["auto", "off", "client", "server", "open"] = "auto",
         port_mapping: Literal["auto", "off"] = "auto",
+        lossy_paths: Literal["auto", "off"] = "auto",
         limits: Limits | None = None,
         host: Host | None = None,
         pubsub_params: GossipParams | None = None,
@@ -190,6 +191,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         new. ``listen`` are multiaddrs, port 0 for any free port; ``bootstrap`` are addresses ending in ``/p2p/PEER``.
         ``relay`` "auto" relays for members at a public address, and else uses such members (docs/reference/config.md).
         ``port_mapping`` "auto" asks the router to pass connections on to ``listen``, unless that is loopback.
+        ``lossy_paths`` "auto" moves traffic with a member to QUIC while their path loses packets, and opens a UDP port.
         ``host`` replaces the libp2p host, for tests (:class:`dep2p.testing.MemoryHost`); give its ``identity`` too.
 
         ``pubsub_params`` and ``pubsub_scores`` replace the router's parameters (made from ``limits``) and its scoring;
@@ -211,6 +213,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
             rendezvous=rendezvous,
             relay=relay,
             port_mapping=port_mapping,
+            lossy_paths=lossy_paths,
         )
         check_arguments(realm, realms, listen=listen, advertise=advertise, bootstrap=bootstrap, rendezvous=rendezvous)
         limits = limits or Limits()

@@ -7,6 +7,8 @@ LOSS_MIN: Final = 0.01
 """The share of retransmitted segments that makes a sample lossy."""
 LOSSY_SAMPLES: Final = 2
 """Lossy samples in a row that make a path lossy; a short outage spoils only one."""
+SEGMENTS_PER_S_MIN: Final = 20.0
+"""Below this rate hardly anything waits behind a lost segment."""
 SEGMENTS_PER_S_MAX: Final = 2_000.0
 """Above this rate, about 3 MB/s, a connection fills its link, and causes its losses itself."""
 
@@ -32,9 +34,10 @@ class LossMeter:
             sent = segments - segments_before
             if sent < SAMPLE_SEGMENTS:
                 return
-            is_slow = sent <= SEGMENTS_PER_S_MAX * (now_s - began_s)
+            took_s = now_s - began_s
+            is_slowed = SEGMENTS_PER_S_MIN * took_s <= sent <= SEGMENTS_PER_S_MAX * took_s
             has_losses = retransmitted - retransmitted_before >= LOSS_MIN * sent
-            self._lossy_samples = self._lossy_samples + 1 if is_slow and has_losses else 0
+            self._lossy_samples = self._lossy_samples + 1 if is_slowed and has_losses else 0
         self._start = segments, retransmitted, now_s
 
     @property

@@ -28,7 +28,7 @@ def test_each_row_has_a_target() -> None:
     assert done.returncode == 0, done.stderr
     results = {result["name"]: result for result in json.loads(done.stdout.splitlines()[-1])["results"]}
     assert results.pop("distance/request/plain/20ms/0%")["value"] > 0  # the link's own limit
-    kinds = ("stream/tcp", "stream/quic", "file/tcp", "request/tcp", "request/quic", "request/both", "pubsub/tcp")
+    kinds = ("stream/tcp", "stream/quic", "file/tcp", "request/tcp", "request/quic", "request/default", "pubsub/tcp")
     assert set(results) == {f"distance/{kind}/20ms/0%" for kind in kinds}
     for result in results.values():
         assert result["value"] > 0 and result["peer_value"] > 0

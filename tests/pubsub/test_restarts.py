@@ -236,11 +236,7 @@ async def test_both_sides_of_a_pair_elect_the_same_connection(autojump_clock: Mo
     ],
 )
 def test_streams_that_move_by_themselves_keep_no_surplus_connection(protocol: str, idle: bool) -> None:
-    class Fake:
-        def open_protocols(self) -> list[str]:
-            return [protocol]
-
-    assert is_idle(Fake()) is idle  # type: ignore[arg-type]
+    assert is_idle([protocol]) is idle
 
 
 @pytest.mark.parametrize("public", [False, True])

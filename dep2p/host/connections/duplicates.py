@@ -96,10 +96,10 @@ def _is_move_to_quic(new: DuplicateConnection, old: DuplicateConnection) -> bool
     return bool(is_quic) and old.remote_addr.startswith(f"{new_host}/tcp/")
 
 
-def is_idle(connection: DuplicateConnection) -> bool:
-    """Whether no work of an app is under way on the connection, and it carries no relayed one: the other streams
-    move to another connection by themselves."""
-    for protocol in connection.open_protocols():
+def is_idle(open_protocols: Collection[str]) -> bool:
+    """Whether no work of an app is under way on a connection with these streams, and it carries no relayed one: the
+    other streams move to another connection by themselves."""
+    for protocol in open_protocols:
         if protocol.startswith(_CIRCUIT):
             return False
         parts = protocol.split("/")
@@ -135,6 +135,14 @@ class Duplicates(Generic[C]):
         if others and all(one.is_superseded for one in others):
             self._prefer(others[-1])
 
+    def choose(self, chosen_id: int, connections: Sequence[C]) -> None:
+        """Use one of the live connections to a peer from now on; nothing changes when it is not among them."""
+        for chosen in [one for one in connections if one.id == chosen_id]:
+            for other in connections:
+                if other is not chosen:
+                    other.is_superseded = True
+            self._prefer(chosen)
+
     def _prefer(self, connection: C) -> None:
         if connection.is_superseded:
             connection.is_superseded = False
@@ -167,7 +175,7 @@ class Duplicates(Generic[C]):
             await trio.sleep(LATE_S)
         grace = RelayGrace(now_s=trio.current_time()) if is_relayed(surplus) and not is_relayed(kept) else None
         while not (kept.is_closed or surplus.is_closed):
-            if is_idle(surplus) or (
+            if is_idle(surplus.open_protocols()) or (
                 grace is not None and grace.is_over(surplus.carried_bytes, now_s=trio.current_time())
             ):
                 self._count("connections_duplicate_closed")

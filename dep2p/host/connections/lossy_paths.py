@@ -1,31 +1,44 @@
-"""Moves the traffic with a member from TCP to QUIC when their path loses packets.
+"""Moves the traffic with a member from TCP to QUIC while their path loses packets.
 
 One lost segment holds up all that follows it on a TCP connection, and a program cannot help that. Over QUIC the node
-can (docs/decisions/0046-lossy-paths.md). The side that has dialed decides. Both sides then use the newer connection,
-and the TCP connection stays for its running streams and for the time after QUIC's end (`Duplicates`).
+can (docs/decisions/0046-lossy-paths.md, which has the wire). The side that has dialed decides. Both sides then use the
+newer connection, and the TCP connection stays for its running streams and for the time after QUIC (`Duplicates`).
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import struct
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, Protocol
 
 import trio
+from msgspec import Struct
 
+from dep2p.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
+from dep2p.errors import Dep2pError, ProtocolError
 from dep2p.host.addresses import Address, parse_address
+from dep2p.host.connections.duplicates import is_idle
 from dep2p.host.counters import Counters
-from dep2p.host.interface import Direction
+from dep2p.host.interface import ByteStream, Connection, Direction
 from dep2p.protocols.addresses.dialable import dial_target
 from dep2p.protocols.timing.packet_loss import LossMeter
 from dep2p.types import PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
+LOSSY_PATH: Final = "/dep2p/lossy-path/1.0.0"
+MESSAGE: Final = struct.Struct(">BH")
+"""The kind, and the UDP port on which the sender listens for QUIC; 0 for none. An answer repeats the kind."""
+TO_QUIC: Final = 1
+TO_TCP: Final = 2
 CHECK_S: Final = 1.0
 AGAIN_S: Final = 600.0
-"""Seconds from one try for a connection to the next."""
+"""Seconds after which TCP gets the traffic back and is measured anew, or a move that failed is tried again."""
 RTT_MIN_S: Final = 0.01
 """On a shorter path TCP mends a loss sooner than QUIC has done its work."""
+_EXCHANGE_S: Final = 10.0
 _TARGETS_MAX: Final = 2
+_PUNCHES: Final = 3
+"""Datagrams that open this node's router for the dial; each may be lost."""
 
 
 class MeasuredConnection(Protocol):
@@ -41,59 +54,153 @@ class MeasuredConnection(Protocol):
     @property
     def rtt_s(self) -> float | None: ...
 
+    @property
+    def is_closed(self) -> bool: ...
+
     def muxer_counters(self) -> Mapping[str, int]: ...
+
+    def open_protocols(self) -> Collection[str]: ...
+
+    async def open_stream(self, protocol: str) -> ByteStream: ...
+
+    async def close(self) -> None: ...
+
+
+class PathHost(Struct, frozen=True, kw_only=True):
+    """The parts of a host that a move needs."""
+
+    connections: Callable[[PeerId | None], Sequence[MeasuredConnection]]
+    """Returns the live connections to a peer, or to all."""
+    is_member: Callable[[Connection], bool]
+    known_addrs: Callable[[PeerId], list[str]]
+    listen_quic: Callable[[Address], Awaitable[int]]
+    """Returns the UDP port on which the host listens towards an address, from now on if not before; 0 for none."""
+    punch: Callable[[Address], Awaitable[object]]
+    """Sends a datagram from that port."""
+    dial: Callable[[PeerId, Sequence[Address]], Awaitable[Connection | None]]
+    """Opens a further connection to a peer; returns None when it cannot."""
+    prefer: Callable[[PeerId, int], None]
+    """Gives new messages for a peer to its connection with this id."""
 
 
 class LossyPaths:
-    """Watches the TCP connections of a host that listens on QUIC, too."""
+    """Watches the TCP connections that a host has dialed to members, and serves the members that watch theirs."""
 
-    def __init__(
-        self,
-        connections: Callable[[], Sequence[MeasuredConnection]],
-        known_addrs: Callable[[PeerId], list[str]],
-        dial: Callable[[PeerId, Sequence[Address]], Awaitable[object | None]],
-        counters: Counters,
-    ) -> None:
-        """``dial`` opens a further connection to a peer; it returns None when it cannot."""
-        self._connections = connections
-        self._known_addrs = known_addrs
-        self._dial = dial
+    def __init__(self, host: PathHost, counters: Counters) -> None:
+        self._host = host
         self._counters = counters
+        self._moving: set[int] = set()
+        """Ids of the TCP connections whose traffic is on QUIC, or whose move has failed a while ago."""
+
+    # The side that has dialed
 
     async def run(self) -> None:
         """Run until cancelled."""
         meters: dict[int, LossMeter] = {}
-        again_s: dict[int, float] = {}
-        while True:
-            await trio.sleep(CHECK_S)
-            watched = [each for each in self._connections() if _is_watched(each)]
-            meters = {each.id: meters.get(each.id) or LossMeter() for each in watched}
-            again_s = {key: at_s for key, at_s in again_s.items() if at_s > trio.current_time()}
-            for connection in watched:
-                counts, meter = connection.muxer_counters(), meters[connection.id]
-                meter.read(counts.get("segments_out", 0), counts.get("segments_retransmitted", 0), trio.current_time())
-                if meter.is_lossy and connection.id not in again_s:
-                    again_s[connection.id] = trio.current_time() + AGAIN_S
-                    await self._move(connection)
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.sleep(CHECK_S)
+                watched = [each for each in self._host.connections(None) if self._is_watched(each)]
+                meters = {each.id: meters.get(each.id) or LossMeter() for each in watched}
+                for connection in watched:
+                    counts, meter = connection.muxer_counters(), meters[connection.id]
+                    sent, lost = counts.get("segments_out", 0), counts.get("segments_retransmitted", 0)
+                    meter.read(sent, lost, trio.current_time())
+                    if meter.is_lossy:
+                        self._moving.add(connection.id)
+                        nursery.start_soon(self._move_for_a_while, connection)
 
-    async def _move(self, connection: MeasuredConnection) -> None:
-        peer = connection.peer
+    def _is_watched(self, connection: MeasuredConnection) -> bool:
+        if connection.direction != "outbound" or (connection.rtt_s or 0.0) < RTT_MIN_S:
+            return False
+        return bool(connection.protected_by) and not connection.is_superseded and connection.id not in self._moving
+
+    async def _move_for_a_while(self, tcp: MeasuredConnection) -> None:
+        moved = await self._move(tcp)
+        await trio.sleep(AGAIN_S)
+        quic = next((each for each in self._host.connections(tcp.peer) if moved and each.id == moved.id), None)
+        # The path may have healed, and then TCP carries more at less cost. Else the next samples say so.
+        is_back = quic is not None and not quic.is_superseded and await self._ask(tcp, TO_TCP, 0) is not None
+        self._moving.remove(tcp.id)
+        if is_back:
+            self._counters.add("lossy_path_moved_back")
+            self._host.prefer(tcp.peer, tcp.id)
+        while quic is not None and quic.is_superseded and not quic.is_closed:
+            await trio.sleep(CHECK_S)
+            if quic.is_superseded and is_idle(quic.open_protocols()):
+                await quic.close()
+
+    async def _move(self, tcp: MeasuredConnection) -> Connection | None:
         # Only the host that TCP has reached: a member cannot make this node knock at a third one.
-        host = _host_of(connection.remote_addr)
-        known = [parse_address(text) for text in self._known_addrs(peer) if _host_of(text) == host]
-        targets = [each for each in known if each.transport == "quic"][:_TARGETS_MAX]
-        if targets and await self._dial(peer, targets) is not None:
+        peer, remote = tcp.peer, parse_address(tcp.remote_addr)
+        port = await self._ask(tcp, TO_QUIC, await self._host.listen_quic(remote))
+        offered = [_quic_at(remote, port)] if port else []
+        host = _host_of(tcp.remote_addr)
+        known = [parse_address(text) for text in self._host.known_addrs(peer) if _host_of(text) == host]
+        targets = {each.text: each for each in [*offered, *known] if each.transport == "quic"}
+        quic = await self._host.dial(peer, list(targets.values())[:_TARGETS_MAX]) if targets else None
+        if quic is not None:
             self._counters.add("lossy_path_moved")
-            logger.info("the path to %s loses packets: new messages go over QUIC", peer)
+            logger.info("the path to %s loses packets: new messages go over QUIC for %.0f s", peer, AGAIN_S)
         else:
             self._counters.add("lossy_path_kept")
             logger.info("the path to %s loses packets, and the peer is not reached over QUIC, which is faster", peer)
+        return quic
+
+    async def _ask(self, tcp: MeasuredConnection, kind: int, own_port: int) -> int | None:
+        """Return the peer's port; None when it does not answer, as a node with the setting off."""
+        stream: ByteStream | None = None
+        try:
+            with trio.move_on_after(_EXCHANGE_S):
+                stream = await tcp.open_stream(LOSSY_PATH)
+                await stream.write(encode_length_prefixed(MESSAGE.pack(kind, own_port)))
+                return (await _read(stream))[1]
+        except Dep2pError as error:
+            logger.debug("%s takes no part in a move between TCP and QUIC: %s", tcp.peer, error)
+        finally:
+            if stream is not None:
+                stream.reset()
+        return None
+
+    # The side that was dialed
+
+    async def serve(self, stream: ByteStream) -> None:
+        """Answer a member: open a port for QUIC, or take TCP again. Raises ProtocolError, StreamClosedError."""
+        connection = stream.connection
+        is_tcp = "/tcp/" in connection.remote_addr and "/p2p-circuit" not in connection.remote_addr
+        if not (is_tcp and self._host.is_member(connection)):
+            self._counters.add("lossy_path_refused")
+            stream.reset()
+            return
+        with trio.move_on_after(_EXCHANGE_S) as scope:
+            kind, port = await _read(stream)
+            own_port = 0
+            if kind == TO_TCP:
+                self._host.prefer(connection.peer, connection.id)
+            else:
+                own_port = await self._open_for(parse_address(connection.remote_addr), port)
+            await stream.write(encode_length_prefixed(MESSAGE.pack(kind, own_port)))
+            await stream.close()
+        if scope.cancelled_caught:
+            stream.reset()
+
+    async def _open_for(self, remote: Address, port: int) -> int:
+        own_port = await self._host.listen_quic(remote)
+        for _ in range(_PUNCHES if own_port and port else 0):
+            await self._host.punch(_quic_at(remote, port))
+        return own_port
 
 
-def _is_watched(connection: MeasuredConnection) -> bool:
-    is_far = (connection.rtt_s or 0.0) >= RTT_MIN_S
-    is_used = bool(connection.protected_by) and not connection.is_superseded
-    return connection.direction == "outbound" and is_far and is_used
+async def _read(stream: ByteStream) -> tuple[int, int]:
+    body = await read_length_prefixed(stream, MESSAGE.size)
+    if len(body) != MESSAGE.size or body[0] not in (TO_QUIC, TO_TCP):
+        raise ProtocolError(f"a message of {LOSSY_PATH} has {MESSAGE.size} bytes, and the kind {TO_QUIC} or {TO_TCP}")
+    kind, port = MESSAGE.unpack(body)
+    return kind, port
+
+
+def _quic_at(tcp: Address, port: int) -> Address:
+    return parse_address(f"{tcp.text.partition('/tcp/')[0]}/udp/{port}/quic-v1")
 
 
 def _host_of(addr: str) -> str | None:

@@ -106,6 +106,10 @@ class Swarm:
             return None
         return next((one for one in found if not one.is_superseded), found[-1])
 
+    def prefer(self, peer: PeerId, connection_id: int) -> None:
+        """Give new messages for a peer to this one of its connections."""
+        self._duplicates.choose(connection_id, self.connections(peer))
+
     @property
     def total(self) -> int:
         """How many connections there are."""

@@ -9,8 +9,8 @@ from libp2p.crypto.keys import KeyPair
 from libp2p.io.abc import ReadWriteCloser
 
 from dep2p.concurrency.imports import import_in_thread
-from dep2p.errors import StreamClosedError
-from dep2p.host.addresses import Address, expand_wildcard
+from dep2p.errors import ListenError, StreamClosedError
+from dep2p.host.addresses import Address, expand_wildcard, parse_address, socket_address
 from dep2p.host.connections.circuit_limit import meter_of
 from dep2p.host.connections.connection import PeerConnection, Upgraded
 from dep2p.host.connections.swarm import Swarm
@@ -68,6 +68,7 @@ class Transports:
         self._ports = ListeningPorts(self._small_segments.prepare)
         self._quic: QuicEndpoint | None = None
         self._quic_starting = trio.Lock()
+        self._quic_adding = trio.Lock()
         self._quic_addrs: list[Address] = []
         self.relays: RelayDials | None = None
         self._opening: set[tuple[int, PeerId]] = set()
@@ -93,6 +94,24 @@ class Transports:
             self._ports.add(listener.socket)
         self._tcp.append(listener)
         nursery.start_soon(self._supervisor.run, f"listener on {listener.address.text}", listener.serve)
+
+    async def listen_quic_beside_tcp(self, remote: Address) -> bool:
+        """Listen for QUIC on the addresses and port numbers of the TCP listeners of a peer's family, unless this host
+        has such a listener. Returns whether it has a new one; the log says why a port cannot be had."""
+        async with self._quic_adding:
+            if self.quic_port(remote):
+                return False
+            for tcp in [each.address for each in self._tcp if each.address.transport == "tcp"]:
+                if (tcp.family == "ip6") == (remote.family == "ip6"):
+                    try:
+                        await self.listen(parse_address(socket_address(tcp.host, tcp.port, "udp/quic-v1")))
+                    except ListenError as error:
+                        logger.warning("a lossy path stays on TCP: %s", error)
+            return bool(self.quic_port(remote))
+
+    def quic_port(self, remote: Address) -> int:
+        """Return the port of the first QUIC listener of a peer's family; 0 when there is none."""
+        return next((each.port for each in self._quic_addrs if (each.family == "ip6") == (remote.family == "ip6")), 0)
 
     def _nursery(self) -> trio.Nursery:
         if self._swarm.nursery is None:
