@@ -445,8 +445,9 @@ class MuxedConnection(Connection, Protocol):
         """Negotiate and handle an inbound stream in a task of its own."""
         ...
 
-    def stalled(self) -> None:
-        """Note that the peer answers no repeated packet. For a transport that has no reset."""
+    def stalled(self, quiet_s: float) -> None:
+        """Note that the peer answers no repeated packet, and gets none for ``quiet_s``. For a transport without a
+        reset."""
         ...
 
     def end(self, reason: str) -> None:

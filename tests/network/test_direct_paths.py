@@ -1,5 +1,7 @@
 """Two people behind home routers find a direct path where their routers allow one, and stay on the relay elsewhere."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
@@ -7,6 +9,7 @@ from bench.network.daemons import WAIT_S, wait_for
 from bench.network.translation import Kind
 from bench.reach.members import LabMember, all_answer, found_realm, open_members
 from bench.reach.recovery import measure_fault
+from dep2p import Dep2pError
 
 pytestmark = [
     pytest.mark.real,
@@ -61,3 +64,16 @@ async def test_the_second_relay_takes_over_when_the_first_is_killed_and_nothing_
     counts = (await measure_fault("relay-killed", "tcp", pace=0.0)).counts
     for kind in ("reliable", "queued", "pushed"):
         assert counts[kind] > 0 and counts[f"{kind}_lost"] == 0
+
+
+async def test_a_home_finds_a_killed_quic_member_by_its_closed_port() -> None:
+    """Its router passes the ICMP error on, and the member's kernel sends one a second."""
+    async with open_members(["none", "strict"], "quic") as (_, members):
+        await found_realm(members)
+        public, home = members
+        await public.kill()
+        with trio.fail_after(WAIT_S):
+            while "peer disconnected" not in home.daemon.log():
+                with suppress(Dep2pError):
+                    await home.client.request(public.peer, "hello", b"", timeout_s=0.05)
+        assert "port is closed" in home.daemon.log()

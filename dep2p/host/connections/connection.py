@@ -61,7 +61,7 @@ class ConnectionContext(Struct, frozen=True, kw_only=True):
     gates: ProtocolGates
     on_end: Callable[["PeerConnection", str], None]
     watch: Callable[["PeerConnection"], Awaitable[None]]
-    check_port: Callable[["PeerConnection"], Awaitable[None]] | None
+    check_port: Callable[["PeerConnection", float], Awaitable[None]] | None
     ledger: Ledger
     turns: Turns
 
@@ -87,7 +87,6 @@ class PeerConnection:
         self._limits = context.limits
         self._counters = context.counters
         self._context = context
-        self._is_checking_port = False
         self._ledger = context.ledger
         self.turns: Turns = context.turns
         self.resources: ConnectionResources = context.ledger.open_connection(
@@ -183,16 +182,10 @@ class PeerConnection:
             with shielded(self._limits.close_timeout_s):
                 await self._close_muxer()
 
-    def stalled(self) -> None:
-        """The peer answers no repeated packet: find out whether it is gone, unless that is under way."""
-        check = self._context.check_port
-        if check is not None and self._nursery is not None and not (self._closed or self._is_checking_port):
-            self._is_checking_port = True
-            self._nursery.start_soon(self._check_port, check)
-
-    async def _check_port(self, check: Callable[["PeerConnection"], Awaitable[None]]) -> None:
-        await check(self)
-        self._is_checking_port = False
+    def stalled(self, quiet_s: float) -> None:
+        """See `MuxedConnection`: find out whether the peer is gone."""
+        if self._context.check_port is not None and self._nursery is not None and not self._closed:
+            self._nursery.start_soon(self._context.check_port, self, quiet_s)
 
     async def _close_muxer(self) -> None:
         try:

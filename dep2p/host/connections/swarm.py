@@ -57,7 +57,7 @@ class Swarm:
         counters: Counters,
         *,
         is_pinned: Callable[[PeerId], bool],
-        check_port: Callable[[PeerConnection], Awaitable[None]] | None = None,
+        check_port: Callable[[PeerConnection, float], Awaitable[None]] | None = None,
     ) -> None:
         self.own_peer = own_peer
         self.upgrader = upgrader

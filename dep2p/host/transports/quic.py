@@ -429,9 +429,9 @@ class _QuicMuxer(UpstreamMuxer):
             "datagrams_too_large": self._sender.datagrams_too_large,
         }
 
-    def _stalled(self) -> None:
+    def _stalled(self, quiet_s: float) -> None:
         if self._connection is not None:
-            self._connection.stalled()
+            self._connection.stalled(quiet_s)
 
     def _peer_closed(self) -> None:
         if self._connection is not None:

@@ -42,6 +42,10 @@ _ACK_DELAY_S = 0.015
 _NEWS_S = 0.2
 """The longest wait after an acknowledgement, which may show that a frame of control is lost."""
 STALL_S = 0.25
+"""Seconds from a first probe timeout until the peer's silence is a stall."""
+QUIET_S = 1.2
+"""Seconds for which a stalled connection keeps its datagrams, unless the peer speaks. Linux sends a host one ICMP error
+a second (icmp(7)), and repeated packets would take the one that a check of the peer's port needs."""
 _LOOK_S = 2.0
 """The longest sleep of the loop: aioquic's timers are by the wall clock, which may step."""
 
@@ -85,18 +89,21 @@ class OneSender:
     segments: bool = sys.platform == "linux"
     """Whether the kernel cuts buffers; false from the first time that it refused."""
 
-    def __init__(self, connection: QUICConnection, on_stall: Callable[[], None] = lambda: None) -> None:
-        """``on_stall`` is called at each probe timeout, once nothing has come for `STALL_S` since the first."""
+    def __init__(self, connection: QUICConnection, on_stall: Callable[[float], None] = lambda _quiet_s: None) -> None:
+        """``on_stall`` is called with `QUIET_S` once for each silence of the peer that outlasts repeated packets."""
         self._on_stall = on_stall
-        self._silence = (-2, 0.0)
-        """The highest number of a packet that had come at a probe timeout, and the time of the first such timeout."""
+        self._silent_number = -2
+        """The highest number of a packet that had come at the last probe timeout."""
+        self._stall_s = math.inf
+        """The time from which that silence is a stall."""
+        self._quiet_until_s = -math.inf
         self.datagrams_copied: int = 0
         self.datagrams_too_large: int = 0
         self._connection = connection
         self._quic: QuicConnection = connection._quic
         self._control = tolerate_loss(self._quic)
         self._unsent: deque[tuple[list[bytes], NetworkAddress]] = deque()
-        """The rest of one turn, while the socket is full."""
+        """The rest of one turn, while the socket is full; all turns of `QUIET_S`."""
         self._error: OSError | None = None
         self._is_building = False
         self._began_s = -math.inf
@@ -143,9 +150,13 @@ class OneSender:
             return
         sock: socket.socket = vars(self._connection._socket)["_sock"]  # the calls of trio's socket would wait
         try:
-            self._flush(sock)
-            self._unsent += batches(self._build())
-            self._flush(sock)
+            if self._began_s < self._quiet_until_s and self._space.largest_received_packet == self._silent_number:
+                self._unsent += batches(self._build())  # the congestion window bounds them
+                self._due_s = self._quiet_until_s
+            else:
+                self._flush(sock)
+                self._unsent += batches(self._build())
+                self._flush(sock)
         except BlockingIOError:
             self._due_s = self._began_s + _PACE_S
         except OSError as error:
@@ -209,8 +220,10 @@ class OneSender:
     def transmit_soon(self) -> None:
         """Let the loop send, unless a task does so before: then an acknowledgement rides with its answer."""
         space = self._space
-        is_urgent = (space.ack_at is not None and space.largest_received_packet - self._acknowledged >= 2) or not all(
-            stream.sender.buffer_is_empty for stream in self._quic._streams.values()
+        is_urgent = (
+            (space.ack_at is not None and space.largest_received_packet - self._acknowledged >= 2)
+            or bool(self._unsent)
+            or not all(stream.sender.buffer_is_empty for stream in self._quic._streams.values())
         )
         self._due_s = min(self._due_s, trio.current_time() + (_PACE_S if is_urgent else _NEWS_S))
         self._connection._refresh_send_backpressure()
@@ -232,10 +245,11 @@ class OneSender:
 
     def _note_silence(self) -> None:
         highest, now_s = self._space.largest_received_packet, trio.current_time()
-        if highest != self._silence[0]:
-            self._silence = highest, now_s
-        elif now_s - self._silence[1] >= STALL_S:
-            self._on_stall()
+        if highest != self._silent_number:
+            self._silent_number, self._stall_s, self._quiet_until_s = highest, now_s + STALL_S, -math.inf
+        elif now_s >= self._stall_s:
+            self._stall_s, self._quiet_until_s = math.inf, now_s + QUIET_S
+            self._on_stall(QUIET_S)
 
     def _arm(self) -> None:
         timer_s = self._quic.get_timer()

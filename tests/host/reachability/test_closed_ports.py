@@ -30,7 +30,7 @@ async def test_a_killed_peer_is_found_by_the_first_bytes_for_it_and_a_stopped_on
         await eventually(lambda: host.peer_protocols(remote.peer))
         remote.signal(signal.SIGSTOP)
         await stream.write(b"x")
-        await eventually(lambda: ask.call_count >= 2, 30)
+        await eventually(lambda: ask.called, 30)
         remote.signal(signal.SIGCONT)
         assert await stream.read() == b"x"
 
@@ -43,7 +43,7 @@ async def test_a_killed_peer_is_found_by_the_first_bytes_for_it_and_a_stopped_on
 async def test_a_port_of_a_router_is_not_asked(autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(path_probes, "ask_udp", AsyncMock(return_value="closed"))
     connection = Mock(remote_addr="/ip4/192.0.2.1/udp/20001/quic-v1")
-    await check_port(lambda _peer: ["/ip4/192.0.2.1/udp/4001/quic-v1"], connection)
+    await check_port(lambda _peer: ["/ip4/192.0.2.1/udp/4001/quic-v1"], connection, 1.2)
     connection.abort.assert_not_called()
-    await check_port(lambda _peer: [connection.remote_addr], connection)
+    await check_port(lambda _peer: [connection.remote_addr], connection, 1.2)
     connection.abort.assert_called_once()
