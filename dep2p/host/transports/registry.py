@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
+_LISTEN_S = 30.0
+
 
 class RelayDials(Protocol):
     """The two steps of a dial through a relay. Both raise UpgradeError."""
@@ -104,8 +106,9 @@ class Transports:
             for tcp in [each.address for each in self._tcp if each.address.transport == "tcp"]:
                 if (tcp.family == "ip6") == (remote.family == "ip6"):
                     try:
-                        await self.listen(parse_address(socket_address(tcp.host, tcp.port, "udp/quic-v1")))
-                    except ListenError as error:
+                        with shielded(_LISTEN_S):  # else the end of one connection could leave a port half taken
+                            await self.listen(parse_address(socket_address(tcp.host, tcp.port, "udp/quic-v1")))
+                    except (ListenError, OSError) as error:  # OSError: no free descriptor to load QUIC
                         logger.warning("a lossy path stays on TCP: %s", error)
             return bool(self.quic_port(remote))
 

@@ -3,7 +3,7 @@
 import socket
 from dataclasses import dataclass, field
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 import trio
@@ -153,6 +153,14 @@ async def test_a_udp_port_that_is_taken_is_said(two_hosts: Any, caplog: pytest.L
             taken.bind(("127.0.0.1", int(other.listen_addrs()[0].split("/")[4])))
             assert await ask(one, other, MESSAGE.pack(TO_QUIC, 0)) == 0
     assert "a lossy path stays on TCP: cannot listen" in caplog.text
+
+
+@pytest.mark.real
+async def test_a_node_that_cannot_load_quic_goes_on_and_tries_again(two_hosts: Any) -> None:
+    async with two_hosts(lossy_paths="auto", trusts=True) as (one, other):
+        with patch("dep2p.host.transports.registry.import_in_thread", side_effect=OSError("Too many open files")):
+            assert await ask(one, other, MESSAGE.pack(TO_QUIC, 0)) == 0
+        assert await ask(one, other, MESSAGE.pack(TO_QUIC, 0)) > 0
 
 
 @pytest.mark.real
