@@ -333,6 +333,7 @@ class Traffic:
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_nothing_reliable_is_lost_over_restarts_under_traffic(people: tuple[Person, Person], backend: str) -> None:
+    see_each_other(*people)  # the test before may have ended with Ann's start, and only Bob knows an address
     mark = backend.encode()
     traffic = Traffic(people, mark)
     anyio.run(traffic.run, backend=backend)
