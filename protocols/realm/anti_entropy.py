@@ -190,7 +190,11 @@ class MemberSync:
         return [SendFrames(link, frames, is_reply=False) for link in self._sample(links)]
 
     def on_summary(self, link: int, digest: bytes, now: float) -> list[SendFrames]:
-        """Answer with our own sum and list when the sums differ and the peer has not just got our list."""
+        """Answer with our own sum and list when the sums differ and the peer has not just got our list.
+
+        A peer with an earlier sum of ours has nothing that we lack. It gets only the entries that are new since, and no
+        sum, which would make it send its list.
+        """
         entry = self._links.get(link)
         if entry is None or digest == self._store.summary():
             return []
@@ -198,6 +202,9 @@ class MemberSync:
             self._counts["digest_held_back"] += 1
             return []
         entry.digest_sent_at = now
+        if (new := self._store.entries_since(digest)) is not None:
+            self._counts["digest_of_changes"] += 1
+            return [SendFrames(link, tuple(encode_digest(new)), is_reply=True)]
         frames = (encode_summary(self._store.summary()), *encode_digest(self._store.entries()))
         return [SendFrames(link, frames, is_reply=True)]
 

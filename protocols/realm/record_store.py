@@ -7,7 +7,8 @@ place of one of them when there is no room.
 
 import hashlib
 import heapq
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
@@ -33,6 +34,9 @@ _NO_STATEMENT: Final = MemberStatement()
 OWNER_BURST: Final = 8.0
 OWNER_RECORDS_PER_S: Final = 0.5
 """Changes of its record a second that one member may make; more are dropped, and the next sync brings the last one."""
+
+CHANGES_KEPT: Final = 256
+"""New records by which a neighbour may be behind, and still gets a list of only those."""
 
 UNPROVED_PER_INTRODUCER_MAX: Final = 1_024
 """Records of members that this node never met, for each member that brought them first: so a newcomer learns a realm of
@@ -124,6 +128,8 @@ class RecordStore:
         self._buckets: dict[PeerId, _Bucket] = {}
         self._expiries: list[tuple[int, PeerId, int]] = []
         self._sum = 0
+        self._changes: deque[tuple[int, PeerId]] = deque(maxlen=CHANGES_KEPT)
+        """The sum before each of the last new records, and its peer; empty after a drop."""
         self._unproved_max = unproved_per_introducer_max
         self._proved: dict[PeerId, None] = {}
         self._introducers: dict[PeerId, PeerId | None] = {}
@@ -185,7 +191,20 @@ class RecordStore:
     def entries(self) -> list[tuple[PeerId, int]]:
         """Return peers and sequence numbers, proved ones first: a node that takes only a part of them takes the real
         ones."""
-        entries = [(peer, sealed.record.seq) for peer, sealed in self._records.items()]
+        return self._entries_of(self._records)
+
+    def entries_since(self, summary: bytes) -> list[tuple[PeerId, int]] | None:
+        """Return the `entries` that are new since this store had that summary; None when it remembers no such time."""
+        earlier_sum = int.from_bytes(summary, "big")
+        changed: dict[PeerId, None] = {}
+        for sum_before, peer in reversed(self._changes):
+            changed[peer] = None
+            if sum_before == earlier_sum:
+                return self._entries_of(changed)
+        return None
+
+    def _entries_of(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, int]]:
+        entries = [(peer, self._records[peer].record.seq) for peer in peers]
         return sorted(entries, key=lambda entry: entry[0] in self._introducers) if self._introducers else entries
 
     def is_proved(self, peer: PeerId) -> bool:
@@ -309,6 +328,7 @@ class RecordStore:
         self._proved.pop(peer, None)
         self._forget_introducer(peer)
         self._sum = (self._sum - _weight(sealed)) % (1 << 256)
+        self._changes.clear()  # a peer with an earlier sum has this record, and its list may bring it back
         return sealed
 
     def next_expiry_ms(self) -> int | None:
@@ -331,6 +351,7 @@ class RecordStore:
     def _put(self, sealed: SealedRecord) -> None:
         peer = sealed.record.peer
         previous = self._records.get(peer)
+        self._changes.append((self._sum, peer))
         if previous is not None:
             self._sum -= _weight(previous)
             self._owners.pop(previous.envelope, None)

@@ -41,6 +41,7 @@ from dep2p.protocols.realm.member_table import (
 from dep2p.protocols.realm.messages import Digest, Records, Summary, Want, decode_members, in_turns
 from dep2p.protocols.realm.own_record import OwnRecord
 from dep2p.protocols.realm.record_store import (
+    CHANGES_KEPT,
     UNPROVED_PER_INTRODUCER_MAX,
     Applied,
     OwnRecordSeen,
@@ -388,15 +389,39 @@ def test_records_from_disk_are_checked_and_not_gossiped() -> None:
 
 
 def test_summaries_that_differ_lead_to_lists_but_not_too_often() -> None:
-    own = table()
+    own, other = table(), Summary(b"\x01" * 32)
     own.handle(LinkOpened(1, A.peer_id), 0.0)
     same = own.handle(MessageReceived(1, Summary(_summary(own))), 0.0)
     assert same == []
-    kinds = [type(message) for _, message in messages(own.handle(MessageReceived(1, Summary(bytes(32))), 0.0))]
+    kinds = [type(message) for _, message in messages(own.handle(MessageReceived(1, other), 0.0))]
     assert kinds == [Summary, Digest]
-    assert own.handle(MessageReceived(1, Summary(bytes(32))), 4.9) == []
+    assert own.handle(MessageReceived(1, other), 4.9) == []
     assert own.counts["digest_held_back"] == 1
-    assert own.handle(MessageReceived(1, Summary(bytes(32))), 5.0) != []
+    assert own.handle(MessageReceived(1, other), 5.0) != []
+
+
+def test_a_neighbour_that_is_only_behind_gets_a_list_of_the_new_records() -> None:
+    own = table()
+    give(own, envelope(A, 1), envelope(B, 1))
+    behind = Summary(_summary(own))
+    give(own, envelope(C, 1), envelope(B, 2), envelope(B, 3))
+    own.handle(LinkOpened(1, A.peer_id), 0.0)
+    assert messages(own.handle(MessageReceived(1, behind), 0.0)) == [(1, Digest(((B.peer_id, 3), (C.peer_id, 1))))]
+
+
+@pytest.mark.parametrize("since", ["a record was dropped", "too many came"])
+def test_a_store_forgets_its_earlier_sums(since: str) -> None:
+    store = RecordStore(OWN.peer_id, KEYS, records_max=10, owner_burst=1e9)
+    store.offer(envelope(A, 1), NOW_MS, 0.0)
+    earlier = store.summary()
+    for seq in range(1, CHANGES_KEPT + 1):
+        store.offer(envelope(B, seq), NOW_MS, 0.0)
+    assert store.entries_since(earlier) == [(B.peer_id, CHANGES_KEPT)]
+    if since == "too many came":
+        store.offer(envelope(C, 1), NOW_MS, 0.0)
+    else:
+        store.expire(NOW_MS + LIFE_MS + SKEW_MS)
+    assert store.entries_since(earlier) is None
 
 
 def _summary(own: MemberTable) -> bytes:
