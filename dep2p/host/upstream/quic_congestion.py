@@ -21,7 +21,7 @@ QUEUED_PACKETS_MAX: Final = 3
 """A loss counts as random while fewer packets of the connection wait in queues (TCP Veno; Fu and Liew, 2003)."""
 THIN_BYTES_MAX: Final = 16_384
 """Bytes in flight up to which datagrams may go twice."""
-COPIES_MAX: Final = 4_096
+COPIES_MAX: Final = 16_384
 """Datagrams that go twice after the last random loss. Copies hide losses, so only their end shows a mended path."""
 COPY_RTT_MIN_S: Final = 0.01
 """On a shorter path a retransmission costs less than copies do."""
