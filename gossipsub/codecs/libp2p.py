@@ -182,7 +182,7 @@ class Libp2pCodec:
         )
 
     def _usual_message(self, payload: bytes) -> RpcMessage | None:
-        """Read an RPC of the usual form in less than half the time. Returns None for any other, and for a faulty one."""
+        """Read an RPC of the usual form in under half the time. Returns None for any other, and for a faulty one."""
         head = _USUAL_HEAD.match(payload)
         if head is None:
             return None
