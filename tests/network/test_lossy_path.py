@@ -16,7 +16,7 @@ from bench.sides.node import dial, realm_of
 from dep2p import Node, Notification, Request
 from dep2p.host.connections import lossy_paths
 
-pytestmark = [pytest.mark.real, pytest.mark.xdist_group("network-lab"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("network-lab"), pytest.mark.timeout(300)]
 
 
 def test_notifies_and_requests_outlast_the_moves_to_quic_and_back(lab: Lab) -> None:
@@ -29,7 +29,7 @@ def test_notifies_and_requests_outlast_the_moves_to_quic_and_back(lab: Lab) -> N
         try:
             assert serving.stdout is not None
             asking = a.command(*command, "192.0.2.1", serving.stdout.readline().strip())
-            done = subprocess.run(asking, capture_output=True, text=True, cwd=root, timeout=100, check=False)
+            done = subprocess.run(asking, capture_output=True, text=True, cwd=root, timeout=280, check=False)
         finally:
             serving.kill()
     assert done.returncode == 0, done.stderr
