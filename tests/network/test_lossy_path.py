@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from random import randbytes
 from unittest.mock import patch
@@ -14,7 +15,9 @@ from bench.network.lab import Lab
 from bench.reach.members import all_answer, found_realm, open_members
 from bench.sides.node import dial, realm_of
 from dep2p import Node, Notification, Request
+from dep2p.errors import PeerNotFoundError
 from dep2p.host.connections import lossy_paths
+from dep2p.types import PeerId
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("network-lab"), pytest.mark.timeout(300)]
 
@@ -73,7 +76,10 @@ async def serve(node: Node) -> None:
 
 
 async def ask(node: Node, address: str) -> None:
-    peer = await dial(node, address)
+    peer: PeerId | None = None
+    while peer is None:
+        with suppress(PeerNotFoundError):  # a few lost segments in a row outlast the time of a handshake
+            peer = await dial(node, address)
     least = {"mux_datagrams_copied": 20, "lossy_path_moved": 2, "lossy_path_moved_back": 2}
     while any(node.host.counters().get(name, 0) < count for name, count in least.items()):
         bodies = [randbytes(900) for _ in range(8)]
