@@ -26,6 +26,11 @@ class NetworkOptions(Struct, frozen=True, kw_only=True):
     port_mapping: Literal["auto", "off"]
     lossy_paths: Literal["auto", "off"]
 
+    def __post_init__(self) -> None:
+        for name, value in (("port_mapping", self.port_mapping), ("lossy_paths", self.lossy_paths)):
+            if value not in ("auto", "off"):
+                raise ValueError(f'{name} is {value!r}: it must be "auto" or "off"')
+
 
 def libp2p_host(
     identity: Identity, limits: Limits, data_dir: Path | None, network: NetworkOptions
