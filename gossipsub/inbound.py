@@ -123,9 +123,9 @@ class Inbound:
         return out.take() if out.effects or out.grafts or out.prunes else []
 
     def would_validate_all(self, peer: PeerId, messages: tuple[RpcMessage, ...]) -> bool:
-        """Whether each message of a whole batch is new, and lacks only the shell's verdict to be delivered.
+        """Whether each message of a whole batch or series is new, and lacks only the shell's verdict to be delivered.
 
-        The messages have one author, topic and signature, and the codec has checked their sizes.
+        The messages have one author and topic, each is signed, and the codec has checked their sizes.
         """
         core, first = self._core, messages[0]
         state, topic = self._peers.get(peer), core.topics.get(first.topic)
@@ -135,11 +135,13 @@ class Inbound:
             return False
         if self._is_own(first) or self._violation(first) is not None:
             return False
-        ids = [message.id for message in messages]
+        ids = {message.id for message in messages}
+        if len(ids) < len(messages):
+            return False
         return self._seen.keys().isdisjoint(ids) and core.validating.by_id.keys().isdisjoint(ids)
 
     def accept_all(self, peer: PeerId, rpc: Rpc, now: float) -> list[Effect]:
-        """Do `_accept` for a batch that has just passed `would_validate_all`. The caller delivers the messages."""
+        """Do `_accept` for messages that have just passed `would_validate_all`. The caller delivers them."""
         core, out, messages = self._core, self._out, rpc.messages
         state, topic = self._peers[peer], core.topics[messages[0].topic]
         ids = [message.id for message in messages]

@@ -120,7 +120,7 @@ class Publisher:
     def publish_at_once(self, name: str, data: bytes, now: float) -> PublishAccepted | None:
         """Do the usual `publish`, whose only effect is a message for its peers: the caller sends and traces it.
 
-        Returns None, with nothing done, in any other case. For networks whose ids come from seqnos.
+        Returns None, with nothing sent, in any other case. Raises :class:`MessageTooLargeError`.
         """
         core = self._core
         topic = core.topics.get(name)
@@ -133,8 +133,10 @@ class Publisher:
         targets = self._targets(topic, now)
         if not targets:
             return None
-        self._rate.take()
         message = self._compose(name, data, self.seqnos.next())
+        if message.id in core.seen.times:
+            return None
+        self._rate.take()
         core.seen.add(message.id, now)
         core.mcache.put_own(message)
         core.count("published")

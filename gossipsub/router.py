@@ -163,6 +163,11 @@ class Router:
         """
         return self._inbound.accept_all(peer, rpc, now)
 
+    @property
+    def traces_rpcs(self) -> bool:
+        """Whether each RPC makes an event."""
+        return self._core.traces_rpcs
+
     def has_seen_all(self, messages: tuple[RpcMessage, ...]) -> bool:
         """Whether each message is a duplicate."""
         seen = self._core.seen.times

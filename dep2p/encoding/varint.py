@@ -34,6 +34,11 @@ def find_varint(
 
     Raises :class:`ProtocolError` for one of more than ``bytes_max`` bytes or 64 bits.
     """
+    if end - position > 1 and bytes_max > 1:  # most have one or two bytes
+        if (low := data[position]) < 0x80:
+            return low, position + 1
+        if (high := data[position + 1]) < 0x80:
+            return low & 0x7F | high << 7, position + 2
     value = shift = 0
     for index in range(position, min(end, position + bytes_max)):
         byte = data[index]

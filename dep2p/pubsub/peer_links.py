@@ -2,7 +2,7 @@
 
 import itertools
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -16,7 +16,7 @@ from dep2p.gossipsub.rpc import Rpc
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
-from dep2p.pubsub.peer_link import INBOUND_PER_PEER_MAX, QUICK_END_S, InboundStream, Neighbour, ReceiveRpc
+from dep2p.pubsub.peer_link import INBOUND_PER_PEER_MAX, QUICK_END_S, InboundStream, Neighbour, ReceiveRpc, ReceiveSeries
 from dep2p.pubsub.peers import Neighbours
 from dep2p.pubsub.send_queue import PeerQueue
 from dep2p.pubsub.wire_formats import Wire, count_refusal
@@ -53,6 +53,8 @@ class LinksOwner(Protocol):
     def receive(self, peer: PeerId, payload: bytes, *, is_old: bool) -> int:
         """One RPC; ``is_old``: on a stream that another one has replaced. Returns its cost, see `Rpc.work`."""
         ...
+
+    def receive_series(self, peer: PeerId, payloads: deque[bytes], work_max: int, *, is_old: bool) -> int: ...
 
     def received_all(self) -> None: ...
 
@@ -104,6 +106,7 @@ class PubSubLinks:
         self._items_written = 0
         self._paced = 0
         self.receive: ReceiveRpc = owner.receive
+        self.receive_series: ReceiveSeries = owner.receive_series
         self.received_all: Callable[[], None] = owner.received_all
         self.malformed: Callable[[PeerId, str], None] = owner.malformed
 
@@ -161,7 +164,7 @@ class PubSubLinks:
         for inbound in list(known.inbound):
             if inbound.stream.connection.id == connection.id:
                 if connection.is_closed:
-                    inbound.reset()
+                    inbound.lost()
                 else:
                     inbound.refuse()
         if known.old_stream is not None and known.old_stream.connection.id == connection.id:

@@ -140,7 +140,7 @@ class Publishing:
         return result
 
     def publish_at_once(self, topic: str, body: bytes, origin: object | None) -> PublishResult | None:
-        """Do the usual `publish` in a realm, which waits for nothing. Returns None, with nothing done, for others."""
+        """Do the usual `publish`, which waits for nothing. Returns None, with nothing done, for others."""
         if self._links.pressed and not self._fits_all(len(body)):
             return None
         now = trio.current_time()

@@ -1,17 +1,22 @@
 """RPCs on their way from a neighbour's stream to the router.
 
-A whole batch that passes every check takes one pass. Any other batch becomes single messages, so the rules for
-refusals, forged copies and validators are in one place (docs/decisions/0094-whole-batches.md).
+A whole batch of a realm that passes every check takes one pass, and so does a series of RPCs on libp2p's wire. Any
+other goes on as single messages, so the rules for refusals, forged copies and validators are in one place
+(docs/decisions/0094-whole-batches.md).
 """
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import accumulate, islice
 from typing import Final, Protocol
 
 import trio
 from msgspec import structs
 
+from dep2p.concurrency.two_cores import all_pass
 from dep2p.errors import ProtocolError
-from dep2p.gossipsub.codecs.realm import RealmCodec
 from dep2p.gossipsub.codecs.realm_batch import BATCH_START
 from dep2p.gossipsub.effects import Effect
 from dep2p.gossipsub.params import GossipParams
@@ -29,6 +34,9 @@ are validated, and a node that reads them late gets more copies: with the real c
 twice as many."""
 _PUBLIC_MESSAGE_WORK: Final = 6
 _SIGNATURE_WORK: Final = 32
+_SERIES_MESSAGE_WORK: Final = 22
+"""The cost of a message of a series, with its signature."""
+_SERIES_BYTES_MAX: Final = 262_144
 _HASHED_BYTES_PER_WORK: Final = 4_096
 _MALFORMED_WORK: Final = 256
 _BUSY_MAX_S: Final = 1.5
@@ -68,6 +76,7 @@ class RpcReceiver:
         self._counters = links.counters
         self._decode = links.wire.codec.decode
         self._batch_codec = links.wire.batch_codec
+        self._series_codec = links.wire.series_codec
         self._message_work = _PUBLIC_MESSAGE_WORK if owner.realm_id is None else _MEMBER_MESSAGE_WORK
         self._busy_since_s = self._busy_until_s = float("-inf")
 
@@ -100,7 +109,7 @@ class RpcReceiver:
                 self._counters["messages_dropped_by_peer"] += queue.count_dropped(rpc.iwant)
         if batch_codec is not None and not self._router.has_seen_all(rpc.messages):
             work += _SIGNATURE_WORK + len(payload) // _HASHED_BYTES_PER_WORK
-            if self._accept_whole(batch_codec, peer, rpc, len(payload), now):
+            if self._accept_whole(batch_codec.is_authentic_batch, peer, rpc, len(payload), now):
                 self._counters["batches_taken_whole"] += 1
                 return work
             self._counters["batches_separated"] += 1
@@ -118,14 +127,49 @@ class RpcReceiver:
             self._owner.perform(effects, now)
         return work
 
-    def _accept_whole(self, codec: RealmCodec, peer: PeerId, rpc: Rpc, size_bytes: int, now: float) -> bool:
-        """Check, forward and deliver a batch. Returns False, with nothing done, unless each message passes."""
+    def receive_series(self, peer: PeerId, payloads: deque[bytes], work_max: int, is_old: bool) -> int:
+        """Take the first RPCs out of ``payloads``: at least one, and about as many as ``work_max`` pays for.
+
+        Returns their cost. A trace of RPCs shows them as they came, so they go singly then.
+        """
+        codec, links = self._series_codec, self._links
+        if codec is None or self._router.traces_rpcs:
+            return self.receive(peer, payloads.popleft(), is_old)
+        ends = list(accumulate(map(len, islice(payloads, work_max // _SERIES_MESSAGE_WORK))))
+        messages = codec.decode_series(islice(payloads, bisect_right(ends, _SERIES_BYTES_MAX)))
+        work = 0
+        if len(messages) > 1:
+            rpc, now = Rpc(messages), trio.current_time()
+            size_bytes = ends[len(messages) - 1]
+            queue = links.queue_of(peer)
+            if queue is not None and queue.has_messages:
+                self._spare(queue, rpc)
+            if self._router.has_seen_all(messages):
+                _discard(payloads, len(messages))
+                self._owner.perform(self._router.receive(peer, rpc, now), now)
+                return rpc.work(self._message_work)
+            work = _SERIES_MESSAGE_WORK * len(messages) + size_bytes // _HASHED_BYTES_PER_WORK
+            if self._accept_whole(partial(all_pass, codec.series_check(messages[0])), peer, rpc, size_bytes, now):
+                _discard(payloads, len(messages))
+                self._counters["series_taken_whole"] += 1
+                return work
+            self._counters["series_separated"] += 1
+        for _ in range(max(1, len(messages))):
+            work += self.receive(peer, payloads.popleft(), is_old)
+            if links.is_held or not payloads:
+                break
+        return work
+
+    def _accept_whole(
+        self, is_authentic: Callable[[Sequence[RpcMessage]], bool], peer: PeerId, rpc: Rpc, size_bytes: int, now: float
+    ) -> bool:
+        """Check, forward and deliver messages. Returns False, with nothing done, unless each of them passes."""
         messages, owner = rpc.messages, self._owner
         if not (
             self._router.would_validate_all(peer, messages)
             and owner.has_ample_room(messages[0].topic, len(messages), size_bytes)
             and self._validation.may_pass(messages[0])
-            and codec.is_authentic_batch(messages)
+            and is_authentic(messages)
         ):
             return False
         bodies = [each.data for each in messages] if self._access is None else self._access.admitted_bodies(messages)
@@ -140,3 +184,8 @@ class RpcReceiver:
         """Drop messages for a peer that sends or announces them itself: most copies of a burst end here."""
         if spared := queue.discard([*[message.id for message in rpc.messages], *rpc.idontwant]):
             self._counters["copies_spared"] += spared
+
+
+def _discard(payloads: deque[bytes], count: int) -> None:
+    for _ in range(min(count, len(payloads))):  # a stream that has ended meanwhile has none left
+        payloads.popleft()

@@ -3,7 +3,7 @@
 import itertools
 import logging
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
@@ -409,7 +409,7 @@ class PubSub:
         if self._access is not None:
             body = self._access.outgoing(topic, body)
         publishing = self._publishing
-        if self._access is not None and headers is None and on_no_peers in ("error", "queue", "ok"):
+        if type(body) is bytes and headers is None and on_no_peers in ("error", "queue", "ok"):
             if (result := publishing.publish_at_once(topic, body, origin)) is not None:
                 if publishing.bytes_to_yield > 0:
                     await checkpoint_if_cancelled()
@@ -483,6 +483,10 @@ class PubSub:
         Returns its cost; see `Rpc.work`.
         """
         return self._receiver.receive(peer, payload, is_old)
+
+    def receive_series(self, peer: PeerId, payloads: deque[bytes], work_max: int, *, is_old: bool) -> int:
+        """See :meth:`RpcReceiver.receive_series`. Called by the links."""
+        return self._receiver.receive_series(peer, payloads, work_max, is_old)
 
     def malformed(self, peer: PeerId, detail: str) -> None:
         """Act on bytes that are no RPC. Called by the links."""
@@ -665,7 +669,7 @@ class PubSub:
         return state is not None and all(one.has_ample_room(items, size_bytes) for one in state.subscriptions)
 
     def deliver_all(self, messages: Sequence[RouterMessage], bodies: list[bytes], peer: PeerId, now: float) -> None:
-        """Deliver a whole batch, whose opened payloads are ``bodies``. Called by the receiver."""
+        """Deliver a whole batch or series, whose opened payloads are ``bodies``. Called by the receiver."""
         self._trace.delivered_all(messages, peer, now)
         first = messages[0]
         state = self._topics[first.topic]
@@ -675,9 +679,14 @@ class PubSub:
             return
         state.activity.note_all(messages, peer)
         topic, sender, at_s = first.topic, _author_id(first.author), now + self._wall_offset_s
+        seqnos = (
+            [int.from_bytes(message.seqno) for message in messages]
+            if first.batch is None
+            else itertools.count(int.from_bytes(first.seqno))
+        )
         made = [
             TopicMessage(topic, body, sender, seqno, message.id, peer, NO_HEADERS, at_s)
-            for seqno, message, body in zip(itertools.count(int.from_bytes(first.seqno)), messages, bodies)
+            for seqno, message, body in zip(seqnos, messages, bodies, strict=False)
         ]
         self.counters_by_name["messages_delivered"] += len(made)
         for subscription in state.subscriptions:

@@ -88,6 +88,8 @@ class Wire(Protocol):
     """Whether every node of this wire names all its topics on each stream that it opens."""
     batch_codec: RealmCodec | None
     """The codec again, where the wire has whole batches."""
+    series_codec: Libp2pCodec | None
+    """The codec again, where each message has a signature of its own, and a burst is a series of RPCs."""
     idontwant_ids_max: int
     """Ids of one IDONTWANT."""
 
@@ -175,6 +177,7 @@ class RealmWire:
         )
         self.codec: Codec = codec
         self.batch_codec: RealmCodec | None = codec
+        self.series_codec: Libp2pCodec | None = None
         self.compose_with_headers: ComposeWithHeaders | None = codec.compose_with_headers
         self.check_now: Check = codec.check_mac
         self.check_signature: Check = codec.check_signature
@@ -285,10 +288,12 @@ class PublicWire:
         self.idontwant_ids_max: int = IDS_PER_RPC
         self.pace: Pace | None = options.pace
         self.has_signatures: bool = options.policy is SigningPolicy.STRICT_SIGN
-        self.codec: Codec = Libp2pCodec(
+        codec = self._codec = Libp2pCodec(
             peer_id_bytes(identity.peer_id), identity.sign, options.id_function(), params, policy=options.policy
         )
-        self.check_signature: Check = self.codec.authenticate
+        self.codec: Codec = codec
+        self.series_codec: Libp2pCodec | None = codec if self.has_signatures else None
+        self.check_signature: Check = codec.authenticate
         self.compose_with_headers: ComposeWithHeaders | None = None
         self._payload_bytes_max = min(params.rpc_bytes_max, LIBP2P_RPC_BYTES_MAX)
 
@@ -296,11 +301,7 @@ class PublicWire:
         return encode_length_prefixed(payload)
 
     def framing(self, protocol: str) -> FrameMessages:
-        return self._frame_singly
-
-    def _frame_singly(self, messages: Sequence[RpcMessage]) -> list[bytes]:
-        encode = self.codec.encode
-        return [encode_length_prefixed(payload) for message in messages for payload in encode(Rpc((message,)))]
+        return self._codec.frame_messages
 
     def decoder(self) -> RpcDecoder:
         return _Delimited(self._payload_bytes_max)

@@ -5,11 +5,12 @@ order; a message that came otherwise is written anew before it is judged, as go 
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final
 
-from dep2p.encoding.protobuf import ProtoReader, encode_field
+from dep2p.encoding.protobuf import LENGTH, ProtoReader, encode_field
 from dep2p.encoding.varint import encode_varint
 from dep2p.errors import MessageTooLargeError, ProtocolError
 from dep2p.gossipsub import reasons
@@ -25,6 +26,7 @@ LIBP2P_RPC_BYTES_MAX: Final = 1_048_576
 """A whole RPC, as go-libp2p-pubsub counts what it reads; a larger one ends the stream there."""
 SIGN_PREFIX: Final = b"libp2p-pubsub:"
 
+_RPC_MESSAGE: Final = 2
 _FROM: Final = 1
 _DATA: Final = 2
 _SEQNO: Final = 3
@@ -40,6 +42,8 @@ _USUAL_TAIL: Final = re.compile(rb"(?s)\x1a\x08(.{8})\x22([\x01-\x7f])(.{1,127}?
 """The bytes around the data of nearly every RPC: one message of an Ed25519 author, in the shortest encoding. js adds
 the key."""
 _USUAL_FIELD_BYTES_MAX: Final = 64
+_HEADS_MAX: Final = 256
+"""Encodings of sizes and topics that are remembered: a burst repeats the same few."""
 
 Sign = Callable[[bytes], bytes]
 
@@ -56,6 +60,7 @@ class Libp2pCodec:
         "_author_field",
         "_ids",
         "_key",
+        "_key_field",
         "_keys",
         "_limits",
         "_message_bytes_max",
@@ -82,6 +87,7 @@ class Libp2pCodec:
         self._ids = ids
         self._policy = policy
         self._key = key
+        self._key_field = encode_field(_KEY, key) if key else b""
         self._keys = AuthorKeys()
         self._limits = limits or DecodeLimits(topic_bytes_max=params.topic_bytes_max)
         caps = self._limits.author_bytes_max, self._limits.key_bytes_max, self._limits.signature_bytes_max
@@ -101,24 +107,18 @@ class Libp2pCodec:
             self._check_size(len(data), len(wire))
             message_id = self._ids(b"", b"", topic, data, b"")
             return RpcMessage(message_id, b"", b"", topic, data, wire=wire, signed_end=len(wire))
-        signed = b"".join(
-            (
-                self._author_field,
-                encode_field(_DATA, data),
-                encode_field(_SEQNO, seqno),
-                encode_field(_TOPIC, topic.encode("utf-8")),
-            )
-        )
-        self._check_size(len(data), len(signed) + _SIGNATURE_FIELD_BYTES + (len(self._key) + 4 if self._key else 0))
+        data_head, seqno_head = _field_head(_DATA, len(data)), _field_head(_SEQNO, len(seqno))
+        signed = b"".join((self._author_field, data_head, data, seqno_head, seqno, _topic_field(topic)))
+        self._check_size(len(data), len(signed) + _SIGNATURE_FIELD_BYTES + len(self._key_field))
         signature = self._sign(SIGN_PREFIX + signed)
-        wire = signed + encode_field(_SIGNATURE, signature) + (encode_field(_KEY, self._key) if self._key else b"")
+        wire = b"".join((signed, _field_head(_SIGNATURE, len(signature)), signature, self._key_field))
         message_id = self._ids(self._author, seqno, topic, data, self._key)
         return RpcMessage(
             message_id, self._author, seqno, topic, data, signature, self._key, b"", b"", wire, 0, len(signed)
         )
 
     def _check_size(self, data_bytes: int, message_bytes: int) -> None:
-        rpc_bytes = 1 + len(encode_varint(message_bytes)) + message_bytes
+        rpc_bytes = len(_field_head(_RPC_MESSAGE, message_bytes)) + message_bytes
         most = self._split.rpc_bytes_max
         if rpc_bytes > most:
             raise MessageTooLargeError(
@@ -135,11 +135,25 @@ class Libp2pCodec:
             return None
         return reasons.INVALID_SIGNATURE
 
+    def series_check(self, first: RpcMessage) -> Callable[[RpcMessage], bool]:
+        """Return the check of the signatures of a `decode_series` that begins so. It is safe in any thread."""
+        verify = self._keys.verifier(first.author, first.key)
+        if verify is None:
+            return lambda _message: False
+        return lambda message: verify(SIGN_PREFIX + message.wire[: message.signed_end], message.signature)
+
     # Encoding --------------------------------------------------------------------------------------------------------
 
     def encode(self, rpc: Rpc) -> list[bytes]:
         """Payloads without their length in front (see `delimit`), none above the parameters' sizes."""
         return [_encode_one(part) for part in split_rpc(rpc, self._split)]
+
+    def frame_messages(self, messages: Iterable[RpcMessage]) -> list[bytes]:
+        """Return an RPC for each message, behind its length, as pieces to be joined."""
+        pieces: list[bytes] = []
+        for message in messages:
+            pieces += (_frame_head(len(message.wire)), message.wire)
+        return pieces
 
     # Decoding --------------------------------------------------------------------------------------------------------
 
@@ -180,6 +194,23 @@ class Libp2pCodec:
             tuple(control.prune),
             tuple(control.idontwant),
         )
+
+    def decode_series(self, payloads: Iterable[bytes]) -> tuple[RpcMessage, ...]:
+        """Decode the first payloads, as long as each is one signed message of the same author and topic.
+
+        Never raises: the series ends in front of a faulty payload, and `decode` says what is wrong with it.
+        """
+        series: list[RpcMessage] = []
+        first: RpcMessage | None = None
+        for message in map(self._usual_message, payloads) if self._takes_usual else ():
+            if message is None:
+                break
+            if first is None:
+                first = message
+            elif message.author != first.author or message.topic != first.topic or message.key != first.key:
+                break
+            series.append(message)
+        return tuple(series)
 
     def _usual_message(self, payload: bytes) -> RpcMessage | None:
         """Read an RPC of the usual form in under half the time. Returns None for any other, and for a faulty one."""
@@ -257,6 +288,23 @@ class Libp2pCodec:
         return RpcMessage(message_id, author, seqno, topic, data, signature, key, b"", b"", wire, 0, signed_bytes)
 
 
+@lru_cache(maxsize=_HEADS_MAX)
+def _field_head(number: int, size_bytes: int) -> bytes:
+    return bytes((number << 3 | LENGTH,)) + encode_varint(size_bytes)
+
+
+@lru_cache(maxsize=_HEADS_MAX)
+def _frame_head(message_bytes: int) -> bytes:
+    head = _field_head(_RPC_MESSAGE, message_bytes)
+    return encode_varint(len(head) + message_bytes) + head
+
+
+@lru_cache(maxsize=_HEADS_MAX)
+def _topic_field(topic: str) -> bytes:
+    return encode_field(_TOPIC, topic.encode("utf-8"))
+
+
+@lru_cache(maxsize=_HEADS_MAX)
 def _short_varint(encoded: bytes) -> int:
     """Return the value of a varint of up to three bytes."""
     bits = int.from_bytes(encoded, "little")

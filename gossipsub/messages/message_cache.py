@@ -90,14 +90,19 @@ class MessageCache:
         self.put(message)
 
     def put_all(self, messages: Sequence[RpcMessage]) -> None:
-        """Do `put` for the messages of a whole batch."""
+        """Do `put` for the messages of a whole batch or series: they have one topic, no headers, and differing ids."""
         batch, entries = messages[0].batch, self._entries
-        if batch is None or not entries.keys().isdisjoint(batch.ids):
+        ids = [message.id for message in messages] if batch is None else batch.ids
+        if not entries.keys().isdisjoint(ids):
             for message in messages:
                 self.put(message)
             return
-        self.payload_bytes += sum(map(len, self._fold(batch, messages).data))
-        self._windows[0].setdefault(messages[0].topic, deque()).extend(batch.ids)
+        if batch is None:
+            entries.update(zip(ids, messages, strict=True))
+            self.payload_bytes += sum([len(message.data) for message in messages])
+        else:
+            self.payload_bytes += sum(map(len, self._fold(batch, messages).data))
+        self._windows[0].setdefault(messages[0].topic, deque()).extend(ids)
         while len(entries) > self._items_max or self.payload_bytes > self._bytes_max:
             self._evict_oldest()
 

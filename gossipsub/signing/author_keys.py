@@ -20,24 +20,24 @@ class AuthorKeys:
 
     def verify(self, author: bytes, key: bytes, signed: bytes, signature: bytes) -> bool:
         """Whether the author (multihash bytes) made the signature. ``key``: its protobuf public key, or empty."""
+        verify = self.verifier(author, key)
+        return verify is not None and verify(signed, signature)
+
+    def verifier(self, author: bytes, key: bytes) -> Verify | None:
+        """Return the check of the author's signatures; None when its key is missing, another's, or unknown."""
         if key:
             # The author must be the hash of that key, or any node could sign for any other.
             if author != key_identity(key) and author != b"\x12\x20" + hashlib.sha256(key).digest():
-                return False
+                return None
         elif len(author) > 2 and author[0] == 0 and author[1] == len(author) - 2:
             key = author[2:]
         else:
-            return False
-        verify = self._known.get(key)
-        if verify is None:
-            if key in self._known:
-                return False
+            return None
+        if key not in self._known:
             if len(self._known) >= _CACHED_MAX:
                 self._known.clear()
-            verify = self._known[key] = load_key(key)
-            if verify is None:
-                return False
-        return verify(signed, signature)
+            self._known[key] = load_key(key)
+        return self._known[key]
 
 
 def key_identity(key: bytes) -> bytes | None:

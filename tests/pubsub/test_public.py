@@ -199,6 +199,7 @@ async def test_a_peer_that_has_dropped_messages_of_a_burst_gets_them_again(autoj
             return receive(peer, rpc, now)
 
         router.receive = drop_some
+        topic_b.add_validator(lambda _message: True)  # so that each message takes that way
         async with topic_b.subscribe() as messages:
             for number in range(200):
                 assert not (await topic_a.publish(b"%d" % number)).dropped
