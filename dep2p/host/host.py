@@ -16,6 +16,7 @@ import trio
 from libp2p.crypto.ed25519 import create_new_key_pair
 
 from dep2p._version import __version__
+from dep2p.concurrency.deadline_heap import DueTimes
 from dep2p.errors import ListenError, PeerNotFoundError, StreamClosedError
 from dep2p.host.addresses import Address, parse_address
 from dep2p.host.connection_interest import ConnectionInterest
@@ -134,6 +135,7 @@ class LibP2PHost:
             identity.peer_id, limits.peers_known_max, self._counters, path=options.peerstore_path
         )
         upgrader = new_upgrader(self._key_pair, limits, self._counters)
+        self._ping_timers = DueTimes()
         self._swarm = Swarm(
             identity.peer_id,
             upgrader,
@@ -141,6 +143,7 @@ class LibP2PHost:
             self._counters,
             is_pinned=self._peer_store.is_pinned,
             check_port=partial(check_port, self._peer_store.addrs),
+            timers=self._ping_timers,
         )
         self._loopback = LoopbackConnection(identity.peer_id, self._swarm.handlers, limits, self._counters)
         self._advertise = [_advertised(text) for text in options.advertise]
@@ -248,6 +251,7 @@ class LibP2PHost:
         self._swarm.subscribe(self._observations.on_event)
         self._swarm.subscribe(self._reconnector.on_event)
         nursery.start_soon(self._supervisor.run, "loopback", self._loopback.run)
+        nursery.start_soon(self._supervisor.run, "pings", self._ping_timers.run)
         for text in listen:
             await self._transports.listen(listenable(text))
         self._start_reachability(nursery)

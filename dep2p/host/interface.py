@@ -7,6 +7,7 @@ from typing import Final, Literal, Protocol
 import trio
 from msgspec import Struct
 
+from dep2p.concurrency.deadline_heap import DueTimes
 from dep2p.host.resources.ledger import ConnectionResources
 from dep2p.host.resources.turns import Turns
 from dep2p.limits import Limits
@@ -431,6 +432,11 @@ class MuxedConnection(Connection, Protocol):
     @property
     def turns(self) -> Turns:
         """The queue in which unproven peers take turns."""
+        ...
+
+    @property
+    def timers(self) -> DueTimes | None:
+        """The timer that the connections of the host share; None when it runs none."""
         ...
 
     def count(self, name: str) -> None:

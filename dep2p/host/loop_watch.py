@@ -1,6 +1,7 @@
 """Notices when the event loop is blocked: one step of one task, or many, that hold up all others."""
 
 import logging
+import time
 from collections import deque
 
 import trio
@@ -11,6 +12,11 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 
 BEAT_S = 0.1
 """Between two looks at the clock: a task that sleeps for so long wakes up later when the loop is blocked."""
+IDLE_BEAT_S = 0.5
+"""The same while the node is idle, when ten looks a second would be most of its work. It may miss a shorter block."""
+_IDLE_SHARE = 0.05
+"""The share of a core below which the node is idle."""
+_IDLE_AFTER_S = 3.0
 BLOCKED_S = 0.1
 """Delay from which on the loop counts as blocked: a person notices it, and a request's p99 shall stay below."""
 LOGGED_S = 0.5
@@ -59,8 +65,14 @@ class LoopWatch:
 
     async def run(self) -> None:
         """Measure until cancelled."""
+        now_s = busy_s = trio.current_time()
+        cpu_s = time.thread_time()
         while True:
-            due_s = trio.current_time() + BEAT_S
+            began_s, cpu_before_s = now_s, cpu_s
+            # Whole beats of the clock: the pings wake the process at the same moments.
+            due_s = now_s + BEAT_S if now_s - busy_s < _IDLE_AFTER_S else (now_s // IDLE_BEAT_S + 1) * IDLE_BEAT_S
             await trio.sleep_until(due_s)
-            now_s = trio.current_time()
+            now_s, cpu_s = trio.current_time(), time.thread_time()
+            if now_s - due_s >= BLOCKED_S or cpu_s - cpu_before_s > _IDLE_SHARE * max(BEAT_S, now_s - began_s):
+                busy_s = now_s
             self.note(now_s, max(0.0, now_s - due_s))

@@ -16,7 +16,14 @@ from dep2p.gossipsub.rpc import Rpc
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
-from dep2p.pubsub.peer_link import INBOUND_PER_PEER_MAX, QUICK_END_S, InboundStream, Neighbour, ReceiveRpc, ReceiveSeries
+from dep2p.pubsub.peer_link import (
+    INBOUND_PER_PEER_MAX,
+    QUICK_END_S,
+    InboundStream,
+    Neighbour,
+    ReceiveRpc,
+    ReceiveSeries,
+)
 from dep2p.pubsub.peers import Neighbours
 from dep2p.pubsub.send_queue import PeerQueue
 from dep2p.pubsub.wire_formats import Wire, count_refusal

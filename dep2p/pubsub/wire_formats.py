@@ -16,7 +16,7 @@ from dep2p.gossipsub.gossip.idontwant import IDS_PER_RPC
 from dep2p.gossipsub.messages.message_id import MessageIdFn, MessageIds
 from dep2p.gossipsub.options import SubscriptionFilter
 from dep2p.gossipsub.params import GossipParams
-from dep2p.gossipsub.rpc import Rpc, RpcMessage
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.scoring.params import ScoreParams
 from dep2p.gossipsub.scoring.peer_gater import GaterParams
 from dep2p.gossipsub.signing.policy import ComposeWithHeaders, SigningPolicy

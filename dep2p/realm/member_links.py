@@ -39,6 +39,8 @@ TURN_PAUSES: Final = 3.0
 """Pause after a part of a message, in times of what the part took."""
 TURN_PAUSE_MAX_S: Final = 1.0
 """A part that took a second did so because the machine had no time for this process."""
+_TURN_PAUSE_MIN_S: Final = 0.002
+"""Shorter pauses add up: waking an idle node for one costs more than the message did."""
 _REOPEN: Final = Backoff(first_s=1.0, max_s=30.0)
 
 _logger = logging.getLogger("dep2p.realm")
@@ -88,6 +90,8 @@ class MemberLinks:
         self._kept: dict[int, trio.Event] = {}
         self._one_ended = trio.Event()
         self._turns = trio.Lock()
+        self._paid_at_s = 0.0
+        """The end of the pause that the parts so far have earned."""
 
     def __len__(self) -> int:
         return len(self._links)
@@ -275,7 +279,11 @@ class MemberLinks:
                 parts = parts or in_turns(decode_members(frame))
                 replies += self._owner.link_message(number, parts[at], has_more=at + 1 < len(parts))
                 at += 1
-                await trio.sleep(min(TURN_PAUSE_MAX_S, TURN_PAUSES * (trio.current_time() - started)))
+                now = trio.current_time()
+                owed_s = max(0.0, self._paid_at_s - started) + min(TURN_PAUSE_MAX_S, TURN_PAUSES * (now - started))
+                self._paid_at_s = now + owed_s
+                if owed_s >= _TURN_PAUSE_MIN_S:
+                    await trio.sleep(owed_s)
         return replies
 
     def _on_error(self, connection: Connection, frame: Frame) -> None:

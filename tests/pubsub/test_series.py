@@ -63,9 +63,7 @@ async def test_apps_see_a_series_as_they_see_single_messages(autojump_clock: Clo
 
 
 @pytest.mark.parametrize("forged_at", [0, 1, 19])
-async def test_a_forgery_in_a_series_costs_no_other_message(
-    autojump_clock: Clock, forged_at: int
-) -> None:
+async def test_a_forgery_in_a_series_costs_no_other_message(autojump_clock: Clock, forged_at: int) -> None:
     async with public_pair() as (a, b):
         _, topic = await meshed(a, b)
         before, after = range(forged_at), range(forged_at + 1, 20)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import trio
 from msgspec import Struct
 
+from dep2p.concurrency.deadline_heap import DueTimes
 from dep2p.errors import ProtocolError, ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.connections.circuit_limit import CircuitMeter
 from dep2p.host.connections.protocol_gates import ProtocolGates
@@ -52,7 +53,7 @@ class ConnectionContext(Struct, frozen=True, kw_only=True):
     reason.
     ``watch``: probes a connection whose muxer does not do so itself, and ends it when the peer is silent.
     ``check_port``: ends a stalled one whose peer is gone. ``ledger``: accounts for the memory that they hold.
-    ``turns``: the order in which unproven peers do work.
+    ``turns``: the order in which unproven peers do work. ``timers``: the one task that sends the pings of all.
     """
 
     limits: Limits
@@ -64,6 +65,7 @@ class ConnectionContext(Struct, frozen=True, kw_only=True):
     check_port: Callable[["PeerConnection", float], Awaitable[None]] | None
     ledger: Ledger
     turns: Turns
+    timers: DueTimes | None
 
 
 class PeerConnection:
@@ -89,6 +91,7 @@ class PeerConnection:
         self._context = context
         self._ledger = context.ledger
         self.turns: Turns = context.turns
+        self.timers: DueTimes | None = context.timers
         self.resources: ConnectionResources = context.ledger.open_connection(
             upgraded.peer, remote_addr, is_inbound=direction == "inbound", end=self.evict, now_s=self.opened_at_s
         )

@@ -99,7 +99,7 @@ class LossyPaths:
         meters: dict[int, LossMeter] = {}
         async with trio.open_nursery() as nursery:
             while True:
-                await trio.sleep(CHECK_S)
+                await trio.sleep_until((trio.current_time() // CHECK_S + 1) * CHECK_S)  # when the pings wake the node
                 watched = [each for each in self._host.connections(None) if self._is_watched(each)]
                 meters = {each.id: meters.get(each.id) or LossMeter() for each in watched}
                 for connection in watched:

@@ -11,6 +11,7 @@ import trio
 from libp2p.io.abc import ReadWriteCloser
 from libp2p.io.exceptions import IOException
 
+from dep2p.concurrency.deadline_heap import DueTimes
 from dep2p.errors import ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.connections import liveness
 from dep2p.host.connections.circuit_limit import meter_of
@@ -58,6 +59,7 @@ class Swarm:
         *,
         is_pinned: Callable[[PeerId], bool],
         check_port: Callable[[PeerConnection, float], Awaitable[None]] | None = None,
+        timers: DueTimes | None = None,
     ) -> None:
         self.own_peer = own_peer
         self.upgrader = upgrader
@@ -77,6 +79,7 @@ class Swarm:
             check_port=check_port,
             ledger=self.ledger,
             turns=Turns(UNPROVEN_WEIGHT_MAX),
+            timers=timers,
         )
         self.nursery: trio.Nursery | None = None
         self._connections: dict[PeerId, list[PeerConnection]] = {}

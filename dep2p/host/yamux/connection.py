@@ -26,6 +26,7 @@ from libp2p.stream_muxer.exceptions import (
 )
 from multiaddr import Multiaddr
 
+from dep2p.concurrency.deadline_heap import DueTimes
 from dep2p.errors import ProtocolError, StreamClosedError
 from dep2p.host.interface import LIVENESS_LOST
 from dep2p.host.noise.codec import PLAINTEXT_BYTES_MAX, OnPlaintext
@@ -34,6 +35,7 @@ from dep2p.host.resources.ledger import ConnectionResources
 from dep2p.host.resources.turns import EARLY_WEIGHT_MAX, Turns
 from dep2p.host.scopes import shielded
 from dep2p.host.yamux.frames import GoAway
+from dep2p.host.yamux.pings import Pings, Progress
 from dep2p.host.yamux.session import ACCEPT_BACKLOG_MAX, YamuxCore
 from dep2p.host.yamux.stream_state import StreamState
 from dep2p.limits import Limits
@@ -65,12 +67,6 @@ _SHORT_SEND_BYTES = 4 * PLAINTEXT_BYTES_MAX
 """Bytes of one send to a far or unproven peer: those that the socket does not take wait in front of all streams."""
 FAR_RTT_S = 0.02
 """The round trip from which a peer counts as far: its packets cost more time than their encryption."""
-_RTTS_KEPT = 3
-"""Probes of which the shortest counts as the round trip. An older one, of a shorter path, would keep windows small."""
-PING_SLOTS = 15
-"""Moments of an interval at which the pings of all connections leave: waking the process costs more than a ping."""
-_LIVENESS_LOOKS = 4
-"""Looks at what moves, in the time for the answer to a ping."""
 LINGER_S = 60.0
 """Seconds that a stream closed here is kept for a peer that does not end its side; then it is reset. They begin anew
 while `LEFT_BYTES_MIN` of ours go, or are taken."""
@@ -195,8 +191,8 @@ class YamuxConnection(IMuxedConn):
         self._openers = trio.lowlevel.ParkingLot()
         self._flushed: trio.Event | None = None
         self._read_ended = trio.Event()
-        self._pinged = 0
-        self._ponged = trio.Event()
+        self._pings = Pings(self, limits.liveness_interval_s, limits.liveness_timeout_s)
+        self._timers: DueTimes | None = None
 
     def __repr__(self) -> str:
         state = f"closed: {self.close_reason}" if self._core.error is not None else f"{self.stream_count} streams"
@@ -205,8 +201,12 @@ class YamuxConnection(IMuxedConn):
     def _make_stream(self, core: "YamuxCore[YamuxStream]", stream_id: int) -> "YamuxStream":
         return YamuxStream(self, core, stream_id)
 
-    def bind(self, resources: ConnectionResources, turns: Turns) -> None:
-        """Account for the connection in ``resources``, and take turns with other unproven peers; before `start`."""
+    def bind(self, resources: ConnectionResources, turns: Turns, timers: DueTimes | None = None) -> None:
+        """Account for the connection in ``resources``, and take turns with other unproven peers; before `start`.
+
+        ``timers``: the host's, which runs. Without it the connection runs a timer of its own for its pings.
+        """
+        self._timers = timers
         self._core.resources = resources
         self._turns = turns
 
@@ -276,7 +276,11 @@ class YamuxConnection(IMuxedConn):
             async with trio.open_nursery() as nursery:
                 self._scope = nursery.cancel_scope
                 nursery.start_soon(self._run, self._write_all, "sending")
-                nursery.start_soon(self._run, self._watch, "watching")
+                if self._timers is None:
+                    self._timers = DueTimes()
+                    nursery.start_soon(self._timers.run)
+                self._pings.on_deadline(trio.current_time())
+                self._timers.schedule(self._pings)
                 await self._run(self._read_all, "receiving")
                 nursery.cancel_scope.cancel()
         finally:
@@ -378,48 +382,17 @@ class YamuxConnection(IMuxedConn):
     def _fill_short(self, out: memoryview) -> int:
         return self._core.send_queue.fill(out[:_SHORT_SEND_BYTES])
 
-    async def _watch(self) -> None:
-        """Ping the peer; end the connection when neither a pong nor anything else comes in time."""
-        interval_s = self._limits.liveness_interval_s
-        core = self._core
-        rtts_s: list[float] = []
-        while interval_s > 0:
-            self._ponged = trio.Event()
-            self._pinged = self._pinged + 1 & 0xFFFFFFFF
-            sent_s = trio.current_time()
-            ahead_bytes = self._pipe.offered_bytes
-            core.ping(self._pinged)
-            await self._wait_ponged(ahead_bytes)
-            if not self._ponged.is_set():
-                self.fail(LIVENESS_LOST)
-                return
-            now = trio.current_time()
-            self.rtt_s = now - sent_s
-            rtts_s = [*rtts_s, self.rtt_s][-_RTTS_KEPT:]
-            self.rtt_s_min = min(rtts_s)
-            self._pipe.is_far = self.rtt_s_min >= FAR_RTT_S
-            self._end_leftovers(now)
-            due_s = sent_s + interval_s
-            await trio.sleep_until(max(now, due_s - due_s % (interval_s / PING_SLOTS)))
+    # Calls of the pings
 
-    async def _wait_ponged(self, ahead_bytes: int) -> None:
-        """Wait for the answer to a ping that ``ahead_bytes`` of this connection go ahead of.
+    def progress(self) -> Progress:
+        return Progress(self._core.bytes_in, self._pipe.offered_bytes, self._pipe.arrived_bytes())
 
-        Until they have arrived, the peer cannot have answered: on a slow way up that may take minutes.
-        """
-        timeout_s = self._limits.liveness_timeout_s
-        core, pipe = self._core, self._pipe
-        end_s = trio.current_time() + timeout_s
-        came, arrived, was_behind = core.bytes_in, pipe.arrived_bytes(), False
-        while not self._ponged.is_set() and trio.current_time() < end_s:
-            with trio.move_on_at(min(end_s, trio.current_time() + timeout_s / _LIVENESS_LOOKS)):
-                await self._ponged.wait()
-                return
-            now_arrived = pipe.arrived_bytes()
-            is_behind = now_arrived <= ahead_bytes
-            if core.bytes_in != came or (now_arrived != arrived and (is_behind or was_behind)):
-                end_s = trio.current_time() + timeout_s
-            came, arrived, was_behind = core.bytes_in, now_arrived, is_behind
+    def send_ping(self, value: int, now: float) -> None:
+        self._core.ping(value)
+        self._end_leftovers(now)
+
+    def on_silence(self) -> None:
+        self.fail(LIVENESS_LOST)
 
     def _end_leftovers(self, now: float) -> None:
         if self._core.peer_said_goodbye and not self._core.streams:
@@ -441,10 +414,21 @@ class YamuxConnection(IMuxedConn):
             self.fail(str(error))
         return True
 
+    def _send_ping_at_once(self) -> bool:
+        """Send a member's ping or pong from this step: waking the writer costs as much as all else of a ping."""
+        is_allowed = self._core.resources.is_proven and self._pipe.can_send_now
+        frame = self._core.send_queue.take_ping() if is_allowed else None
+        try:
+            return frame is not None and self._pipe.send_now(frame)
+        except ProtocolError as error:
+            self.fail(str(error))
+            return True
+
     # Calls of the session
 
     def on_output(self) -> None:
-        self._writer.unpark_all()
+        if not (self._core.send_queue.control_bytes and self._send_ping_at_once()):
+            self._writer.unpark_all()
 
     def on_inbound_stream(self) -> None:
         self._acceptors.unpark_all()
@@ -453,8 +437,11 @@ class YamuxConnection(IMuxedConn):
         self._openers.unpark_all()
 
     def on_pong(self, value: int) -> None:
-        if value == self._pinged:
-            self._ponged.set()
+        rtt_s = self._pings.on_pong(value, trio.current_time())
+        if rtt_s is not None and self._timers is not None:
+            self.rtt_s, self.rtt_s_min = rtt_s, self._pings.rtt_s_min
+            self._pipe.is_far = self.rtt_s_min >= FAR_RTT_S
+            self._timers.schedule(self._pings)
 
     def on_go_away(self, code: int) -> None:
         self._openers.unpark_all()
@@ -507,6 +494,7 @@ class YamuxConnection(IMuxedConn):
             return
         reason = "closed on this side" if self._is_closing else reason
         self.close_reason = reason
+        self._pings.stop()
         self._core.fail(reason)
         self._left = memoryview(b"")
         self._pipe.abort()

@@ -39,7 +39,7 @@ class YamuxMuxer:
 
     def bind(self, connection: MuxedConnection) -> None:
         self._connection = connection
-        self._yamux.bind(connection.resources, connection.turns)
+        self._yamux.bind(connection.resources, connection.turns, connection.timers)
 
     async def run(self, connection: MuxedConnection, nursery: trio.Nursery) -> str:
         nursery.start_soon(self._yamux.start)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from dep2p.host.yamux.frames import DATA, FIN, HEADER, HEADER_BYTES, VERSION, WINDOW_UPDATE, encode_header
+from dep2p.host.yamux.frames import DATA, FIN, HEADER, HEADER_BYTES, PING, VERSION, WINDOW_UPDATE, encode_header
 from dep2p.host.yamux.stream_state import StreamState
 
 CONTROL_BYTES_MAX = 262_144
@@ -61,6 +61,16 @@ class YamuxSendQueue:
         if was_silent:
             self._on_output()
         return True
+
+    def take_ping(self) -> bytes | None:
+        """Return a ping or pong that is the only control frame; the caller sends it."""
+        if len(self._control) != HEADER_BYTES or self._control[1] != PING:
+            return None
+        frame = bytes(self._control)
+        self._control.clear()
+        self.frames_out += 1
+        self.bytes_out += HEADER_BYTES
+        return frame
 
     def frame_now(self, stream: StreamState, data: bytes | bytearray) -> bytes | None:
         """Return the frame of a write that skips the queue, behind the waiting control frames; the caller sends them.

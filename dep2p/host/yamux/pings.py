@@ -1,0 +1,121 @@
+"""The pings of one yamux connection. They have no task of their own: all connections of a host share one timer."""
+
+from typing import Final, Protocol
+
+from msgspec import Struct
+
+PING_SLOTS: Final = 15
+"""Moments of an interval at which the pings of all connections leave: waking the process costs more than a ping."""
+_RTTS_KEPT: Final = 3
+"""Probes of which the shortest counts as the round trip. An older one, of a shorter path, would keep windows small."""
+_LOOKS: Final = 4
+"""Looks at what moves, in the time for the answer to a ping."""
+
+
+class Progress(Struct, frozen=True, gc=False):
+    """Bytes that a connection has moved so far."""
+
+    received_bytes: int
+    offered_bytes: int
+    """Bytes that this side has handed to the transport."""
+    arrived_bytes: int
+    """Those of them that the peer's system has acknowledged."""
+
+
+class Pinged(Protocol):
+    """The connection."""
+
+    def progress(self) -> Progress: ...
+
+    def send_ping(self, value: int, now: float) -> None: ...
+
+    def on_silence(self) -> None:
+        """End the connection: neither a pong nor anything else has come in time."""
+        ...
+
+
+class Pings:
+    """Pings the peer, and measures the round trip. See :class:`dep2p.concurrency.deadline_heap.Due`.
+
+    The peer cannot answer until the bytes ahead of a ping have arrived. On a slow way up that may take minutes, so the
+    time for the answer begins anew while they move, or while anything comes.
+    """
+
+    __slots__ = (
+        "_ahead_bytes",
+        "_connection",
+        "_due_s",
+        "_end_s",
+        "_interval_s",
+        "_last",
+        "_rtts_s",
+        "_sent_s",
+        "_timeout_s",
+        "_value",
+        "_was_behind",
+        "armed_at",
+    )
+
+    def __init__(self, connection: Pinged, interval_s: float, timeout_s: float) -> None:
+        """``interval_s``: 0 for no pings."""
+        self.armed_at: float = float("inf")
+        self._connection: Pinged | None = connection if interval_s > 0 else None
+        self._interval_s = interval_s
+        self._timeout_s = timeout_s
+        self._due_s = self._sent_s = self._end_s = 0.0
+        self._value = self._ahead_bytes = 0
+        self._was_behind = False
+        self._last: Progress | None = None
+        """The progress at the last look; None while no ping waits for its answer."""
+        self._rtts_s: tuple[float, ...] = ()
+
+    @property
+    def rtt_s_min(self) -> float:
+        """The shortest of the last round trips; 0.0 before the first."""
+        return min(self._rtts_s, default=0.0)
+
+    def stop(self) -> None:
+        """End the pings. The timer may keep this object for a while, but not the connection."""
+        self._connection = None
+
+    def next_deadline(self) -> float | None:
+        """Return the time of the next ping, or of the next look at one that waits."""
+        return None if self._connection is None else self._due_s
+
+    def on_deadline(self, now: float) -> None:
+        """Send a ping, or look at the one that waits."""
+        connection, last = self._connection, self._last
+        if connection is None:
+            return
+        progress = self._last = connection.progress()
+        if last is None:
+            self._value = self._value + 1 & 0xFFFFFFFF
+            self._sent_s, self._end_s = now, now + self._timeout_s
+            self._ahead_bytes, self._was_behind = progress.offered_bytes, False
+        else:
+            is_behind = progress.arrived_bytes <= self._ahead_bytes
+            has_moved = progress.arrived_bytes != last.arrived_bytes and (is_behind or self._was_behind)
+            if has_moved or progress.received_bytes != last.received_bytes:
+                self._end_s = now + self._timeout_s
+            self._was_behind = is_behind
+        if now >= self._end_s:
+            self.stop()
+            connection.on_silence()
+            return
+        look_s = now + self._timeout_s / _LOOKS
+        in_slot_s = self._slot_before(look_s)
+        self._due_s = min(self._end_s, in_slot_s if in_slot_s > (now + look_s) / 2 else look_s)
+        if last is None:
+            connection.send_ping(self._value, now)
+
+    def on_pong(self, value: int, now: float) -> float | None:
+        """Take an answer. Returns the round trip in seconds; None for the answer to no ping that waits."""
+        if self._last is None or value != self._value:
+            return None
+        self._last = None
+        self._rtts_s = (*self._rtts_s, now - self._sent_s)[-_RTTS_KEPT:]
+        self._due_s = max(now, self._slot_before(self._sent_s + self._interval_s))
+        return self._rtts_s[-1]
+
+    def _slot_before(self, at_s: float) -> float:
+        return at_s - at_s % (self._interval_s / PING_SLOTS)
