@@ -12,6 +12,7 @@ from msgspec import Struct
 from dep2p.concurrency.wait_queue import WaitQueue
 from dep2p.errors import ErrorCode, HandlerError, StreamClosedError
 from dep2p.messaging.trace_events import TracedCall, trace_request
+from dep2p.messaging.worker_pool import never_waits
 from dep2p.protocols.fairness.shares import MemberShares
 from dep2p.protocols.messaging.admission import HandlerQueue
 from dep2p.protocols.messaging.incoming import Notification, Request
@@ -52,6 +53,7 @@ class RequestEntry(Struct, frozen=True, eq=False):
     name: str
     fn: RequestHandler
     queue: "HandlerQueue[RequestWork]"
+    never_waits: bool = False
 
 
 class AnsweringLink(Protocol):
@@ -217,7 +219,7 @@ class Registry:
     ) -> Callable[[], None]:
         """Register a handler; return a function that removes it. Raises ``ValueError``."""
         _check(name, fn, concurrency, rate_per_s)
-        entry = RequestEntry(name, fn, HandlerQueue(concurrency, waiting_max))
+        entry = RequestEntry(name, fn, HandlerQueue(concurrency, waiting_max), never_waits(fn))
         remove = _add(self.requests, entry)
         self.request_policies[name] = RequestPolicy(rate_per_s)
 

@@ -147,10 +147,17 @@ class InboundLink(Link):
 
     def _begin(self, job: Job) -> None:
         self.counters["requests_received"] += 1
-        work = self._works[job] = RequestWork(self, self._registry.requests[job.name], job)
+        entry = self._registry.requests.get(job.name)
+        if entry is None or self.error is not None:  # the handler of an earlier request of this read has done it
+            self._refuse(job, Refusal(ErrorCode.NO_HANDLER, f"no handler for requests {job.name[:200]!r}"))
+            return
+        work = self._works[job] = RequestWork(self, entry, job)
+        is_full = self.out.is_full
+        if entry.never_waits and not is_full and self._workers.run_at_once(work):
+            return  # it has needed no place, and its answer has found room
         if job.deadline < self._timer.at:
             self._timer.schedule(job.deadline)
-        if self.out.is_full:
+        if is_full:
             self._hold(work)
         else:
             self._offer(work)
@@ -164,11 +171,14 @@ class InboundLink(Link):
                 del self._works[work.job]
                 self._load.refused("waiting_requests")
                 text = "too many requests of this peer wait for this handler: send more when some are answered"
-                frame = self.responder.refuse(work.job, Refusal(ErrorCode.OVERLOADED, text))
-                if frame is not None:
-                    self.out.put((frame,), len(frame))
+                self._refuse(work.job, Refusal(ErrorCode.OVERLOADED, text))
             case "wait":
                 pass
+
+    def _refuse(self, job: Job, refusal: Refusal) -> None:
+        frame = self.responder.refuse(job, refusal)
+        if frame is not None:
+            self.out.put((frame,), len(frame))
 
     def start_work(self, work: RequestWork) -> bool:
         """See `AnsweringLink`."""

@@ -287,6 +287,7 @@ class Messaging:
         ``waiting_max`` more of each peer wait, in turns; further ones get OVERLOADED. ``rate_per_s``: requests of one
         peer per second, 0 for no limit; those over it get RATE_LIMITED. The handler is cancelled when the caller gave
         up, its deadline passed or its link ended. Raises ``ValueError`` when the name is taken or a value is wrong.
+        A handler without an ``await`` may run in the task that reads the request, which is faster.
 
         ``service``: offer it to all members; other handlers of this node that say the same share the requests.
         """

@@ -1,7 +1,14 @@
-"""Tasks that run request handlers one after the other: waking an idle one costs a fraction of spawning another."""
+"""Tasks that run request handlers one after the other: waking an idle one costs a fraction of spawning another.
+
+A handler without an ``await`` needs no task at all: docs/decisions/0104-handlers-that-never-wait.md.
+"""
 
 import contextvars
+import dis
+import functools
+import inspect
 import logging
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import trio
@@ -10,6 +17,24 @@ from outcome import Value
 logger: logging.Logger = logging.getLogger("dep2p.io")
 
 _IDLE_MAX: Final = 128
+_AT_ONCE_SHARE: Final = 0.8
+_AT_ONCE_AHEAD_S: Final = 0.001
+"""Works without a task hold up the reader of a connection. They get that share of the time, and may be so far ahead."""
+
+
+def never_waits(handler: Callable[..., object]) -> bool:
+    """Whether ``handler`` is an ``async def`` without ``await``, ``async with`` and ``async for``.
+
+    >>> async def echo(request): return request.body
+    >>> async def late(request): await trio.sleep(1)
+    >>> never_waits(echo), never_waits(late), never_waits(lambda request: late(request))
+    (True, False, False)
+    """
+    while type(handler) is functools.partial or inspect.ismethod(handler):
+        handler = handler.__func__ if inspect.ismethod(handler) else handler.func
+    if not inspect.isfunction(handler) or not handler.__code__.co_flags & inspect.CO_COROUTINE:
+        return False
+    return all(instruction.opname not in ("YIELD_VALUE", "SEND") for instruction in dis.get_instructions(handler))
 
 
 class Work(Protocol):
@@ -32,12 +57,34 @@ class Workers:
         self._idle: list[trio.lowlevel.Task] = []
         self._nursery: trio.Nursery | None = None
         self._context = contextvars.Context()
+        self._time: Callable[[], float] = trio.current_time
+        self._paid_at_s = 0.0
+        """The time from which on the works without a task have had no more than their share."""
         self.spawned: int = 0
 
     def serve_in(self, nursery: trio.Nursery) -> None:
         """Set the nursery of the worker tasks."""
         self._nursery = nursery
         self._context = contextvars.copy_context()
+        self._time = trio.lowlevel.current_clock().current_time
+
+    def run_at_once(self, work: Work) -> bool:
+        """Run a work that cannot wait in this very step, with a fresh copy of the context.
+
+        Returns False, with nothing done, when such works have had their time.
+        """
+        began_s, paid_at_s = self._time(), self._paid_at_s
+        if paid_at_s - began_s > _AT_ONCE_AHEAD_S or self._nursery is None:
+            return False
+        running = work.run()
+        try:
+            self._context.copy().run(running.send, None)
+        except StopIteration:
+            owed_s = (self._time() - began_s) / _AT_ONCE_SHARE
+            self._paid_at_s = (paid_at_s if paid_at_s > began_s else began_s) + owed_s
+            return True
+        running.close()
+        raise RuntimeError("a work that must not wait has waited")
 
     def start(self, work: Work) -> None:
         """Run ``work`` in a task of its own for that time, with a fresh copy of the context."""
