@@ -3,6 +3,7 @@
 The rules: https://github.com/multiformats/multistream-select. A message is a varint length, the text and a line feed.
 """
 
+import sys
 from collections.abc import Awaitable, Callable, Container
 from typing import Protocol
 
@@ -131,7 +132,7 @@ async def respond(
                 await before_refusal(name)
             if name in served:
                 stream.write_nowait(owed + encode_message(name), urgent=True)
-                return name
+                return sys.intern(name)  # each stream keeps it
             stream.write_nowait(owed + _NOT_AVAILABLE, urgent=True)
             owed = b""
         raise ProtocolError(f"more than {PROPOSALS_MAX} protocol proposals on one stream")

@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from dep2p.concurrency.contained import run_contained
+from dep2p.concurrency.latch import Latch
 from dep2p.concurrency.wait_queue import Sleeper
 from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError
 from dep2p.host.interface import ByteStream
@@ -90,7 +91,7 @@ class InboundLink(Link):
         self._stalled_writes = (0, 0)
         self._nursery = nursery
         self._links = links
-        self.finished: trio.Event = trio.Event()
+        self.finished: Latch = Latch()
         """Set when the link is over and its notifies are handled."""
         self.notifies_handled: trio.Event | None = None
         """Set when the task of the notify handlers has ended; None until a notify starts it."""
@@ -371,7 +372,7 @@ class InboundLink(Link):
         """Keep the order when the peer has moved to this connection: notifies may still come over its last one."""
         earlier = takewhile(lambda each: each is not self, self._links)
         for link in [each for each in earlier if each.peer == self.peer and each.connection is not self.connection]:
-            while not link.finished.is_set():
+            while not link.finished.is_set:
                 began_s, was_busy = trio.current_time(), link.notifies_pending
                 with trio.move_on_after(_EARLIER_SILENT_S):
                     await link.finished.wait()

@@ -23,6 +23,8 @@ _SERIES_MIN: Final = 8
 _SERIES_TURN_UNITS: Final = 352
 """The longest turn of such a stream: 64 signatures, some 5 ms."""
 _LAST_WORK_MAX: Final = UNITS_ALONE * _WORK_PER_UNIT
+_NO_RPCS: Final[deque[bytes]] = deque(maxlen=0)
+"""In place of an empty backlog, which takes 760 bytes."""
 QUICK_END_S: Final = 5.0
 """Seconds. An outbound stream that ends sooner is opened again after a growing pause."""
 QUICK_PAUSE_S: Final = 0.2
@@ -71,6 +73,43 @@ class Neighbour:
         if not self.quick_ends:
             return 0.0
         return float(min(QUICK_PAUSE_S * 2.0 ** min(self.quick_ends, 16), QUICK_PAUSE_MAX_S))
+
+
+class OutboundReader:
+    """Reads our own stream, on which only a last word can come. Its end is the stream's end."""
+
+    __slots__ = ("_counters", "_decoder", "_known", "_stream", "_wire")
+
+    def __init__(self, known: Neighbour, stream: ByteStream, wire: Wire, counters: Counter[str]) -> None:
+        self._known = known
+        self._stream = stream
+        self._wire = wire
+        self._counters = counters
+        self._decoder: RpcDecoder | None = None
+
+    def start(self) -> None:
+        """Begin to receive."""
+        self._stream.set_receiver(self._on_data, self._on_end)
+
+    def _on_data(self, data: bytes | memoryview) -> None:
+        decoder = self._decoder = self._decoder or self._wire.decoder()
+        if decoder.error is not None:
+            return
+        payloads = decoder.feed(data)
+        if decoder.refusal is not None:
+            count_refusal(self._counters, decoder.refusal)
+            self._stream.reset()
+        elif payloads or decoder.error is not None:
+            self._counters["streams_reset_unexpected_data"] += 1
+            self._stream.reset()
+
+    def _on_end(self, error: BaseException | None) -> None:
+        known, stream = self._known, self._stream
+        # libp2p's nodes close the half that they do not use: there only an error is the end.
+        if error is not None or self._wire.half_close_ends:
+            stream.reset()
+        if known.stream is stream and known.opening is not None and stream.is_write_closed:
+            known.opening.cancel()
 
 
 class ReceiveRpc(Protocol):
@@ -147,7 +186,7 @@ class InboundStream:
         self.stream: ByteStream = stream
         self.peer: PeerId = stream.connection.peer
         self._decoder: RpcDecoder = owner.wire.decoder()
-        self._backlog: deque[bytes] = deque()
+        self._backlog: deque[bytes] = _NO_RPCS
         self._is_paused = False
         self._is_over = False
         self._is_in_line = False
@@ -173,6 +212,8 @@ class InboundStream:
         if not owner.neighbours.is_admitted(self.stream.connection):
             self.refuse()
             return
+        if self._backlog is _NO_RPCS:
+            self._backlog = deque()
         self._backlog.extend(self._decoder.feed(data))
         self.process()
 
@@ -247,7 +288,7 @@ class InboundStream:
                 self._is_paused = True
                 self.stream.pause_receiving()
             return
-        decoder = self._decoder
+        self._backlog, decoder = _NO_RPCS, self._decoder
         if decoder.error is not None:
             owner.malformed(peer, str(decoder.error))
             self.reset()

@@ -21,12 +21,13 @@ from dep2p.pubsub.peer_link import (
     QUICK_END_S,
     InboundStream,
     Neighbour,
+    OutboundReader,
     ReceiveRpc,
     ReceiveSeries,
 )
 from dep2p.pubsub.peers import Neighbours
 from dep2p.pubsub.send_queue import PeerQueue
-from dep2p.pubsub.wire_formats import Wire, count_refusal
+from dep2p.pubsub.wire_formats import Wire
 from dep2p.types import PeerId, peer_id_bytes
 
 logger: logging.Logger = logging.getLogger("dep2p.io")
@@ -231,7 +232,7 @@ class PubSubLinks:
                 is_known_to_router = True
                 known.stream = stream
                 self.counters["streams_opened"] += 1
-                self._watch_words(known, stream)
+                OutboundReader(known, stream, self.wire, self.counters).start()
                 self._owner.handle(self._peer_up(stream, self.wire.protocols[stream.protocol]))
                 self._owner.handle(StreamUp(peer, stream.protocol))
                 self._review_pace(known)
@@ -302,30 +303,6 @@ class PubSubLinks:
         parts = connection.remote_addr.split("/")
         ips = (parts[2],) if len(parts) > 2 and parts[1] in ("ip4", "ip6") else ()
         return PeerUp(connection.peer, peer_id_bytes(connection.peer), version, connection.direction == "outbound", ips)
-
-    def _watch_words(self, known: Neighbour, stream: ByteStream) -> None:
-        """Read our stream, on which only a last word can come; its end is the stream's end."""
-        decoder = self.wire.decoder()
-
-        def on_data(data: bytes | memoryview) -> None:
-            if decoder.error is not None:
-                return
-            payloads = decoder.feed(data)
-            if decoder.refusal is not None:
-                count_refusal(self.counters, decoder.refusal)
-                stream.reset()
-            elif payloads or decoder.error is not None:
-                self.counters["streams_reset_unexpected_data"] += 1
-                stream.reset()
-
-        def on_end(error: BaseException | None) -> None:
-            # libp2p's nodes close the half that they do not use: there only an error is the end.
-            if error is not None or self.wire.half_close_ends:
-                stream.reset()
-            if known.stream is stream and known.opening is not None and stream.is_write_closed:
-                known.opening.cancel()
-
-        stream.set_receiver(on_data, on_end)
 
     # Their streams
 

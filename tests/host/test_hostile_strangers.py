@@ -227,10 +227,11 @@ async def test_streams_that_never_send_are_not_a_task_each(two_hosts: Any, event
         await stranger.ping(host.peer_id)
         await trio.testing.wait_all_tasks_blocked(0.05)
         before = trio.lowlevel.current_statistics().tasks_living
+        accepting = 1  # the task that waits for a place
         held = [await connection._muxer.open() for _ in range(20)]
         await eventually(lambda: trio.lowlevel.current_statistics().tasks_living >= before + NEGOTIATING_UNPROVEN_MAX)
         await trio.testing.wait_all_tasks_blocked(0.05)
-        assert trio.lowlevel.current_statistics().tasks_living <= before + NEGOTIATING_UNPROVEN_MAX
+        assert trio.lowlevel.current_statistics().tasks_living <= before + NEGOTIATING_UNPROVEN_MAX + accepting
         assert await stranger.ping(host.peer_id, timeout_s=10) > 0  # its own turn comes when those before it gave up
         assert len(held) == 20
 

@@ -9,6 +9,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.concurrency.deadline_heap import DueTimes
+from dep2p.concurrency.latch import Latch
 from dep2p.errors import ProtocolError, ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.connections.circuit_limit import CircuitMeter
 from dep2p.host.connections.protocol_gates import ProtocolGates
@@ -100,7 +101,7 @@ class PeerConnection:
         self._closed = False
         self._measured_rtt_s: float | None = None
         self._negotiating = 0
-        self._negotiated = trio.Event()
+        self._negotiated = Latch()
         self._muxer.bind(self)
 
     def __repr__(self) -> str:
@@ -268,8 +269,7 @@ class PeerConnection:
 
     def _give_negotiation_place(self) -> None:
         self._negotiating -= 1
-        self._negotiated.set()
-        self._negotiated = trio.Event()
+        self._negotiated.wake()
 
     async def _serve(self, stream: NamedStream) -> None:
         timeout_s = self._limits.stream_open_timeout_s

@@ -27,6 +27,7 @@ from libp2p.stream_muxer.exceptions import (
 from multiaddr import Multiaddr
 
 from dep2p.concurrency.deadline_heap import DueTimes
+from dep2p.concurrency.latch import Latch
 from dep2p.errors import ProtocolError, StreamClosedError
 from dep2p.host.interface import LIVENESS_LOST
 from dep2p.host.noise.codec import PLAINTEXT_BYTES_MAX, OnPlaintext
@@ -67,6 +68,7 @@ _SHORT_SEND_BYTES = 4 * PLAINTEXT_BYTES_MAX
 """Bytes of one send to a far or unproven peer: those that the socket does not take wait in front of all streams."""
 FAR_RTT_S = 0.02
 """The round trip from which a peer counts as far: its packets cost more time than their encryption."""
+_NO_BYTES = memoryview(b"")
 LINGER_S = 60.0
 """Seconds that a stream closed here is kept for a peer that does not end its side; then it is reset. They begin anew
 while `LEFT_BYTES_MIN` of ours go, or are taken."""
@@ -162,6 +164,8 @@ class YamuxConnection(IMuxedConn):
         self.secured_conn = conn
         self.peer_id = peer_id
         self.on_close = on_close
+        self.on_acceptable: Callable[[], None] | None = None
+        """Called when `is_acceptable` may have become True."""
         self.close_reason: str = ""
         self.negotiated_muxer_protocol: str | None = None  # py-libp2p's swarm looks for these two
         self.negotiated_security_protocol: str | None = None
@@ -178,7 +182,7 @@ class YamuxConnection(IMuxedConn):
             streams_max=limits.streams_per_connection_max,
         )
         self._turns = Turns()
-        self._left = memoryview(b"")  # decrypted, and not taken yet
+        self._left = _NO_BYTES  # decrypted, and not taken yet
         self._held_bytes = 0  # reserved for what is incomplete or not taken
         self._weight = 1  # of the reader's next step, while the peer is unproven
         self._worked = 0  # the weight of all its steps
@@ -190,7 +194,7 @@ class YamuxConnection(IMuxedConn):
         self._acceptors = trio.lowlevel.ParkingLot()
         self._openers = trio.lowlevel.ParkingLot()
         self._flushed: trio.Event | None = None
-        self._read_ended = trio.Event()
+        self._read_ended = Latch()
         self._pings = Pings(self, limits.liveness_interval_s, limits.liveness_timeout_s)
         self._timers: DueTimes | None = None
 
@@ -234,6 +238,11 @@ class YamuxConnection(IMuxedConn):
     @property
     def is_closed(self) -> bool:
         return self.event_closed.is_set()
+
+    @property
+    def is_acceptable(self) -> bool:
+        """Whether `accept_stream` has something to say: a stream that the peer has opened, or the end."""
+        return self._core.has_backlog or self._core.error is not None
 
     @property
     def stream_count(self) -> int:
@@ -311,7 +320,7 @@ class YamuxConnection(IMuxedConn):
                         await trio.lowlevel.checkpoint()
                     else:
                         await turn()
-                    left, self._left = self._left, memoryview(b"")
+                    left, self._left = self._left, _NO_BYTES
                     take(left)
                 elif core.resources.is_proven:
                     if not await receive(take):
@@ -432,6 +441,8 @@ class YamuxConnection(IMuxedConn):
 
     def on_inbound_stream(self) -> None:
         self._acceptors.unpark_all()
+        if self.on_acceptable is not None:
+            self.on_acceptable()
 
     def on_acknowledged(self) -> None:
         self._openers.unpark_all()
@@ -496,10 +507,11 @@ class YamuxConnection(IMuxedConn):
         self.close_reason = reason
         self._pings.stop()
         self._core.fail(reason)
-        self._left = memoryview(b"")
+        self._left = _NO_BYTES
         self._pipe.abort()
-        for lot in (self._writer, self._acceptors, self._openers):
-            lot.unpark_all()
+        self._writer.unpark_all()
+        self._openers.unpark_all()
+        self.on_inbound_stream()
         if self._flushed is not None:
             self._flushed.set()
         if self._scope is not None:

@@ -18,6 +18,8 @@ class YamuxMuxer:
     def __init__(self, yamux: YamuxConnection) -> None:
         self._yamux = yamux
         self._connection: MuxedConnection | None = None
+        self._nursery: trio.Nursery | None = None
+        self._is_accepting = False
 
     @property
     def rtt_s(self) -> float | None:
@@ -42,17 +44,33 @@ class YamuxMuxer:
         self._yamux.bind(connection.resources, connection.turns, connection.timers)
 
     async def run(self, connection: MuxedConnection, nursery: trio.Nursery) -> str:
-        nursery.start_soon(self._yamux.start)
+        self._nursery = nursery
+        self._yamux.on_acceptable = self._begin_accepting
         try:
-            while True:
-                await connection.negotiation_place()
-                if not self._yamux.is_proven:
-                    await connection.turns.next(STREAM_WEIGHT, is_early=self._yamux.is_early)
-                connection.serve(YamuxByteStream(await self._yamux.accept_stream(), connection))
-        except MuxedConnUnavailable:
-            connection.end(self._yamux.close_reason)  # before the socket's own, slower end
-        await self._yamux.event_closed.wait()
+            await self._yamux.start()
+            await self._yamux.event_closed.wait()
+        finally:
+            self._nursery = self._yamux.on_acceptable = None
         return self._yamux.close_reason
+
+    def _begin_accepting(self) -> None:
+        """Start a task for the streams that wait: one that always waits would take 3 KB of each connection."""
+        if not self._is_accepting and self._nursery is not None and self._connection is not None:
+            self._is_accepting = True
+            self._nursery.start_soon(self._accept_all, self._connection)
+
+    async def _accept_all(self, connection: MuxedConnection) -> None:
+        yamux = self._yamux
+        try:
+            while yamux.is_acceptable:
+                await connection.negotiation_place()
+                connection.serve(YamuxByteStream(await yamux.accept_stream(), connection))
+                if not yamux.is_proven:
+                    await connection.turns.next(STREAM_WEIGHT, is_early=yamux.is_early)
+        except MuxedConnUnavailable:
+            connection.end(yamux.close_reason)  # before the socket's own, slower end
+        else:
+            self._is_accepting = False
 
     async def open(self) -> YamuxByteStream:
         connection = self._connection

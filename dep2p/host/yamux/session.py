@@ -196,6 +196,11 @@ class YamuxCore(Generic[S]):
         self.send_control(WINDOW_UPDATE, SYN, stream_id, 0)
         return stream
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether inbound streams wait for `accept_stream`."""
+        return bool(self._backlog)
+
     def accept_stream(self) -> S | None:
         """Return the oldest inbound stream that was not accepted yet, which this acknowledges to the peer."""
         while self._backlog:
