@@ -301,3 +301,15 @@ def test_the_short_way_reads_the_usual_rpc_and_each_damage_of_it_as_the_long_way
 def test_the_usual_rpc_keeps_to_the_limits(options: dict[str, object]) -> None:
     (payload,) = codec().encode(Rpc((codec().compose("topic", bytes(1_024), SEQNO),)))
     assert decoded(codec("go", SigningPolicy.STRICT_SIGN, **options), payload) == "refused"
+
+
+@given(st.lists(st.sampled_from([0, 1, 20, 127, 128, 16_300, 16_384, 70_000]), min_size=1, max_size=5), st.booleans())
+def test_a_series_has_the_bytes_and_the_messages_of_single_rpcs(sizes: list[int], has_key: bool) -> None:
+    ours = codec(key=AUTHOR[2:] if has_key else b"")
+    messages = [ours.compose("t", bytes(size), number.to_bytes(8)) for number, size in enumerate(sizes)]
+    payloads = [ours.encode(Rpc((message,)))[0] for message in messages]
+    assert b"".join(ours.frame_messages(messages)) == b"".join(map(encode_length_prefixed, payloads))
+    series = ours.decode_series([*payloads, b"\xff", *payloads])
+    assert len(series) == [*sizes, 0].index(0)  # an empty body is not of the usual form
+    assert list(map(astuple, series)) == [astuple(ours.decode(each).messages[0]) for each in payloads[: len(series)]]
+    assert all(ours.series_check(messages[0])(message) for message in series)

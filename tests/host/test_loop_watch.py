@@ -2,13 +2,15 @@
 
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 import trio.lowlevel
+import trio.testing
 
 from dep2p.host.counters import Counters
-from dep2p.host.loop_watch import BLOCKED_S, LOGGED_S, WINDOW_S, LoopWatch
+from dep2p.host.loop_watch import BEAT_S, BLOCKED_S, IDLE_BEAT_S, LOGGED_S, WINDOW_S, LoopWatch
 
 
 def test_the_longest_delay_of_the_last_minute_is_reported() -> None:
@@ -36,6 +38,32 @@ def test_a_blocked_loop_is_counted_each_time_and_logged_once_a_minute(caplog: py
     assert counters["loop_blocked_ms"] == 100 * 600
     assert [record.levelname for record in caplog.records] == ["WARNING"] * 2
     assert "blocked for 500 ms" in caplog.text
+
+
+@pytest.mark.parametrize("stir", ["block", "work"])
+async def test_an_idle_node_looks_seldom_until_something_stirs(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, stir: str
+) -> None:
+    thread_time, watch = Mock(return_value=0.0), LoopWatch(Counters())
+    monkeypatch.setattr("dep2p.host.loop_watch.time", Mock(thread_time=thread_time))
+    monkeypatch.setattr(watch, "note", note := Mock())
+
+    async def looks_in(seconds: float) -> int:
+        note.reset_mock()
+        await trio.sleep(seconds)
+        return note.call_count
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch.run)
+        await trio.sleep(10.05)
+        assert await looks_in(10) == 10 / IDLE_BEAT_S
+        if stir == "block":
+            autojump_clock.jump(1.0)
+        else:
+            thread_time.return_value = 0.2
+        await trio.sleep(IDLE_BEAT_S)
+        assert await looks_in(2) == pytest.approx(2 / BEAT_S, abs=1)
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.real

@@ -21,6 +21,7 @@ from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream, Connection, Direction
 from dep2p.protocols.addresses.dialable import dial_target
 from dep2p.protocols.timing.packet_loss import LossMeter
+from dep2p.token_bucket import TokenBucket
 from dep2p.types import PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
@@ -39,6 +40,9 @@ _EXCHANGE_S: Final = 10.0
 _TARGETS_MAX: Final = 2
 _PUNCHES: Final = 3
 """Datagrams that open this node's router for the dial; each may be lost."""
+ASKS_BURST: Final = 8
+_ASKS_PER_S: Final = 1 / 60
+"""Messages that one connection gets answers to. An honest member sends two in `AGAIN_S`."""
 
 
 class MeasuredConnection(Protocol):
@@ -91,6 +95,8 @@ class LossyPaths:
         self._counters = counters
         self._moving: set[int] = set()
         """Ids of the TCP connections whose traffic is on QUIC, or whose move has failed a while ago."""
+        self._asks: dict[int, TokenBucket] = {}
+        """The rate of each connection that has asked."""
 
     # The side that has dialed
 
@@ -172,6 +178,10 @@ class LossyPaths:
             self._counters.add("lossy_path_refused")
             stream.reset()
             return
+        if self._is_over_rate(connection):
+            self._counters.add("lossy_path_refused_rate")
+            stream.reset()
+            return
         with trio.move_on_after(_EXCHANGE_S) as scope:
             kind, port = await _read(stream)
             own_port = 0
@@ -183,6 +193,13 @@ class LossyPaths:
             await stream.close()
         if scope.cancelled_caught:
             stream.reset()
+
+    def _is_over_rate(self, connection: Connection) -> bool:
+        if connection.id not in self._asks:
+            live = {each.id for each in self._host.connections(None)}
+            self._asks = {number: asks for number, asks in self._asks.items() if number in live}
+            self._asks[connection.id] = TokenBucket(_ASKS_PER_S, ASKS_BURST)
+        return self._asks[connection.id].take(trio.current_time()) > 0
 
     async def _open_for(self, remote: Address, port: int) -> int:
         own_port = await self._host.listen_quic(remote)

@@ -10,7 +10,16 @@ import trio
 
 from dep2p.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
 from dep2p.errors import ProtocolNotSupportedError, StreamClosedError
-from dep2p.host.connections.lossy_paths import AGAIN_S, LOSSY_PATH, MESSAGE, TO_QUIC, TO_TCP, LossyPaths, PathHost
+from dep2p.host.connections.lossy_paths import (
+    AGAIN_S,
+    ASKS_BURST,
+    LOSSY_PATH,
+    MESSAGE,
+    TO_QUIC,
+    TO_TCP,
+    LossyPaths,
+    PathHost,
+)
 from dep2p.host.counters import Counters
 from dep2p.host.host import LibP2PHost
 from dep2p.host.interface import ByteStream, Direction
@@ -144,6 +153,16 @@ async def test_a_member_gets_the_number_of_the_tcp_port_once(two_hosts: Any) -> 
             port = await ask(one, other, MESSAGE.pack(TO_QUIC, 0))
             assert f"/tcp/{port}/" in tcp
             assert other.listen_addrs() == [tcp, f"/ip4/127.0.0.1/udp/{port}/quic-v1/p2p/{other.peer_id}"]
+
+
+@pytest.mark.real
+async def test_a_member_that_asks_on_and_on_gets_no_more_datagrams(two_hosts: Any) -> None:
+    async with two_hosts(lossy_paths="auto", trusts=True) as (one, other):
+        for _ in range(ASKS_BURST):
+            assert await ask(one, other, MESSAGE.pack(TO_QUIC, 9))
+        with pytest.raises(StreamClosedError):
+            await ask(one, other, MESSAGE.pack(TO_QUIC, 9))
+        assert other.counters()["lossy_path_refused_rate"] == 1
 
 
 @pytest.mark.real

@@ -1,0 +1,89 @@
+"""The pings of a connection, on a timer that others share."""
+
+import gc
+import weakref
+from dataclasses import dataclass, field
+
+import pytest
+import trio
+import trio.testing
+
+from dep2p.concurrency.deadline_heap import DueTimes
+from dep2p.host.yamux.pings import Pings, Progress
+
+
+@dataclass
+class Peer:
+    """A connection whose peer answers after ``rtt_s``; with None it is silent."""
+
+    timers: DueTimes
+    nursery: trio.Nursery
+    rtt_s: float | None = 0.1
+    offered_bytes: int = 0
+    arrives_per_s: int = 0
+    pinged_s: list[float] = field(default_factory=list[float])
+    ended_s: float | None = None
+
+    def __post_init__(self) -> None:
+        self.pings = Pings(self, 15.0, 10.0)
+        self.pings.on_deadline(trio.current_time())
+        self.timers.schedule(self.pings)
+
+    def progress(self) -> Progress:
+        return Progress(0, self.offered_bytes, min(self.offered_bytes, int(self.arrives_per_s * trio.current_time())))
+
+    def send_ping(self, value: int, now: float) -> None:
+        self.pinged_s.append(now)
+        if self.rtt_s is not None:
+            self.nursery.start_soon(self._answer, value, self.rtt_s)
+
+    async def _answer(self, value: int, rtt_s: float) -> None:
+        await trio.sleep(rtt_s)
+        assert self.pings.on_pong(value + 1, trio.current_time()) is None
+        assert self.pings.on_pong(value, trio.current_time()) == pytest.approx(rtt_s)
+        assert self.pings.on_pong(value, trio.current_time()) is None
+        self.timers.schedule(self.pings)
+
+    def on_silence(self) -> None:
+        self.ended_s = trio.current_time()
+
+
+@pytest.fixture
+def timers(nursery: trio.Nursery) -> DueTimes:
+    made = DueTimes()
+    nursery.start_soon(made.run)
+    return made
+
+
+async def test_pings_leave_together_and_a_silent_peer_ends_only_its_own(
+    autojump_clock: trio.testing.MockClock, timers: DueTimes, nursery: trio.Nursery
+) -> None:
+    peers: list[Peer] = []
+    for rtt_s in (0.001, None, 9.0):
+        await trio.sleep(0.25)
+        peers.append(Peer(timers, nursery, rtt_s))
+    await trio.sleep(50)
+    near, silent, far = peers
+    assert near.pinged_s[1:] == far.pinged_s[1:] == [15, 30, 45]
+    assert [peer.ended_s for peer in peers] == [None, 10.5, None]
+    assert silent.pinged_s == [0.5]
+
+
+async def test_the_time_for_an_answer_begins_when_the_bytes_ahead_have_arrived(
+    autojump_clock: trio.testing.MockClock, timers: DueTimes, nursery: trio.Nursery
+) -> None:
+    peer = Peer(timers, nursery, None, offered_bytes=100_000, arrives_per_s=1_000)
+    await trio.sleep(200)
+    assert peer.ended_s is not None and 110 <= peer.ended_s <= 113
+
+
+async def test_the_timer_keeps_no_connection_that_has_ended(
+    autojump_clock: trio.testing.MockClock, timers: DueTimes, nursery: trio.Nursery
+) -> None:
+    peer = Peer(timers, nursery, None)
+    peer.pings.stop()
+    gone = weakref.ref(peer)
+    del peer
+    gc.collect()
+    assert gone() is None
+    await trio.sleep(60)
