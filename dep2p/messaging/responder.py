@@ -149,12 +149,13 @@ class InboundLink(Link):
     def _begin(self, job: Job) -> None:
         self.counters["requests_received"] += 1
         entry = self._registry.requests.get(job.name)
-        if entry is None or self.error is not None:  # the handler of an earlier request of this read has done it
+        if entry is None or self.error is not None:  # a handler of this read has removed it, or ended the link
             self._refuse(job, Refusal(ErrorCode.NO_HANDLER, f"no handler for requests {job.name[:200]!r}"))
             return
         work = self._works[job] = RequestWork(self, entry, job)
         is_full = self.out.is_full
-        if entry.never_waits and not is_full and self._workers.run_at_once(work):
+        is_first = not (entry.queue.running or self._held)
+        if entry.never_waits and is_first and not is_full and self._workers.run_at_once(work):
             return  # it has needed no place, and its answer has found room
         if job.deadline < self._timer.at:
             self._timer.schedule(job.deadline)
@@ -178,7 +179,7 @@ class InboundLink(Link):
 
     def _refuse(self, job: Job, refusal: Refusal) -> None:
         frame = self.responder.refuse(job, refusal)
-        if frame is not None:
+        if frame is not None and self.error is None:
             self.out.put((frame,), len(frame))
 
     def start_work(self, work: RequestWork) -> bool:

@@ -131,3 +131,29 @@ async def test_a_slow_one_holds_up_the_reader_once_and_then_goes_to_workers(auto
         b.messaging.on_request("work", slow)
         assert await ask_at_once(a, b, [b"x"] * 20) == [b"x"] * 20
     assert 1 <= in_worker.count(False) <= 2
+
+
+async def test_none_overtakes_a_request_that_waits_for_a_worker(autojump_clock: Clock) -> None:
+    order: list[bytes] = []
+    bodies = [b"%d" % number for number in range(60)]
+
+    async def work(request: Request) -> bytes:
+        order.append(request.body)
+        autojump_clock.jump(0.0003)
+        return b""
+
+    autojump_clock.rate = 1.0  # so that the budget comes back within a read
+
+    async with sides() as (a, b):
+        b.messaging.on_request("work", work, concurrency=1)
+        await a.messaging.request(b.peer, "work", b"open")
+        sent: list[bytes] = []
+
+        async def ask() -> None:
+            sent.append(bodies.pop())
+            await a.messaging.request(b.peer, "work", sent[-1])
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(60):
+                nursery.start_soon(ask)
+    assert order[1:] == sent
