@@ -29,7 +29,6 @@ from multiaddr import Multiaddr
 from dep2p.concurrency.deadline_heap import DueTimes
 from dep2p.concurrency.latch import Latch
 from dep2p.errors import ProtocolError, StreamClosedError
-from dep2p.host.interface import LIVENESS_LOST
 from dep2p.host.noise.codec import PLAINTEXT_BYTES_MAX, OnPlaintext
 from dep2p.host.noise.session import RECEIVE_BYTES_MAX, Fill, NoiseSession, Turn
 from dep2p.host.resources.ledger import ConnectionResources
@@ -197,6 +196,7 @@ class YamuxConnection(IMuxedConn):
         self._read_ended = Latch()
         self._pings = Pings(self, limits.liveness_interval_s, limits.liveness_timeout_s)
         self._timers: DueTimes | None = None
+        self._pinged_at_bytes = -1  # only the first pong of a read has a write of its own
 
     def __repr__(self) -> str:
         state = f"closed: {self.close_reason}" if self._core.error is not None else f"{self.stream_count} streams"
@@ -400,9 +400,6 @@ class YamuxConnection(IMuxedConn):
         self._core.ping(value)
         self._end_leftovers(now)
 
-    def on_silence(self) -> None:
-        self.fail(LIVENESS_LOST)
-
     def _end_leftovers(self, now: float) -> None:
         if self._core.peer_said_goodbye and not self._core.streams:
             self.fail("the peer ended the connection")
@@ -425,10 +422,14 @@ class YamuxConnection(IMuxedConn):
 
     def _send_ping_at_once(self) -> bool:
         """Send a member's ping or pong from this step: waking the writer costs as much as all else of a ping."""
-        is_allowed = self._core.resources.is_proven and self._pipe.can_send_now
-        frame = self._core.send_queue.take_ping() if is_allowed else None
+        core = self._core
+        is_allowed = core.resources.is_proven and self._pipe.can_send_now and core.bytes_in != self._pinged_at_bytes
+        frame = core.send_queue.take_ping() if is_allowed else None
+        if frame is None:
+            return False
+        self._pinged_at_bytes = core.bytes_in
         try:
-            return frame is not None and self._pipe.send_now(frame)
+            return self._pipe.send_now(frame)
         except ProtocolError as error:
             self.fail(str(error))
             return True

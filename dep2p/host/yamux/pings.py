@@ -1,8 +1,13 @@
 """The pings of one yamux connection. They have no task of their own: all connections of a host share one timer."""
 
+import logging
 from typing import Final, Protocol
 
 from msgspec import Struct
+
+from dep2p.host.interface import LIVENESS_LOST
+
+logger: logging.Logger = logging.getLogger("dep2p.host")
 
 PING_SLOTS: Final = 15
 """Moments of an interval at which the pings of all connections leave: waking the process costs more than a ping."""
@@ -29,9 +34,7 @@ class Pinged(Protocol):
 
     def send_ping(self, value: int, now: float) -> None: ...
 
-    def on_silence(self) -> None:
-        """End the connection: neither a pong nor anything else has come in time."""
-        ...
+    def fail(self, reason: str) -> None: ...
 
 
 class Pings:
@@ -84,9 +87,18 @@ class Pings:
 
     def on_deadline(self, now: float) -> None:
         """Send a ping, or look at the one that waits."""
-        connection, last = self._connection, self._last
+        connection = self._connection
         if connection is None:
             return
+        try:
+            self._ping_or_look(connection, now)
+        except Exception as error:  # it must not end the timer of all connections
+            logger.exception("the pings of %r failed", connection)
+            self.stop()
+            connection.fail(f"internal error: {error!r}")
+
+    def _ping_or_look(self, connection: Pinged, now: float) -> None:
+        last = self._last
         progress = self._last = connection.progress()
         if last is None:
             self._value = self._value + 1 & 0xFFFFFFFF
@@ -100,7 +112,7 @@ class Pings:
             self._was_behind = is_behind
         if now >= self._end_s:
             self.stop()
-            connection.on_silence()
+            connection.fail(LIVENESS_LOST)
             return
         look_s = now + self._timeout_s / _LOOKS
         in_slot_s = self._slot_before(look_s)

@@ -44,7 +44,7 @@ class Peer:
         assert self.pings.on_pong(value, trio.current_time()) is None
         self.timers.schedule(self.pings)
 
-    def on_silence(self) -> None:
+    def fail(self, reason: str) -> None:
         self.ended_s = trio.current_time()
 
 
@@ -87,3 +87,12 @@ async def test_the_timer_keeps_no_connection_that_has_ended(
     gc.collect()
     assert gone() is None
     await trio.sleep(60)
+
+
+async def test_a_fault_in_one_connection_ends_only_that_one(
+    autojump_clock: trio.testing.MockClock, timers: DueTimes, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    faulty, other = Peer(timers, nursery), Peer(timers, nursery)
+    monkeypatch.setattr(faulty, "progress", lambda: 1 / 0)
+    await trio.sleep(40)
+    assert (faulty.ended_s, other.ended_s, other.pinged_s) == (15, None, [0, 15, 30])
