@@ -52,14 +52,13 @@ class Fairness:
         """Times that a member's work waited for its turn."""
         self._order: TurnOrder[TurnTaker] = TurnOrder()
         self._sleeper = Sleeper()
-        self.is_running: bool = False
-        """Whether work that is added gets turns."""
+        self._is_running = False
 
     # What is asked for each batch of frames
 
     def admits(self, member: PeerId, units: int) -> bool:
         """Whether this much work of the member may be done at once; else it must `wait_turn`."""
-        if not self.is_running:
+        if not self._is_running:
             return True
         now = trio.current_time()
         if self._order.note(member, now):
@@ -68,7 +67,7 @@ class Fairness:
 
     def is_shared(self, member: PeerId) -> bool:
         """Whether other members are active, so that more than a little work must wait for a turn."""
-        return self.is_running and self._order.is_shared(member, trio.current_time())
+        return self._is_running and self._order.is_shared(member, trio.current_time())
 
     def note(self, member: PeerId) -> None:
         """A member, or a program of this machine, is active in a way that takes no turns."""
@@ -93,7 +92,7 @@ class Fairness:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Give turns until cancelled; then all that waits gets its turn."""
-        self.is_running = True
+        self._is_running = True
         task_status.started()
         try:
             while True:
@@ -109,7 +108,7 @@ class Fairness:
                 if self._order.slows_others(now) and now > began:
                     await trio.sleep(min((now - began) * _PAUSE_OF_ROUND, _PAUSE_MAX_S))
         finally:
-            self.is_running = False
+            self._is_running = False
             while self._order:
                 self._one_round(trio.current_time())
 

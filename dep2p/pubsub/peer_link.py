@@ -18,11 +18,6 @@ INBOUND_PER_PEER_MAX: Final = 2
 """Inbound streams of one peer. A peer that opens more loses its oldest: it may have restarted."""
 _WORK_PER_UNIT: Final = 4
 """Work of RPCs in one unit of turns, some 15 µs."""
-_SERIES_MIN: Final = 8
-"""Waiting RPCs from which a stream asks for a turn, in which it may check their signatures at once."""
-_SERIES_TURN_UNITS: Final = 352
-"""The longest turn of such a stream: 64 signatures, some 5 ms."""
-_LAST_WORK_MAX: Final = UNITS_ALONE * _WORK_PER_UNIT
 _NO_RPCS: Final[deque[bytes]] = deque(maxlen=0)
 """In place of an empty backlog, which takes 760 bytes."""
 QUICK_END_S: Final = 5.0
@@ -120,10 +115,9 @@ class ReceiveRpc(Protocol):
 
 
 class ReceiveSeries(Protocol):
-    """Takes the first RPCs out of ``payloads``: at least one, and about as many as ``work_max`` pays for. Returns
-    their cost."""
+    """Takes the first RPCs out of ``payloads``, at least one. Returns their cost."""
 
-    def __call__(self, peer: PeerId, payloads: deque[bytes], work_max: int, *, is_old: bool) -> int: ...
+    def __call__(self, peer: PeerId, payloads: deque[bytes], *, is_old: bool) -> int: ...
 
 
 class InboundOwner(Protocol):
@@ -146,7 +140,7 @@ class InboundOwner(Protocol):
         """Take one RPC; return its cost, see `Rpc.work`."""
         ...
 
-    def receive_series(self, peer: PeerId, payloads: deque[bytes], work_max: int, *, is_old: bool) -> int:
+    def receive_series(self, peer: PeerId, payloads: deque[bytes], *, is_old: bool) -> int:
         """See :class:`ReceiveSeries`."""
         ...
 
@@ -227,11 +221,8 @@ class InboundStream:
             return
         spent_units, fairness = 0, owner.fairness
         fairness.note(self._line)  # also for little: the node is shared then
-        if len(backlog) >= _SERIES_MIN and owner.wire.series_codec is not None and fairness.is_running:
-            # Only in turns: else a thousand strangers could each have a series checked in one step of the event loop.
-            self._wait_for_turn(fairness)
-            self._end_batch()
-            return
+        # A series has its signatures checked at once. While members use the node, those of strangers wait in line.
+        takes_series = owner.wire.series_codec is not None and len(backlog) > 1 and not fairness.is_shared(self._line)
         is_admitted, connection, held_peers = owner.neighbours.is_admitted, self.stream.connection, owner.held_peers
         while backlog and not owner.is_held and not self._is_over and self.peer not in held_peers:
             if not is_admitted(connection):
@@ -244,21 +235,18 @@ class InboundStream:
                     break
                 spent_units += units
                 self._owed -= units * _WORK_PER_UNIT
-            self._owed += owner.receive(self.peer, backlog.popleft(), is_old=self.is_replaced)
+            if takes_series:
+                self._owed += owner.receive_series(self.peer, backlog, is_old=self.is_replaced)
+            else:
+                self._owed += owner.receive(self.peer, backlog.popleft(), is_old=self.is_replaced)
         self._end_batch()
 
     def take_turn(self, units: int) -> bool:
         """See :class:`dep2p.links.fairness.TurnTaker`."""
         self._is_in_line = True
-        owner = self._owner
-        if owner.wire.series_codec is None:
-            self._owed -= units * _WORK_PER_UNIT
-            while self._owed <= 0 and self._may_take():
-                self._owed += owner.receive(self.peer, self._backlog.popleft(), is_old=self.is_replaced)
-        else:
-            self._owed -= min(units, _SERIES_TURN_UNITS) * _WORK_PER_UNIT
-            while self._owed < 0 and self._may_take():
-                self._owed += owner.receive_series(self.peer, self._backlog, -self._owed, is_old=self.is_replaced)
+        self._owed -= units * _WORK_PER_UNIT
+        while self._owed <= 0 and self._may_take():
+            self._owed += self._owner.receive(self.peer, self._backlog.popleft(), is_old=self.is_replaced)
         self._owed = max(0, self._owed)
         self._is_in_line = has_more = self._may_take()
         self._end_batch()
@@ -327,17 +315,6 @@ class InboundStream:
         self._owner.inbound_ended(self)
 
     def _on_end(self, _error: BaseException | None) -> None:
-        self.lost()
-
-    def lost(self) -> None:
-        """Act on the end of the stream or of its connection. Idempotent."""
-        owner, backlog = self._owner, self._backlog
-        if self._is_in_line and owner.wire.series_codec is not None:
-            # A publisher that leaves right after its burst must not lose it to the wait for a turn.
-            work = 0
-            while backlog and work < _LAST_WORK_MAX and not owner.is_held and self.peer not in owner.held_peers:
-                work += owner.receive(self.peer, backlog.popleft(), is_old=self.is_replaced)
-            owner.received_all()
         if self._backlog and not self._is_over:
             self._owner.counters["rpcs_dropped_stream_ended"] += len(self._backlog)
         self._end(reset=True)

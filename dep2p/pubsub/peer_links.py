@@ -62,7 +62,7 @@ class LinksOwner(Protocol):
         """One RPC; ``is_old``: on a stream that another one has replaced. Returns its cost, see `Rpc.work`."""
         ...
 
-    def receive_series(self, peer: PeerId, payloads: deque[bytes], work_max: int, *, is_old: bool) -> int: ...
+    def receive_series(self, peer: PeerId, payloads: deque[bytes], *, is_old: bool) -> int: ...
 
     def received_all(self) -> None: ...
 
@@ -172,7 +172,7 @@ class PubSubLinks:
         for inbound in list(known.inbound):
             if inbound.stream.connection.id == connection.id:
                 if connection.is_closed:
-                    inbound.lost()
+                    inbound.reset()
                 else:
                     inbound.refuse()
         if known.old_stream is not None and known.old_stream.connection.id == connection.id:

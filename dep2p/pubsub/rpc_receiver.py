@@ -17,6 +17,7 @@ from msgspec import structs
 
 from dep2p.concurrency.two_cores import all_pass
 from dep2p.errors import ProtocolError
+from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
 from dep2p.gossipsub.codecs.realm_batch import BATCH_START
 from dep2p.gossipsub.effects import Effect
 from dep2p.gossipsub.params import GossipParams
@@ -34,8 +35,7 @@ are validated, and a node that reads them late gets more copies: with the real c
 twice as many."""
 _PUBLIC_MESSAGE_WORK: Final = 6
 _SIGNATURE_WORK: Final = 32
-_SERIES_MESSAGE_WORK: Final = 22
-"""The cost of a message of a series, with its signature."""
+_SERIES_ITEMS_MAX: Final = 64
 _SERIES_BYTES_MAX: Final = 262_144
 _HASHED_BYTES_PER_WORK: Final = 4_096
 _MALFORMED_WORK: Final = 256
@@ -127,38 +127,40 @@ class RpcReceiver:
             self._owner.perform(effects, now)
         return work
 
-    def receive_series(self, peer: PeerId, payloads: deque[bytes], work_max: int, is_old: bool) -> int:
-        """Take the first RPCs out of ``payloads``: at least one, and about as many as ``work_max`` pays for.
+    def receive_series(self, peer: PeerId, payloads: deque[bytes], is_old: bool) -> int:
+        """Take the first RPCs out of ``payloads``, at least one, and return their cost.
 
-        Returns their cost. A trace of RPCs shows them as they came, so they go singly then.
+        Their messages count against the validation's bound. So its hold bounds the signatures that all peers together
+        get checked in one step. A trace of RPCs shows them as they came, so they go singly then.
         """
         codec, links = self._series_codec, self._links
         if codec is None or self._router.traces_rpcs:
             return self.receive(peer, payloads.popleft(), is_old)
-        ends = list(accumulate(map(len, islice(payloads, work_max // _SERIES_MESSAGE_WORK))))
+        ends = list(accumulate(map(len, islice(payloads, _SERIES_ITEMS_MAX))))
         messages = codec.decode_series(islice(payloads, bisect_right(ends, _SERIES_BYTES_MAX)))
+        if len(messages) > 1 and self._take_series(codec, peer, Rpc(messages), ends[len(messages) - 1]):
+            for _ in range(min(len(messages), len(payloads))):  # a stream that has ended meanwhile has none left
+                payloads.popleft()
+            return self._message_work * len(messages)
         work = 0
-        if len(messages) > 1:
-            rpc, now = Rpc(messages), trio.current_time()
-            size_bytes = ends[len(messages) - 1]
-            queue = links.queue_of(peer)
-            if queue is not None and queue.has_messages:
-                self._spare(queue, rpc)
-            if self._router.has_seen_all(messages):
-                _discard(payloads, len(messages))
-                self._owner.perform(self._router.receive(peer, rpc, now), now)
-                return rpc.work(self._message_work)
-            work = _SERIES_MESSAGE_WORK * len(messages) + size_bytes // _HASHED_BYTES_PER_WORK
-            if self._accept_whole(partial(all_pass, codec.series_check(messages[0])), peer, rpc, size_bytes, now):
-                _discard(payloads, len(messages))
-                self._counters["series_taken_whole"] += 1
-                return work
-            self._counters["series_separated"] += 1
         for _ in range(max(1, len(messages))):
             work += self.receive(peer, payloads.popleft(), is_old)
             if links.is_held or not payloads:
                 break
         return work
+
+    def _take_series(self, codec: Libp2pCodec, peer: PeerId, rpc: Rpc, size_bytes: int) -> bool:
+        """Take a series whose messages are all duplicates, or all new and good. Returns False for any other."""
+        now, queue = trio.current_time(), self._links.queue_of(peer)
+        if queue is not None and queue.has_messages:
+            self._spare(queue, rpc)
+        if self._router.has_seen_all(rpc.messages):
+            self._owner.perform(self._router.receive(peer, rpc, now), now)
+            return True
+        is_authentic = partial(all_pass, codec.series_check(rpc.messages[0]))
+        is_taken = self._accept_whole(is_authentic, peer, rpc, size_bytes, now)
+        self._counters["series_taken_whole" if is_taken else "series_separated"] += 1
+        return is_taken
 
     def _accept_whole(
         self, is_authentic: Callable[[Sequence[RpcMessage]], bool], peer: PeerId, rpc: Rpc, size_bytes: int, now: float
@@ -184,8 +186,3 @@ class RpcReceiver:
         """Drop messages for a peer that sends or announces them itself: most copies of a burst end here."""
         if spared := queue.discard([*[message.id for message in rpc.messages], *rpc.idontwant]):
             self._counters["copies_spared"] += spared
-
-
-def _discard(payloads: deque[bytes], count: int) -> None:
-    for _ in range(min(count, len(payloads))):  # a stream that has ended meanwhile has none left
-        payloads.popleft()

@@ -484,9 +484,9 @@ class PubSub:
         """
         return self._receiver.receive(peer, payload, is_old)
 
-    def receive_series(self, peer: PeerId, payloads: deque[bytes], work_max: int, *, is_old: bool) -> int:
+    def receive_series(self, peer: PeerId, payloads: deque[bytes], *, is_old: bool) -> int:
         """See :meth:`RpcReceiver.receive_series`. Called by the links."""
-        return self._receiver.receive_series(peer, payloads, work_max, is_old)
+        return self._receiver.receive_series(peer, payloads, is_old)
 
     def malformed(self, peer: PeerId, detail: str) -> None:
         """Act on bytes that are no RPC. Called by the links."""

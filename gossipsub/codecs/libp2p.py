@@ -198,7 +198,7 @@ class Libp2pCodec:
     def decode_series(self, payloads: Iterable[bytes]) -> tuple[RpcMessage, ...]:
         """Decode the first payloads, as long as each is one signed message of the same author and topic.
 
-        Never raises: the series ends in front of a faulty payload, and `decode` says what is wrong with it.
+        The series ends in front of a faulty payload, and `decode` says what is wrong with it.
         """
         series: list[RpcMessage] = []
         first: RpcMessage | None = None

@@ -130,7 +130,7 @@ async def test_a_series_does_not_outrun_a_prompt_reader(autojump_clock: Clock, b
 
 
 @pytest.mark.parametrize("end", ["close", "reset", "disconnect"])
-async def test_a_series_that_waits_for_its_turn_outlives_its_stream(autojump_clock: Clock, end: str) -> None:
+async def test_a_series_outlives_its_stream(autojump_clock: Clock, end: str) -> None:
     async with public_pair() as (a, b):
         _, topic = await meshed(a, b)
         stream = await stream_to(a, b)
@@ -145,8 +145,8 @@ async def test_a_series_that_waits_for_its_turn_outlives_its_stream(autojump_clo
             assert await take(messages, 250) == bodies(range(250))
 
 
-async def test_many_strangers_get_no_more_signatures_in_a_step_than_one(autojump_clock: Clock) -> None:
-    async with pubsub_nodes(9, public_pubsub=True) as (node, *strangers):
+async def test_many_strangers_get_no_more_signatures_in_a_step_than_the_validation_holds(autojump_clock: Clock) -> None:
+    async with pubsub_nodes(9, public_pubsub=True, limits=Limits(pubsub_validating_max=128)) as (node, *strangers):
         topic = await node.join("chat", public=True)
         streams = [await stream_to(stranger, node) for stranger in strangers]
         await trio.sleep(2)
@@ -161,5 +161,20 @@ async def test_many_strangers_get_no_more_signatures_in_a_step_than_one(autojump
 
             trio.lowlevel.add_instrument(Steps())
             await until(lambda: len(messages) == 400)
-        assert whole(node) >= 8
-        assert max(after - before for before, after in pairwise(counts)) <= 64
+        assert whole(node) >= 2
+        assert max(after - before for before, after in pairwise(counts)) <= 128 // 2 + 64
+
+
+@pytest.mark.real
+async def test_a_publisher_that_leaves_after_its_burst_loses_nothing_over_tcp() -> None:
+    listen = ["/ip4/127.0.0.1/tcp/0"]
+    async with Node.open(listen=listen, public_pubsub=True) as a, Node.open(listen=listen, public_pubsub=True) as b:
+        await a.host.dial(b.peer_id, b.listen_addrs())
+        sender, topic = await meshed(a, b)
+        sent = [b"%1000d" % number for number in range(200)]
+        async with topic.subscribe() as messages:
+            for body in sent:
+                await sender.publish(body)
+            await a.pubsub(public=True).drain()
+            await a.host.disconnect(b.peer_id)
+            assert await take(messages, 200, within_s=20) == sent
