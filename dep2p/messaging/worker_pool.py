@@ -30,8 +30,10 @@ def never_waits(handler: Callable[..., object]) -> bool:
     >>> never_waits(echo), never_waits(late), never_waits(lambda request: late(request))
     (True, False, False)
     """
-    while type(handler) is functools.partial or inspect.ismethod(handler):
-        handler = handler.__func__ if inspect.ismethod(handler) else handler.func
+    if type(handler) is functools.partial:
+        return never_waits(handler.func)
+    if inspect.ismethod(handler):
+        return never_waits(handler.__func__)
     if not inspect.isfunction(handler) or not handler.__code__.co_flags & inspect.CO_COROUTINE:
         return False
     return all(instruction.opname not in ("YIELD_VALUE", "SEND") for instruction in dis.get_instructions(handler))

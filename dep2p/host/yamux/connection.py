@@ -35,7 +35,7 @@ from dep2p.host.resources.ledger import ConnectionResources
 from dep2p.host.resources.turns import EARLY_WEIGHT_MAX, Turns
 from dep2p.host.scopes import shielded
 from dep2p.host.yamux.frames import GoAway
-from dep2p.host.yamux.pings import Pings, Progress
+from dep2p.host.yamux.pings import MovedBytes, Pings
 from dep2p.host.yamux.session import ACCEPT_BACKLOG_MAX, YamuxCore
 from dep2p.host.yamux.stream_state import StreamState
 from dep2p.limits import Limits
@@ -393,8 +393,8 @@ class YamuxConnection(IMuxedConn):
 
     # Calls of the pings
 
-    def progress(self) -> Progress:
-        return Progress(self._core.bytes_in, self._pipe.offered_bytes, self._pipe.arrived_bytes())
+    def progress(self) -> MovedBytes:
+        return MovedBytes(self._core.bytes_in, self._pipe.offered_bytes, self._pipe.arrived_bytes())
 
     def send_ping(self, value: int, now: float) -> None:
         self._core.ping(value)

@@ -17,7 +17,7 @@ _LOOKS: Final = 4
 """Looks at what moves, in the time for the answer to a ping."""
 
 
-class Progress(Struct, frozen=True, gc=False):
+class MovedBytes(Struct, frozen=True, gc=False):
     """Bytes that a connection has moved so far."""
 
     received_bytes: int
@@ -30,7 +30,7 @@ class Progress(Struct, frozen=True, gc=False):
 class Pinged(Protocol):
     """The connection."""
 
-    def progress(self) -> Progress: ...
+    def progress(self) -> MovedBytes: ...
 
     def send_ping(self, value: int, now: float) -> None: ...
 
@@ -68,7 +68,7 @@ class Pings:
         self._due_s = self._sent_s = self._end_s = 0.0
         self._value = self._ahead_bytes = 0
         self._was_behind = False
-        self._last: Progress | None = None
+        self._last: MovedBytes | None = None
         """The progress at the last look; None while no ping waits for its answer."""
         self._rtts_s: tuple[float, ...] = ()
 

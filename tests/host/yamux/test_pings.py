@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from dep2p.concurrency.deadline_heap import DueTimes
-from dep2p.host.yamux.pings import Pings, Progress
+from dep2p.host.yamux.pings import MovedBytes, Pings
 
 
 @dataclass
@@ -29,8 +29,8 @@ class Peer:
         self.pings.on_deadline(trio.current_time())
         self.timers.schedule(self.pings)
 
-    def progress(self) -> Progress:
-        return Progress(0, self.offered_bytes, min(self.offered_bytes, int(self.arrives_per_s * trio.current_time())))
+    def progress(self) -> MovedBytes:
+        return MovedBytes(0, self.offered_bytes, min(self.offered_bytes, int(self.arrives_per_s * trio.current_time())))
 
     def send_ping(self, value: int, now: float) -> None:
         self.pinged_s.append(now)
