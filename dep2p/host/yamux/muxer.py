@@ -1,6 +1,7 @@
 """Our yamux behind the connection's `Muxer`."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 import trio
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable
@@ -45,7 +46,7 @@ class YamuxMuxer:
 
     async def run(self, connection: MuxedConnection, nursery: trio.Nursery) -> str:
         self._nursery = nursery
-        self._yamux.on_acceptable = self._begin_accepting
+        self._yamux.on_acceptable = self._on_acceptable
         try:
             await self._yamux.start()
             await self._yamux.event_closed.wait()
@@ -53,24 +54,29 @@ class YamuxMuxer:
             self._nursery = self._yamux.on_acceptable = None
         return self._yamux.close_reason
 
-    def _begin_accepting(self) -> None:
+    def _on_acceptable(self) -> None:
         """Start a task for the streams that wait: one that always waits would take 3 KB of each connection."""
-        if not self._is_accepting and self._nursery is not None and self._connection is not None:
+        if self._nursery is None or self._connection is None:
+            return
+        if self._yamux.close_reason:
+            self._nursery.start_soon(self._end, self._connection)
+        elif not self._is_accepting:
             self._is_accepting = True
             self._nursery.start_soon(self._accept_all, self._connection)
 
+    async def _end(self, connection: MuxedConnection) -> None:
+        """Tell the host in the pass in which the streams fail: else their users dial, and get this connection again."""
+        connection.end(self._yamux.close_reason)
+
     async def _accept_all(self, connection: MuxedConnection) -> None:
         yamux = self._yamux
-        try:
+        with suppress(MuxedConnUnavailable):
             while yamux.is_acceptable:
                 await connection.negotiation_place()
                 connection.serve(YamuxByteStream(await yamux.accept_stream(), connection))
                 if not yamux.is_proven:
                     await connection.turns.next(STREAM_WEIGHT, is_early=yamux.is_early)
-        except MuxedConnUnavailable:
-            connection.end(yamux.close_reason)  # before the socket's own, slower end
-        else:
-            self._is_accepting = False
+        self._is_accepting = False
 
     async def open(self) -> YamuxByteStream:
         connection = self._connection
