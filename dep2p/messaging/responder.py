@@ -154,9 +154,8 @@ class InboundLink(Link):
             return
         work = self._works[job] = RequestWork(self, entry, job)
         is_full = self.out.is_full
-        is_first = not (entry.queue.running or self._held)
-        if entry.never_waits and is_first and not is_full and self._workers.run_at_once(work):
-            return  # it has needed no place, and its answer has found room
+        if entry.never_waits and not (is_full or self._held or entry.queue.running) and self._workers.run_at_once(work):
+            return  # it has overtaken none and needed no place, and its answer has found room
         if job.deadline < self._timer.at:
             self._timer.schedule(job.deadline)
         if is_full:

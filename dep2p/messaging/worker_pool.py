@@ -22,7 +22,7 @@ _AT_ONCE_AHEAD_S: Final = 0.001
 """Works without a task hold up the reader of a connection. They get that share of the time, and may be so far ahead."""
 
 
-def never_waits(handler: Callable[..., object]) -> bool:
+def never_waits(handler: object) -> bool:
     """Whether ``handler`` is an ``async def`` without ``await``, ``async with`` and ``async for``.
 
     >>> async def echo(request): return request.body
