@@ -222,3 +222,14 @@ async def test_only_peers_of_other_software_get_messages_at_a_pace(
                 await a.publish(b"x")
             await take(messages, 50)
         assert bool(nodes[0].counters().get("public_pubsub_writes_paced")) == is_paced
+
+
+async def test_content_that_was_published_is_not_sent_again_where_it_is_its_id(autojump_clock: Clock) -> None:
+    async with public_pair(UNSIGNED, UNSIGNED) as (a, b):
+        topic_a, topic_b = await a.join("chat", public=True), await b.join("chat", public=True)
+        await until(lambda: bool(topic_a.mesh() and topic_b.mesh()))
+        first, again = await topic_a.publish(b"same"), await topic_a.publish(b"same")
+        assert first.id == again.id
+        counters = a.counters()
+        assert counters["public_pubsub_router_published"] == 1
+        assert counters["public_pubsub_router_publish_of_what_was_seen"] == 1

@@ -1,14 +1,16 @@
 """On libp2p's wire a burst is a series of RPCs. It takes one pass, with the outcome of single messages."""
 
+from collections import deque
 from itertools import pairwise
 
 import pytest
 import trio
 import trio.testing
 
-from dep2p import GossipParams, Node, TopicMessage, Verdict
+from dep2p import GossipParams, Node, Request, TopicMessage, Verdict
 from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
 from dep2p.gossipsub.messages.message_id import go_id
+from dep2p.gossipsub.rpc import Rpc
 from dep2p.host.interface import ByteStream
 from dep2p.identity import Identity
 from dep2p.limits import Limits
@@ -163,6 +165,35 @@ async def test_many_strangers_get_no_more_signatures_in_a_step_than_the_validati
             await until(lambda: len(messages) == 400)
         assert whole(node) >= 2
         assert max(after - before for before, after in pairwise(counts)) <= 128 // 2 + 64
+
+
+async def test_strangers_get_no_series_while_a_member_uses_the_node(autojump_clock: Clock) -> None:
+    async def echo(request: Request) -> bytes:
+        return request.body
+
+    async with pubsub_nodes(2, public_pubsub=True) as (a, b):
+        b.on_request("echo")(echo)
+        _, topic = await meshed(a, b)
+        stream = await stream_to(a, b)
+        async with topic.subscribe() as messages:
+            await a.request(b.peer_id, "echo", b"")
+            stream.write_nowait(rpcs(range(20)))
+            assert await take(messages, 20) == bodies(range(20))
+            assert not whole(b)
+            await trio.sleep(5)
+            stream.write_nowait(rpcs(range(20, 40)))
+            assert await take(messages, 20) == bodies(range(20, 40))
+            assert whole(b) == 1
+
+
+async def test_a_series_of_large_messages_ends_at_its_bytes(autojump_clock: Clock) -> None:
+    codec = Libp2pCodec(peer_id_bytes(AUTHOR.peer_id), AUTHOR.sign, go_id, GossipParams())
+    large = [codec.compose("chat", bytes(100_000), number.to_bytes(8)) for number in range(8)]
+    async with public_pair() as (a, b):
+        await meshed(a, b)
+        payloads = deque(codec.encode(Rpc((message,)))[0] for message in large)
+        b.pubsub(public=True).receive_series(a.peer_id, payloads, is_old=False)
+        assert (len(payloads), whole(b)) == (6, 1)
 
 
 @pytest.mark.real

@@ -375,34 +375,6 @@ async def test_connections_that_began_apart_ping_together(
     assert len(ponged_s) == 1
 
 
-async def test_only_the_first_of_many_pongs_has_a_write_of_its_own(
-    open_pair: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with open_pair() as (one, other):
-        pongs: list[int] = []
-        writes: list[bytes] = []
-        done, send_now = trio.Event(), other._pipe.send_now
-
-        def note_pong(value: int) -> None:
-            pongs.append(value)
-            if len(pongs) == 100:
-                done.set()
-
-        def note_write(plaintext: bytes) -> bool:
-            writes.append(plaintext)
-            return bool(send_now(plaintext))
-
-        one.on_pong = note_pong
-        monkeypatch.setattr(other._pipe, "send_now", note_write)
-        await one.event_started.wait()
-        for value in range(100):
-            one._core.ping(value)
-        with trio.fail_after(30):
-            await done.wait()
-    assert pongs == list(range(100))
-    assert 1 <= len(writes) <= 2  # the first ping has left at once, too
-
-
 async def test_the_round_trip_follows_a_path_that_becomes_longer(
     open_pair: Any, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:

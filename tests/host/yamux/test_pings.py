@@ -3,6 +3,7 @@
 import gc
 import weakref
 from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
 import trio
@@ -96,3 +97,31 @@ async def test_a_fault_in_one_connection_ends_only_that_one(
     monkeypatch.setattr(faulty, "progress", lambda: 1 / 0)
     await trio.sleep(40)
     assert (faulty.ended_s, other.ended_s, other.pinged_s) == (15, None, [0, 15, 30])
+
+
+async def test_only_the_first_of_many_pongs_has_a_write_of_its_own(
+    open_pair: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_pair() as (one, other):
+        pongs: list[int] = []
+        writes: list[bytes] = []
+        done, send_now = trio.Event(), other._pipe.send_now
+
+        def note_pong(value: int) -> None:
+            pongs.append(value)
+            if len(pongs) == 100:
+                done.set()
+
+        def note_write(plaintext: bytes) -> bool:
+            writes.append(plaintext)
+            return bool(send_now(plaintext))
+
+        one.on_pong = note_pong
+        monkeypatch.setattr(other._pipe, "send_now", note_write)
+        await one.event_started.wait()
+        for value in range(100):
+            one._core.ping(value)
+        with trio.fail_after(30):
+            await done.wait()
+    assert pongs == list(range(100))
+    assert 1 <= len(writes) <= 2  # the first ping has left at once, too
