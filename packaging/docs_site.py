@@ -23,7 +23,7 @@ SECTIONS = {
     "Explanation": ("docs/ARCHITECTURE.md", "docs/explanation/*.md"),
     "Specification": ("docs/spec/*.md",),
     "Decisions": ("docs/decisions/*.md",),
-    "Project": ("C*.md", "SECURITY.md", "docs/reports/*.md"),
+    "Project": ("C*.md", "SECURITY.md"),
 }
 
 

@@ -171,10 +171,7 @@ def test_defaults_dial_known_peers_without_being_asked() -> None:
         (SwarmConn, "trio.sleep(0.1)"),
         (CircuitV2Protocol._handle_reserve, "peer_id = ID(msg.peer.id)"),
         (QUICListener._create_socket, "SO_REUSEPORT"),
-        (
-            PeerAuthenticator.verify_peer_certificate,
-            "    public_key.verify(signature_payload, signature)\n",
-        ),
+        (PeerAuthenticator.verify_peer_certificate, "expected_peer_id"),  # the method that the host overrides
         (RSAPublicKey.from_bytes, "RSA.import_key(key_bytes)"),
         (QUICStream.handle_data_received, "dropping {len(data)} bytes"),
         (QUICConnection._handle_connection_terminated, "await stream.close()"),

@@ -446,7 +446,7 @@ class _QuicMuxer(UpstreamMuxer):
 
 
 class _StrictAuthenticator(PeerAuthenticator):
-    """Refuses what the specification refuses before py-libp2p goes on; its own check accepts any signature."""
+    """Checks a certificate by the specification before py-libp2p goes on with the handshake."""
 
     def verify_peer_certificate(self, certificate: x509.Certificate, expected_peer_id: ID | None = None) -> ID:
         peer = ID(verify_certificate(certificate, (), datetime.now(UTC)).peer_id_bytes)

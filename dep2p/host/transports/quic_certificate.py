@@ -1,7 +1,6 @@
 """The certificate of a peer on QUIC, checked by libp2p's TLS specification.
 
-py-libp2p 0.8.1 checks it too, but drops the result of the signature's verification, so that any node passes as any peer
-(docs/explanation/py-libp2p-traps.md). Nothing here relies on its verdict.
+dep2p does the whole check itself, and relies on no other verdict.
 Rules: https://github.com/libp2p/specs/blob/master/tls/tls.md.
 """
 
