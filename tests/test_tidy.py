@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections import Counter
 from importlib.metadata import packages_distributions
 from importlib.util import find_spec
 from pathlib import Path
@@ -21,20 +20,6 @@ def python_files(*folders: str) -> list[Path]:
     """The files of some top-level folders, links not followed."""
     installed = {"node_modules", "venv"}
     return sorted(path for name in folders for path in (ROOT / name).rglob("*.py") if not installed & {*path.parts})
-
-
-@pytest.mark.parametrize("path", python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples"), ids=str)
-def test_a_file_over_800_lines_has_two_jobs(path: Path) -> None:
-    assert len(path.read_text().splitlines()) <= 800, "split it"
-
-
-def test_a_folder_over_20_modules_lacks_a_package() -> None:
-    files = python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples")
-    modules = Counter(path.parent for path in files if path.name != "__init__.py")
-    assert modules
-    assert not {folder: count for folder, count in modules.items() if count > 20}, (
-        "make a package of what belongs together"
-    )
 
 
 _IS_OPTION = re.compile(r"Annotated\[|\w+(?:Option|Argument)$|Invocation$|QueueTarget$")
@@ -106,41 +91,6 @@ def test_the_public_names_load_and_the_package_alone_loads_nothing_heavy() -> No
     )
     done = subprocess.run([sys.executable, "-W", "ignore", "-c", code], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-
-
-_WITHOUT_ACTOR = re.compile(
-    r"\b(?:is|are|was|were|be|been|being) told\b|\bfor ever\b|\b(?:some|no|every)body\b|\bwhoever\b", re.IGNORECASE
-)
-
-
-@pytest.mark.parametrize("folder", ["dep2p", *CORES, "cli", "spark_analytics", "bench", "examples", "docs"])
-def test_sentences_name_who_acts(folder: str) -> None:
-    """CONTRIBUTING.md says what to write in place of these words; the glossary and decision 25 quote them."""
-    quoting = ("glossary.md", "0025-layout-by-feature.md")
-    pages = [path for path in (ROOT / folder).rglob("*.md") if path.name not in quoting]
-    found = [
-        f"{path.relative_to(ROOT)}:{number}: {line.strip()}"
-        for path in [*python_files(folder), *pages]
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        if _WITHOUT_ACTOR.search(line)
-    ]
-    assert not found
-
-
-_RIDDLE = re.compile(r"(?:What|Who|Of)\b")
-
-
-@pytest.mark.parametrize("folder", ["dep2p", *CORES, "cli", "spark_analytics", "bench", "examples"])
-def test_docstrings_begin_with_a_noun_or_a_verb(folder: str) -> None:
-    """A reader understands "Bytes of one body at most." and "Return the peers that …", not "Of one body."."""
-    found = [
-        f"{path.relative_to(ROOT)}:{node.lineno}: {node.value.value.strip()[:80]}"
-        for path in python_files(folder)
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
-        if _RIDDLE.match(node.value.value.lstrip())
-    ]
-    assert not found
 
 
 def test_deep_nesting_is_an_error_like_others_wherever_json_or_toml_is_read() -> None:

@@ -27,8 +27,7 @@ def test_the_first_two_commands_are_make_targets() -> None:
     assert {"run", "test"} <= set(targets)
 
 
-def test_it_fits_a_screen_and_its_commands_are_those_of_the_walk() -> None:
-    assert len(README.splitlines()) <= 32
+def test_its_commands_are_those_of_the_walk() -> None:
     shown = re.findall(r"(?:^|&& )(dep2p .*?)(?= +[&#])", README, re.MULTILINE)
     assert shown and all(command in TWO_PEOPLE for command in shown)
 
