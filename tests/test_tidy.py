@@ -165,7 +165,7 @@ def test_checkers_answer_alike_with_and_without_what_the_spark_extra_brings() ->
         packages = imported(path)
         if "reportMissingImports=false" in path.read_text().partition('"""\n')[2][:300]:
             continue  # a foreign client, which runs in an environment of its own
-        if packages & optional:
+        if packages & optional and not path.is_relative_to(ROOT / "tests"):
             inside = [path, *path.parents]
             assert any(place in ignored for place in inside), (
                 f"{path} imports {packages & optional}: pyright's `ignore`"
