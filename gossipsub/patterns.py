@@ -42,14 +42,14 @@ class _Branch(Generic[V]):
 
     def __init__(self) -> None:
         self.branches: dict[str, _Branch[V]] = {}
-        self.ends: V | None = None
-        """The value of the pattern that ends here."""
-        self.rests: V | None = None
+        self.ends: tuple[V] | tuple[()] = ()
+        """The value of the pattern that ends here. It is in a tuple, so that no value can mean "no pattern"."""
+        self.rests: tuple[V] | tuple[()] = ()
         """The value of the pattern that goes on with ``>``."""
 
     @property
     def is_empty(self) -> bool:
-        return not self.branches and self.ends is None and self.rests is None
+        return not (self.branches or self.ends or self.rests)
 
 
 class PatternSet(Generic[V]):
@@ -77,9 +77,9 @@ class PatternSet(Generic[V]):
         for token in tokens[:-1] if last == ">" else tokens:
             branch = branch.branches.setdefault(token, _Branch())
         if last == ">":
-            branch.rests = value
+            branch.rests = (value,)
         else:
-            branch.ends = value
+            branch.ends = (value,)
 
     def remove(self, tokens: tuple[str, ...]) -> None:
         """Remove a pattern that is here."""
@@ -91,9 +91,9 @@ class PatternSet(Generic[V]):
             path.append((branch, token))
             branch = branch.branches[token]
         if last == ">":
-            branch.rests = None
+            branch.rests = ()
         else:
-            branch.ends = None
+            branch.ends = ()
         while path and branch.is_empty:
             branch, token = path.pop()
             del branch.branches[token]
@@ -107,8 +107,7 @@ class PatternSet(Generic[V]):
         for token in name.split("."):
             following: list[_Branch[V]] = []
             for branch in here:
-                if branch.rests is not None:
-                    found.append(branch.rests)
+                found += branch.rests
                 exact = branch.branches.get(token)
                 if exact is not None:
                     following.append(exact)
@@ -119,5 +118,6 @@ class PatternSet(Generic[V]):
             here = following
             if not here:
                 return found
-        found += [branch.ends for branch in here if branch.ends is not None]
+        for branch in here:
+            found += branch.ends
         return found

@@ -96,7 +96,7 @@ class PatternSubscriptions:
         only: PatternSet[None] = PatternSet()
         only.add(pattern_tokens(pattern), None)
         for topic in list(self._pubsub.topics_by_name.values()):
-            if subscription not in topic.subscriptions and only.match(topic.name) == [None]:
+            if subscription not in topic.subscriptions and only.match(topic.name):
                 topic.matched_subscriptions[subscription] = None
                 topic.add(subscription)
                 self._pubsub.subscription_opened(topic.name)

@@ -152,3 +152,13 @@ def test_a_topic_that_a_peer_declines_is_not_sent_to_it_for_a_while() -> None:
         if sent(second + 0.5):
             again.append(second)
     assert 60 <= again[0] <= 63
+
+
+@pytest.mark.parametrize("value", [None, False, 0, "", ()])
+@pytest.mark.parametrize("pattern", ["a.*", "a.>"])
+def test_no_value_is_read_as_absent(pattern, value):
+    tree = PatternSet()
+    tree.add(pattern_tokens(pattern), value)
+    tree.add(pattern_tokens("a.*.c"), "other")
+    tree.remove(pattern_tokens("a.*.c"))
+    assert tree.match("a.b") == [value]

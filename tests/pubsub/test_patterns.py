@@ -257,3 +257,17 @@ async def test_subscriptions_end_with_their_realm(autojump_clock: Clock) -> None
             await b.leave_realm(None)
             with trio.fail_after(10), pytest.raises(StopAsyncIteration):
                 await anext(messages)
+
+
+@pytest.mark.parametrize("earlier", ["sensors.hall", "sensors.>", "sensors.*"])
+async def test_a_pattern_gets_the_topics_that_its_node_has_joined_already(autojump_clock, earlier):
+    async with pubsub_nodes(2) as nodes, nodes[1].subscribe(earlier) as first:
+        sensor, reader = nodes
+        await known(nodes, earlier, reader)
+        await sensor.publish("sensors.hall", b"1")
+        await bodies(first, 1)
+        async with reader.subscribe("sensors.>") as second, reader.subscribe("alarms.>") as other:
+            await sensor.publish("sensors.hall", b"2")
+            assert await bodies(first, 1) == await bodies(second, 1) == [("sensors.hall", b"2")]
+            await nothing_comes(second)
+            await nothing_comes(other)
