@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
+from dep2p.formats import QUEUES_SQLITE
 from dep2p.storage.sqlite.schema import MIGRATIONS, SCHEMA_VERSION, row_sum
 from dep2p.storage.sqlite.segments import INSERT, SEQ_BITS, SEQ_MASK, old_message, segment_ids, segments_of
+from dep2p.storage.sqlite.versions import checked_version, keep_copy, sync_folder, write_version
 from dep2p.storage.sqlite.wal import kept_log, log_of, lost_commits, use_spare
 
 PAGE_BYTES: Final = 8_192
@@ -68,13 +70,13 @@ def open_backup(path: Path) -> sqlite3.Connection:
             db = stack.enter_context(
                 contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1", uri=True))
             )
-            version = db.execute("pragma user_version").fetchone()[0]
+            version = checked_version(db, path, QUEUES_SQLITE)
             found = db.execute("pragma integrity_check(1)").fetchone()[0]
         except sqlite3.Error as error:
             raise explain(path, error) from error
         if found != "ok":
             raise damaged(path, found)
-        if not _SEGMENTS_FROM <= version <= SCHEMA_VERSION:
+        if version < _SEGMENTS_FROM:
             raise StoreError(f"{path} is no backup of queues that this dep2p reads: its schema is {version}")
         stack.pop_all()
     return db
@@ -105,11 +107,7 @@ def _make(path: Path) -> None:
             _bring(new, path)
     finally:
         new.unlink(missing_ok=True)
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    sync_folder(path.parent)
 
 
 def _bring(new: Path, path: Path) -> None:
@@ -144,18 +142,16 @@ def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
     db.execute("pragma secure_delete=fast")
     db.execute("begin immediate")  # takes the lock, for as long as the file is open
     try:
-        version = int(db.execute("pragma user_version").fetchone()[0])
-        if version > SCHEMA_VERSION:
-            raise StoreError(
-                f"the queues' file {path} was written by a newer dep2p (schema {version}, this one knows "
-                f"{SCHEMA_VERSION}): start that version again, or move the file away to begin with empty queues"
-            )
+        version = checked_version(db, path, QUEUES_SQLITE)
         if version < 1:
             raise damaged(path, "it has no queues' tables: it was emptied, or is another program's")
         _check_pages(db, path)  # check before any write
         if is_synced and lost_commits(log_of(path)):
             raise damaged(path, f"its log {log_of(path).name} lacks commits in its middle")
         if version < SCHEMA_VERSION:
+            db.execute("rollback")  # the lock stays
+            keep_copy(db, path, QUEUES_SQLITE, version)
+            db.execute("begin immediate")
             _migrate(db, version)
     except BaseException:
         with contextlib.suppress(sqlite3.Error):
@@ -180,7 +176,7 @@ def _migrate(db: sqlite3.Connection, version: int) -> None:
         _sum_rows(db)
     if version < _SEGMENTS_FROM:
         _pack_messages(db)
-    db.execute(f"pragma user_version={SCHEMA_VERSION}")
+    write_version(db, QUEUES_SQLITE)
 
 
 def _sum_rows(db: sqlite3.Connection) -> None:

@@ -6,6 +6,8 @@ SQLite finds damage of its pages, not of their contents.
 import zlib
 from typing import Final
 
+from dep2p.formats import QUEUES_SQLITE
+
 SCHEMA_1: Final = """
 create table definitions(key text primary key, value blob not null) without rowid;
 create table messages(id integer primary key, packed integer not null, meta blob not null, body blob not null);
@@ -48,7 +50,7 @@ _SCHEMA_5: Final = "create table reserve(id integer primary key, data blob not n
 """Adds rows that only hold pages, for the time when the disk is full (reserve.py)."""
 MIGRATIONS: Final = (SCHEMA_1, SCHEMA_2, SCHEMA_3, _SCHEMA_4, _SCHEMA_5)
 """Statements that lead from version n to n + 1."""
-SCHEMA_VERSION: Final = len(MIGRATIONS)
+SCHEMA_VERSION: Final = QUEUES_SQLITE.version
 DAMAGED_META: Final = b""
 """The meta of a damaged message or dead letter: the core drops the message, and logs it."""
 

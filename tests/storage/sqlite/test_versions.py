@@ -1,11 +1,14 @@
 """Files of other versions: an older one is brought up to date with all it holds, a newer one is left as it is."""
 
+import contextlib
 import sqlite3
 from pathlib import Path
 
 import pytest
 
+from dep2p import __version__
 from dep2p.errors import StoreError
+from dep2p.formats import QUEUES_SQLITE, LaterReleaseError
 from dep2p.protocols.queues.records import Cursor, StateRow, StoreBatch
 from dep2p.storage.sqlite.schema import SCHEMA_1, SCHEMA_VERSION
 from dep2p.storage.sqlite.store import SqliteStore
@@ -62,3 +65,51 @@ def test_a_file_of_a_newer_version_is_left_as_it_is(tmp_path: Path) -> None:
     with pytest.raises(StoreError, match="newer dep2p"):
         SqliteStore(path).open()
     assert path.read_bytes()[100:] == before[100:]
+
+
+def test_a_conversion_keeps_a_private_copy_and_logs_its_name(tmp_path, caplog):
+    path = tmp_path / "queues.sqlite"
+    _first_version(path)
+    store = SqliteStore(path)
+    store.open()
+    store.close()
+    copy = tmp_path / "queues.sqlite.format-1"
+    assert copy.name in caplog.text
+    assert copy.stat().st_mode & 0o777 == 0o600
+    with contextlib.closing(sqlite3.connect(copy)) as db:
+        assert db.execute("pragma user_version").fetchone() == (1,)
+        assert db.execute("select body from messages").fetchall() == [(b"\x03",)]
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        assert db.execute("select oldest_reader from format").fetchall() == [(QUEUES_SQLITE.oldest_reader,)]
+
+
+def test_a_file_that_cannot_be_copied_is_not_converted(tmp_path):
+    path = tmp_path / "queues.sqlite"
+    _first_version(path)
+    (tmp_path / "queues.sqlite.format-1").mkdir()
+    with pytest.raises(StoreError, match="cannot copy"):
+        SqliteStore(path).open()
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        assert db.execute("pragma user_version").fetchone() == (1,)
+
+
+def test_a_later_file_opens_only_if_it_names_this_release_as_a_reader(tmp_path):
+    path = tmp_path / "queues.sqlite"
+    store = SqliteStore(path)
+    store.open()
+    store.close()
+
+    def mark(reader):
+        with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as db:
+            db.execute(f"pragma user_version={SCHEMA_VERSION + 1}")
+            db.execute("update format set oldest_reader = ?", (reader,))
+
+    mark("0.100.0")
+    with pytest.raises(LaterReleaseError, match=r"Install dep2p 0\.100\.0 or later"):
+        SqliteStore(path).open()
+    mark(__version__)
+    store = SqliteStore(path)
+    store.open()
+    store.close()
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        assert db.execute("pragma user_version").fetchone() == (SCHEMA_VERSION + 1,)
