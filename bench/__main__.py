@@ -38,6 +38,7 @@ from bench.rights.removal import removal
 from bench.services.benchmark import services
 from bench.spark.benchmark import spark
 from bench.tracing.recording import trace
+from bench.upgrade.benchmark import upgrade
 from dep2p.concurrency.exception_groups import leaves
 
 BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
@@ -54,6 +55,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "nat": (nat, "two homes behind each pair of routers: from the join to the first answer, and the path"),
     "recovery": (recovery, "seconds until all pairs answer after a move, a partition, a sleep, the loss of a relay"),
     "soak": (soak, "20 daemons behind routers for 30 minutes, killed and moved: nothing is lost, nothing grows"),
+    "upgrade": (upgrade, "five daemons under traffic go from the previous release to this tree, one at a time"),
     "stream": (stream, "bulk one way, against a py-libp2p stream"),
     "dial": (dial, "a fresh node to a usable connection, against py-libp2p host.connect"),
     "memory": (memory, "resident memory, idle and for each connected peer, against a py-libp2p host"),

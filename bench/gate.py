@@ -1,17 +1,17 @@
 """`python -m bench gate BASE`: CPU time of the hot paths in this tree and in another commit, in alternate rounds."""
 
 import math
-import subprocess
 import tempfile
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 from bench.harness.compare import Run, alternate, start_pairs
-from bench.harness.processes import Crew, WorkerError
+from bench.harness.processes import Crew
 from bench.harness.report import Result, Sample
 from bench.messaging.messages import MESSAGE_BYTES, OUR_PIECE_BYTES, Measure, ask, sending
 from bench.queues.benchmark import CHANNELS, sample
+from bench.upgrade.releases import export_commit
 
 LOSS_MAX = 0.03
 _CHANCE = 0.01
@@ -47,7 +47,7 @@ async def gate(base: str, run: Run) -> list[Result]:
     costs: dict[str, tuple[list[float], list[float]]] = {}
     (_ROOT / ".run").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="dep2p-gate-", dir=_ROOT / ".run") as other:  # on the same disk
-        _export(base, other)
+        export_commit(base, Path(other))
         for _ in range(min(_STARTS, run.effort.rounds)):
             async with Crew() as ours, Crew(root=Path(other)) as theirs:
                 now, before = await _works(run, ours), await _works(run, theirs)
@@ -56,13 +56,6 @@ async def gate(base: str, run: Run) -> list[Result]:
                     for kept, samples in zip(costs.setdefault(name, ([], [])), rounds, strict=True):
                         kept += [each.cpu_us for each in samples if each.cpu_us is not None]
     return [compared(name, base, *both) for name, both in costs.items()]
-
-
-def _export(commit: str, directory: str) -> None:
-    archive = subprocess.run(["git", "archive", commit], cwd=_ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        raise WorkerError(f"git cannot export {commit!r}: {archive.stderr.decode().strip()}")
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
 
 
 async def _works(run: Run, crew: Crew) -> dict[str, Measure]:

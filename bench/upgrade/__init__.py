@@ -1,0 +1,1 @@
+"""Daemons of an earlier release beside those of this tree."""

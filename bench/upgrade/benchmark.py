@@ -1,0 +1,212 @@
+"""upgrade: five daemons under traffic go from the previous release to this tree, one at a time."""
+
+import itertools
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from bench.harness.compare import Run
+from bench.harness.processes import WorkerError
+from bench.harness.report import Result, Sample
+from bench.harness.servers import free_port
+from bench.upgrade.releases import PREVIOUS_RELEASE, THIS_TREE, daemon_command, export_commit, plain_environment
+from dep2p import Dep2pError, Identity, InviteTerms, PeerId, Realm
+from dep2p.client import Client, Notification, Request
+
+DAEMONS: Final = 5
+_WAIT_S: Final = 120.0
+"""The timeout of each call and of each step. It must cover a restart on a busy machine."""
+_PAUSE_S: Final = 0.1
+_CALLS_PER_STAGE: Final = 5
+"""Calls of each kind that each node completes between two restarts."""
+_NAME: Final = "work"
+
+
+@dataclass(slots=True)
+class _Traffic:
+    """The calls of one kind from one node."""
+
+    kind: str
+    done: list[bytes] = field(default_factory=list[bytes])
+    """The bodies of the calls that succeeded."""
+    errors: list[str] = field(default_factory=list[str])
+    longest_s: float = 0.0
+
+    async def run(self, call: Callable[[bytes], Awaitable[object]], prefix: str, stop: trio.Event) -> None:
+        for number in itertools.count():
+            body, began_s = f"{self.kind}/{prefix}/{number}".encode(), trio.current_time()
+            try:
+                await call(body)
+                self.done.append(body)
+            except Dep2pError as error:
+                self.errors.append(f"{body.decode()}: {type(error).__name__}: {error}")
+            self.longest_s = max(self.longest_s, trio.current_time() - began_s)
+            await trio.sleep(_PAUSE_S)
+            if stop.is_set():
+                return
+
+
+class _Daemon:
+    """One data directory and one port, served by one release after the other."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self.data_dir = data_dir
+        self._port = free_port()
+        self._process: trio.Process | None = None
+
+    async def start(self, tree: Path) -> None:
+        with self.data_dir.with_suffix(".log").open("ab") as log:
+            command = daemon_command(tree, self.data_dir, self._port)
+            self._process = await trio.lowlevel.open_process(command, env=plain_environment(), stderr=log)
+
+    async def stop(self) -> None:
+        """Let the daemon drain, as a service manager does."""
+        if self._process is not None:
+            self._process.terminate()
+            await self._process.wait()
+
+    async def kill(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            with trio.CancelScope(shield=True):
+                await self._process.wait()
+
+
+async def _until(what: str, condition: Callable[[], Awaitable[object]]) -> None:
+    with trio.move_on_after(_WAIT_S):
+        while True:
+            with suppress(Dep2pError):
+                if await condition():
+                    return
+            await trio.sleep(_PAUSE_S)
+    raise WorkerError(f"{what} did not happen in {_WAIT_S:g} s")
+
+
+async def _serve(client: Client, arrived: set[bytes]) -> None:
+    async def echo(request: Request) -> bytes:
+        return request.body
+
+    async def take(notification: Notification) -> None:
+        arrived.add(notification.body)
+
+    client.on_request(_NAME, group="workers")(echo)
+    client.on_notify(_NAME)(take)
+    await client.handlers_ready()
+    await client.queues.of("fleet").create(_NAME)
+    await client.queues.of("fleet").create_channel(_NAME, "workers")
+
+
+async def _consume(client: Client, broker: PeerId, arrived: set[bytes]) -> None:
+    async with client.queues.at(broker).consume(_NAME, "workers") as messages:
+        async for message in messages:
+            arrived.add(message.body)
+            with suppress(Dep2pError):  # the broker delivers it again
+                await message.finish()
+
+
+def _calls(client: Client, peer: PeerId) -> dict[str, Callable[[bytes], Awaitable[object]]]:
+    return {
+        "request": lambda body: client.request(peer, _NAME, body, idempotent=True, timeout_s=_WAIT_S),
+        "service": lambda body: client.request_any(_NAME, body, idempotent=True, timeout_s=_WAIT_S),
+        "reliable": lambda body: client.send(peer, _NAME, body, reliable=True),
+        "queue": lambda body: client.queues.at(peer).publish(_NAME, body, timeout_s=_WAIT_S),
+    }
+
+
+async def _form_realm(clients: list[Client]) -> None:
+    async def knows_all(client: Client) -> bool:
+        return sum(each.state == "up" for each in await client.members()) >= DAEMONS - 1
+
+    admin = clients[0]
+    await admin.join_realm(Realm.governed("fleet", admin=await admin.peer_id(), authority=Identity.generate()))
+    invite = await admin.governance().invite(InviteTerms(uses=DAEMONS))
+    for client in clients[1:]:
+        await client.join_realm(Realm.from_invite(invite).realm)
+    for client in clients:
+        await _until("the admission of all", partial(knows_all, client))
+
+
+async def _let_traffic_flow(traffic: list[_Traffic]) -> None:
+    wanted = [len(each.done) + _CALLS_PER_STAGE for each in traffic]
+
+    async def has_flowed() -> bool:
+        return all(len(each.done) >= count for each, count in zip(traffic, wanted, strict=True))
+
+    await _until("traffic of each kind from each node", has_flowed)
+
+
+async def upgrade(_run: Run) -> list[Result]:
+    """upgrade/longest-call: the longest wait of an idempotent request, against the longest restart of a daemon.
+
+    Raises WorkerError when an accepted reliable or queued message is lost, or an idempotent request fails.
+    """
+    arrived: set[bytes] = set()
+    traffic: list[_Traffic] = []
+    restarts_s: list[float] = []
+    async with AsyncExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-upgrade-")))
+        previous = export_commit(PREVIOUS_RELEASE, root / "release")
+        daemons = [_Daemon(root / str(number)) for number in range(DAEMONS)]
+        clients: list[Client] = []
+        for daemon in daemons:
+            stack.push_async_callback(daemon.kill)
+            await daemon.start(previous)
+            clients.append(await stack.enter_async_context(Client.open(data_dir=daemon.data_dir, reconnect_s=_WAIT_S)))
+        for client in clients:
+            await _until("the start of a daemon", client.healthy)
+        await _form_realm(clients)
+        peers = [await client.peer_id() for client in clients]
+        for client in clients:
+            await _serve(client, arrived)
+        for client in clients:
+            await _until("the offer of the service", client.offered_services)
+
+        def missing() -> list[bytes]:
+            kept = (each for each in traffic if each.kind in ("reliable", "queue"))
+            return [body for each in kept for body in each.done if body not in arrived]
+
+        async with trio.open_nursery() as consumers:
+            stop = trio.Event()
+            async with trio.open_nursery() as callers:
+                for number, client in enumerate(clients):
+                    consumers.start_soon(_consume, client, peers[number - 2], arrived)
+                    for kind, call in _calls(client, peers[number - 1]).items():
+                        traffic.append(_Traffic(kind))
+                        callers.start_soon(traffic[-1].run, call, str(number), stop)
+                await _let_traffic_flow(traffic)
+                for daemon, client in zip(daemons, clients, strict=True):
+                    began_s = trio.current_time()
+                    await daemon.stop()
+                    await daemon.start(THIS_TREE)
+                    await _until("the start of an upgraded daemon", client.healthy)
+                    restarts_s.append(trio.current_time() - began_s)
+                    await _let_traffic_flow(traffic)
+                stop.set()
+            with trio.move_on_after(_WAIT_S):
+                while missing():  # noqa: ASYNC110 - ten tasks add to the set
+                    await trio.sleep(_PAUSE_S)
+            consumers.cancel_scope.cancel()
+    return [_verdict(traffic, missing(), max(restarts_s))]
+
+
+def _verdict(traffic: list[_Traffic], lost: list[bytes], restart_s: float) -> Result:
+    requests = [each for each in traffic if each.kind in ("request", "service")]
+    failed = [error for each in requests for error in each.errors]
+    counts = {"daemons": DAEMONS, "lost": len(lost), "requests_failed": len(failed)}
+    for each in traffic:
+        counts[each.kind] = counts.get(each.kind, 0) + len(each.done)
+        for error in each.errors:
+            print(error, file=sys.stderr)
+    # The caller knows that such a message may not have been accepted, so it is no loss.
+    counts["sends_failed"] = sum(len(each.errors) for each in traffic) - len(failed)
+    if lost or failed:
+        raise WorkerError(f"the upgrade was not seamless: {counts}; the first lost messages: {lost[:5]}")
+    longest = Sample(max(each.longest_s for each in requests))
+    return Result("upgrade/longest-call", "s", "the longest restart", [longest], [Sample(restart_s)], counts)

@@ -1,0 +1,26 @@
+"""Daemons of the previous release and of this tree work in one realm, driven by the previous release's client."""
+
+import subprocess
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from bench.upgrade.releases import THIS_TREE, daemon_command, plain_environment, python_of
+
+PROGRAM = Path(__file__).with_name("mixed_realm_program.py")
+
+
+@pytest.mark.real
+@pytest.mark.timeout(400)
+def test_every_pattern_removal_and_rotation_work_between_two_releases(previous_release: Path) -> None:
+    with tempfile.TemporaryDirectory(prefix="dep2p-") as root, ExitStack() as stack:
+        folders = [Path(root, name) for name in ("old", "new", "old-guest", "new-guest")]
+        for tree, folder in zip([previous_release, THIS_TREE] * 2, folders, strict=True):
+            daemon = stack.enter_context(subprocess.Popen(daemon_command(tree, folder), env=plain_environment()))
+            stack.callback(daemon.kill)
+        command = [*python_of(previous_release), PROGRAM, *folders]
+        done = subprocess.run(command, env=plain_environment(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.splitlines()[-1] == f"client {previous_release}/dep2p/__init__.py"
