@@ -1,1 +1,1 @@
-"""GossipSub as pure cores: a router, its parts, and two codecs (docs/explanation/gossipsub.md, docs/spec/pubsub.md)."""
+"""GossipSub as pure cores: a router, its parts, and two codecs (docs/design/pubsub.md, docs/spec/pubsub.md)."""

@@ -422,7 +422,7 @@ class Router:
     # The heartbeat ---------------------------------------------------------------------------------------------------
 
     def _heartbeat(self, now: float) -> None:
-        """In go's order; see docs/explanation/gossipsub.md."""
+        """In go's order; see docs/design/pubsub.md."""
         core = self._core
         core.tick += 1
         if core.tick % _BACKOFF_SWEEP_TICKS == 0:

@@ -20,9 +20,8 @@ SECTIONS = {
     "How-to": ("docs/howto/*.md",),
     "Reference": ("docs/reference/*.md",),
     "Python": ("docs/reference/python/*.md",),
-    "Explanation": ("docs/ARCHITECTURE.md", "docs/explanation/*.md"),
+    "Design": ("docs/ARCHITECTURE.md", "docs/design/*.md", "docs/glossary.md"),
     "Specification": ("docs/spec/*.md",),
-    "Decisions": ("docs/decisions/*.md",),
     "Project": ("C*.md", "SECURITY.md"),
 }
 

@@ -87,5 +87,5 @@ def register(app: typer.Typer) -> None:
         topic,
         "scores",
         examples=[("dep2p topic scores chat", "a peer below 0 leaves the mesh")],
-        notes="docs/explanation/gossipsub.md explains how scores rise and fall.",
+        notes="docs/design/pubsub.md explains how scores rise and fall.",
     )(scores)

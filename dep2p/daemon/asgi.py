@@ -1,6 +1,6 @@
 """A request and a whole answer over ASGI (https://asgi.readthedocs.io/en/latest/specs/www.html).
 
-h11 has parsed and checked the HTTP. Why no web framework: docs/decisions/0102-a-daemon-in-65-mb.md.
+h11 has parsed and checked the HTTP. Why no web framework: docs/design/daemon.md.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping

@@ -2,7 +2,7 @@
 
 Upstream behaviour (0.8.1): the ``__init__`` of each package imports all below it, so any import loads every transport,
 zeroconf, dnspython, httpx and requests. Here an ``__init__`` runs when a program first asks its package for a name.
-An app that imports libp2p itself, before or after, gets all of it. Why so: docs/decisions/0090-lazy-imports.md.
+An app that imports libp2p itself, before or after, gets all of it. Why so: docs/design/daemon.md.
 """
 
 import importlib

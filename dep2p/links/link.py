@@ -1,6 +1,6 @@
 """A pooled stream that speaks frames, and the pool: one link per (peer, protocol), opened by the side that asks.
 
-Links go one way (docs/decisions/0005-links-and-batching.md): the opener sends requests and notifies, the other side
+Links go one way (docs/design/messaging.md): the opener sends requests and notifies, the other side
 only answers. So a side that pauses receiving never holds up the answers to its own requests.
 """
 

@@ -1,4 +1,4 @@
-"""The sending half of a link: frames of many tasks become few writes (docs/decisions/0005-links-and-batching.md)."""
+"""The sending half of a link: frames of many tasks become few writes (docs/design/messaging.md)."""
 
 from collections.abc import Callable
 from typing import Final

@@ -1,6 +1,6 @@
 """Tasks that run request handlers one after the other: waking an idle one costs a fraction of spawning another.
 
-A handler without an ``await`` needs no task at all: docs/decisions/0104-handlers-that-never-wait.md.
+A handler without an ``await`` needs no task at all: docs/design/messaging.md.
 """
 
 import contextvars

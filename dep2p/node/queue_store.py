@@ -1,7 +1,7 @@
 """The queues of a node start with their first use: their modules are a tenth of its memory.
 
 The store opens at the node's start all the same, so its errors come there. A store with queues, or on a server, starts
-them at once. Why: docs/decisions/0102-a-daemon-in-65-mb.md.
+them at once. Why: docs/design/daemon.md.
 """
 
 from collections import Counter

@@ -2,7 +2,7 @@
 
 A whole batch of a realm that passes every check takes one pass, and so does a series of RPCs on libp2p's wire. Any
 other goes on as single messages, so the rules for refusals, forged copies and validators are in one place
-(docs/decisions/0094-whole-batches.md).
+(docs/design/pubsub.md).
 """
 
 from bisect import bisect_right

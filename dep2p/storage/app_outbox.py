@@ -4,7 +4,7 @@
 relay takes rows, numbers them in the same database, publishes each batch under its number, and removes it. A batch that
 was published and not removed (a crash between the two) is published again under the same number, which the queue
 answers with the ids of the first time: every committed row becomes exactly one message. Why not one transaction over
-both: docs/decisions/0021-client-flows.md.
+both: docs/design/queues.md.
 
 Numbers are known to the node that took them. So the destination of a batch for a queue on several nodes is kept beside
 its number, and it changes only when nothing was taken there: its keys have moved away, or the node was never reached.

@@ -1,7 +1,7 @@
 """The store of reliable delivery: messages on their way, and the handled messages of other senders.
 
 One `DeliveryStore` for a node, shared by its realms: in memory, or SQLite in the data directory, where a message is
-accepted only when it is on disk. Decision: docs/decisions/0012-reliable-delivery.md.
+accepted only when it is on disk. Design: docs/design/messaging.md.
 """
 
 import contextlib
@@ -197,7 +197,7 @@ _FOLLOWERS: Final = msgpack.Decoder(list[tuple[int, bytes]])
 
 
 def _runs(added: list[OutboxRow]) -> Iterator[tuple[object, ...]]:
-    """Yield the table's rows for messages: docs/decisions/0092-outbox-in-runs.md."""
+    """Yield the table's rows for messages. Consecutive messages with the same receiver and headers share a row."""
     for _fields, alike in itertools.groupby(
         added, attrgetter("realm", "peer", "name", "topic", "head", "flags", "ttl_ms")
     ):

@@ -1,6 +1,6 @@
 """Group commit: changes that come while one batch is written are the next batch. No linger timer; one worker thread.
 
-The queues and reliable delivery use it. Reasons and figures: docs/decisions/0015-queue-stores.md.
+The queues and reliable delivery use it. Reasons: docs/design/queue-stores.md.
 """
 
 import logging

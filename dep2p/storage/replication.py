@@ -1,6 +1,6 @@
 """Stores on replicated servers: an address with several hosts, and the search for their primary.
 
-The servers replicate, and their operator or a tool promotes. Reasons: docs/decisions/0057-replicated-stores.md.
+The servers replicate, and their operator or a tool promotes. Reasons: docs/design/queue-stores.md.
 """
 
 import queue

@@ -1,7 +1,7 @@
 """Whole batches on the realm wire (docs/spec/pubsub.md §4.2): messages under one signature, without their proofs.
 
 A receiver hashes each message once, builds the tree, and checks one MAC and one signature over its root. The signature
-is that of version 1.0, so every member can give a message its single form. Why: docs/decisions/0094-whole-batches.md.
+is that of version 1.0, so every member can give a message its single form. Why: docs/design/pubsub.md.
 """
 
 import hmac

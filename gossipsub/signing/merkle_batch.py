@@ -1,7 +1,7 @@
 """One signature for several messages of one author: a Merkle tree over them, its root signed, a proof in each message.
 
 Every message stays verifiable on its own, by every receiver and in any order, as with a signature of its own.
-A receiver of several messages of one batch verifies their signature once. Why: docs/decisions/0011-batch-signatures.md.
+A receiver of several messages of one batch verifies their signature once. Why: docs/design/pubsub.md.
 """
 
 import hashlib

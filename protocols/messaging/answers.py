@@ -1,4 +1,4 @@
-"""Answers to a message of a topic, as its author collects them. Pure (docs/decisions/0038-request-over-a-topic.md).
+"""Answers to a message of a topic, as its author collects them. Pure (docs/design/pubsub.md).
 
 A gather has a random token, which goes out in the message's headers. An answer gives it back. Of each peer one answer
 counts; what comes late, twice, without being asked for, or without room is refused, and its sender learns why.

@@ -51,7 +51,7 @@ class HeldMessage(Struct, frozen=True, gc=False):
 
 
 class HeldRun(Struct, eq=False, gc=False):
-    """Messages of one partition that a consumer got together: docs/decisions/0091-queues-work-in-runs.md."""
+    """Messages of one partition that a consumer got together. They share one record, which saves work per message."""
 
     partition: int
     messages: dict[tuple[int, int], QueuedMessage]

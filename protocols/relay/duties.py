@@ -1,4 +1,4 @@
-"""Whether a node relays for others, and whether it needs relays itself (docs/decisions/0041-relays-by-default.md)."""
+"""Whether a node relays for others, and whether it needs relays itself (docs/design/nat-traversal.md)."""
 
 from collections.abc import Mapping
 from typing import Literal

@@ -1,4 +1,4 @@
-"""The choice of the member that answers a request to a service. Pure (docs/decisions/0035-services.md).
+"""The choice of the member that answers a request to a service. Pure (docs/design/messaging.md).
 
 Of two members drawn at random, the one with less to do is likely to be chosen: the power of two choices. A member's
 cost is the time that its answers take, times the requests of this node that it works on. The choice between the two is

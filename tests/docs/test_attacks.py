@@ -8,7 +8,7 @@ import pytest
 from bench.hostile.benchmark import SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/explanation/attacks.md").read_text()
+PAGE = (ROOT / "docs/design/attacks.md").read_text()
 _, _, SECTION = PAGE.partition("## Each attack of the benchmark\n")
 ROWS = {
     cells[0].strip("`"): cells[1:]
@@ -24,7 +24,7 @@ def test_the_table_has_the_attacks_of_the_benchmark_in_their_order() -> None:
 
 @pytest.mark.parametrize("name", list(SCENARIOS))
 def test_a_row_says_who_attacks_what_stops_it_where_and_which_test_holds_it(name: str) -> None:
-    by, does, defence, where, held_by, _result = ROWS[name]
+    by, does, defence, where, held_by, _p99, _growth = ROWS[name]
     assert by == BY[SCENARIOS[name].by]
     assert does.endswith(".")
     assert defence.endswith(".")

@@ -48,18 +48,16 @@ def test_the_table_of_contributing_names_modules_that_exist() -> None:
 
 
 def test_tests_that_documents_name_exist() -> None:
-    """`part: `a_name`` in tables of bug reports, and `test_a_name`; `…` stands for the rest of a name."""
+    """In `test_a_name…`, the `…` stands for the rest of the name."""
     there = "\n".join(
         f"{name}\n"
         for path in (ROOT / "tests").rglob("*.py")
         for name in re.findall(r"^\s*(?:async )?def test_(\w+)", path.read_text(), re.MULTILINE)
     )
     missing: list[str] = []
-    for document in (ROOT / "docs/explanation").glob("*.md"):
+    for document in (ROOT / "docs/design").glob("*.md"):
         text = document.read_text()
         names = re.findall(r"`test_([a-z0-9_…]+)`", text)
-        if document.stem in ("queues", "ordering"):
-            names += re.findall(r"(?<=[a-z]: )`([0-9a-z]+_[a-z0-9_…]+)`", text)
         for name in names:
             pattern = rf"^(?:\w*_)?{re.escape(name.removesuffix('…'))}" + (r"\w*$" if name.endswith("…") else "$")
             if not re.search(pattern, there, re.MULTILINE):

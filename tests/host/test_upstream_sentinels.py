@@ -1,7 +1,7 @@
 """Faults of stock py-libp2p: one small test for each containment in dep2p/host.
 
-A test that fails here after an upgrade of py-libp2p means that the upstream behaviour has changed: look up the row in
-docs/explanation/py-libp2p-traps.md and see whether the containment is still needed.
+A test that fails here after an upgrade of py-libp2p means that the upstream behaviour has changed: see whether the
+workaround in dep2p/host is still needed.
 """
 
 # pyright: reportPrivateUsage=false

@@ -1,4 +1,24 @@
-"""Bug reports against other queues, as behaviour of ours. The whole table is in docs/explanation/queues.md."""
+"""Bug reports against other queues, as behaviour of ours.
+
+A number at the start of a test's name, here and in tests/queues/api, stands for these reports:
+
+10: go-nsq#172, #266, pynsq#205
+13: nsq#1514, #1491, go-diskqueue#28
+17: qmq#137
+18: rocketmq-clients#754, #1092, #599
+19: rocketmq-clients#708, rocketmq#6690
+20: rocketmq-clients#1198
+22: rocketmq#2085, rocketmq-clients#1353, #1308
+24: alibaba/rocketmq#401
+25: alibaba/rocketmq#23
+26: rocketmq#2542
+27: rocketmq-client-go#1220
+31: redis#7105, #5433
+32: redis#14402
+35: procrastinate#740, #1408
+38: persist-queue#77
+40: nats-server#7564
+"""
 
 import shutil
 import sqlite3

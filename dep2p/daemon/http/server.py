@@ -1,6 +1,6 @@
 """The HTTP/1.1 server of the control API and of nsqd's API: any number of connections up to a limit, cut at the end.
 
-docs/decisions/0006-control-api.md says why it is a server of our own.
+docs/design/daemon.md says why it is a server of our own.
 """
 
 import logging

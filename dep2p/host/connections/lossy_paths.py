@@ -1,7 +1,7 @@
 """Moves the traffic with a member from TCP to QUIC while their path loses packets.
 
 One lost segment holds up all that follows it on a TCP connection, and a program cannot help that. Over QUIC the node
-can (docs/decisions/0046-lossy-paths.md, which has the wire). The side that has dialed decides. Both sides then use the
+can (docs/design/nat-traversal.md, which has the wire). The side that has dialed decides. Both sides then use the
 newer connection, and the TCP connection stays for its running streams and for the time after QUIC (`Duplicates`).
 """
 

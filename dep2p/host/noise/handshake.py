@@ -1,7 +1,7 @@
 """The Noise XX handshake of libp2p without I/O: messages in, messages out, keys and the peer's identity at the end.
 
 py-libp2p supplies the cryptographic state and our own signed payload. The peer's payload is read here: py-libp2p also
-takes private keys and tests their primes, which costs seconds (docs/explanation/py-libp2p-traps.md).
+takes private keys and tests their primes, which costs seconds.
 """
 
 from typing import Protocol, cast

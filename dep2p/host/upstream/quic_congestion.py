@@ -1,6 +1,6 @@
 """Congestion control for QUIC on paths that lose packets without being full, as radio links do.
 
-See docs/decisions/0046-lossy-paths.md.
+See docs/design/nat-traversal.md.
 """
 
 # pyright: reportPrivateUsage=false

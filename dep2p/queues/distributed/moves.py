@@ -1,5 +1,5 @@
 """The controller's part in moving a partition to another node. It stores each step before it takes it, and every step
-may be repeated. Reasons: docs/decisions/0059-moving-partitions.md."""
+may be repeated. Reasons: docs/design/ordering.md."""
 
 import logging
 import secrets

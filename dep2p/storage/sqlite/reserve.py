@@ -1,7 +1,7 @@
 """Space that the queues' file owns in advance, so that all but publishing works on a disk with no byte free.
 
 The store never gives this space back to the file system, where another program would take it. Reasons:
-docs/decisions/0051-full-disks-and-refused-changes.md.
+docs/design/queue-stores.md.
 """
 
 import os

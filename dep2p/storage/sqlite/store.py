@@ -1,6 +1,6 @@
 """The embedded queue store: one SQLite file, WAL, one connection in one worker thread.
 
-Why one connection and inline checkpoints, and what it measures: docs/decisions/0015-queue-stores.md.
+Why one connection: docs/design/queue-stores.md.
 """
 
 import contextlib

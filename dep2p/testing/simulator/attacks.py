@@ -1,6 +1,6 @@
 """Scripted attackers: sybils that harm the honest nodes that they are linked to.
 
-Each attack makes nodes that look to honest routers like any other peer. docs/explanation/attacks.md tells how each one
+Each attack makes nodes that look to honest routers like any other peer. docs/design/attacks.md tells how each one
 works, what stops it, and what was measured.
 """
 

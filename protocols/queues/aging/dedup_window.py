@@ -1,7 +1,7 @@
 """The ids that publishers gave to their messages, remembered for a time. Pure.
 
 The ids of one commit are one definition, in that commit: a message is never stored without its id. Reasons:
-docs/decisions/0052-publish-once.md.
+docs/design/queues.md.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""Which finished messages leave a queue's logs, and when. Pure. Reasons: docs/decisions/0050-finished-messages.md."""
+"""Which finished messages leave a queue's logs, and when. Pure. Reasons: docs/design/queues.md."""
 
 import struct
 from bisect import bisect_left

@@ -1,6 +1,6 @@
 """The push consumer: which message is handed to the handler next, and what becomes of it. Pure.
 
-RocketMQ's flows, with one queue per order key instead of a lock per partition (docs/decisions/0021-client-flows.md):
+RocketMQ's flows, with one queue per order key instead of a lock per partition (docs/design/queues.md):
 
 - normal mode: every message for itself; a failed one goes back to the queue for a later delivery (change-invisible);
 - FIFO mode: one message of a key at a time; the next begins when the queue has confirmed the result of the one

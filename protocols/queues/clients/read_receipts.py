@@ -1,7 +1,7 @@
 """Read receipts: which deliveries a consumer's program has taken from its connection. Pure.
 
 A daemon holds messages for its client. A delivery that waits in the socket of a stopped program has reached no handler,
-so it must not cost an attempt. docs/decisions/0054-consumers-that-hang.md has the reasons for these rules.
+so it must not cost an attempt. docs/design/queues.md has the reasons for these rules.
 """
 
 from collections import deque

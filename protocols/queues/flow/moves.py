@@ -1,7 +1,7 @@
 """The stored state of a partition that moves to another node: at its shards, and at the controller. Pure.
 
 The old shard goes through copying, draining, frozen and left; the new one through arriving, arrived and serving. At no
-time do both take or deliver messages. Reasons: docs/decisions/0059-moving-partitions.md.
+time do both take or deliver messages. Reasons: docs/design/ordering.md.
 """
 
 from typing import Final, Literal

@@ -1,7 +1,7 @@
 """The monitor of one daemon. It starts with the first view and stops 15 minutes after the last one.
 
 Its cost has a budget: rows are read again only after 100 to 400 times the processor time that they took, whatever the
-number of viewers, and the node runs between every 256 rows. docs/decisions/0070-dashboard.md has the reasons.
+number of viewers, and the node runs between every 256 rows. docs/design/daemon.md has the reasons.
 """
 
 import logging

@@ -1,7 +1,7 @@
 """The schedules of this node's queues: one task for each publishes its runs.
 
 A run is published under its time as a producer's number, and its progress is stored afterwards. After a crash or a
-failover between the two, the queue knows the number. Reasons: docs/decisions/0058-limits-figures-and-schedules.md.
+failover between the two, the queue knows the number. Reasons: docs/design/queues.md.
 """
 
 import dataclasses
