@@ -3,7 +3,7 @@
 from enum import StrEnum
 from typing import Final
 
-from dep2p.protocols.rights.right_set import ALL_RIGHTS, NO_RIGHTS, RightSet
+from dep2p.protocols.rights.right_set import ALL_RIGHTS, NO_RIGHTS, RightKind, RightSet
 
 
 class Role(StrEnum):
@@ -41,6 +41,14 @@ class Role(StrEnum):
 
 AUDIENCES: Final = (Role.READER, Role.MEMBER, Role.ADMIN)
 """The roles for which content can be sealed, the widest audience first."""
+
+
+def least_role(rights: RightSet) -> Role:
+    """Return the lowest role whose own rights include these. It is never admin."""
+    needed = [kind for kind in RightKind if rights.allows_some(kind)]
+    lower = (Role.RELAY, Role.READER, Role.QUEUE_HOST)
+    return next((role for role in lower if all(map(role.rights.allows, needed))), Role.MEMBER)
+
 
 _RIGHTS: Final = {
     Role.ADMIN: ALL_RIGHTS,

@@ -53,6 +53,7 @@ def test_a_realm_is_founded_gains_a_laptop_loses_it_and_changes_its_authority(
         run(laptop, "realm join -", ended, fails="invite is withdrawn")
         invite = run(desk, "realm invite --expires 1h --uses 1 --role member --name laptop --qr")
         assert len(invite.out.splitlines()) == 1 and "█ ▄▄▄▄▄ █" in invite.err
+        assert "has the role member" in invite.err
         run(laptop, "realm join -", invite.out)
         wait_for("the admission", lambda: "(laptop)" in run(desk, "realm members").out)
         run(laptop, "peer ping desk --count 1")

@@ -220,23 +220,26 @@ def invite(
             run.warn("the realm lists its members from now on: its secret and earlier invites admit no node")
         return made
 
-    async def body(client: "Client") -> tuple[str, str, str | None]:
+    async def body(client: "Client") -> tuple[str, str, str, str | None]:
         name = await only_realm(client, realm)
         made = await make(client, name)
-        return name, made, await _missing(client, name, _addrs_of(made))
+        return name, made, await _role_of(client, name, made), await _missing(client, name, _addrs_of(made))
 
-    name, line, missing = run.with_calls(body)
+    name, line, given_role, missing = run.with_calls(body)
     named = _addrs_of(line)
     reach = widest_scope(named)
     if run.json:
         rows = [{"addr": addr, "reach": _REACHES[address_scope(addr)]} for addr in named]
-        run.emit({"realm": name, "invite": line, "reach": _REACHES[reach], "addrs": rows})
+        run.emit({"realm": name, "invite": line, "role": given_role, "reach": _REACHES[reach], "addrs": rows})
         return
     run.print(line)
     if qr or (qr is None and sys.stdout.isatty() and sys.stderr.isatty() and not run.quiet):
         code = qr_code(line, sys.maxsize if qr else shutil.get_terminal_size().columns)
         run.warn(code or "no QR code: the invite is too long; widen the terminal, or name one address with --addr")
     run.say("this line is enough to join: send it the way you would send a password")
+    limited = f", with the rights {terms.member.rights}" if rights else ""
+    powers = ": it can admit and remove members, and change all rights" if given_role == "admin" else ""
+    run.say(f"a node that joins by it has the role {given_role}{limited}{powers}")
     if has_limits:
         nodes = "one node" if terms.uses == 1 else f"{terms.uses} nodes"
         redeemer = "a member's" if bearer else "an admin's"
@@ -294,6 +297,20 @@ _WARNINGS: Final = {
     AddressScope.LOOPBACK: "it works on this machine only: start the node with --listen "
     "/ip4/0.0.0.0/tcp/4001, or give --addr",
 }
+
+
+async def _role_of(client: "Client", realm: str, line: str) -> str:
+    """Return the role that an invite gives, as the daemon has signed it."""
+    from dep2p.identity import Identity
+    from dep2p.realm.credentials import Realm
+    from dep2p.realm.ledger.report import invite_id
+
+    ticket = Realm.from_invite(line).realm.ticket
+    if ticket is None:
+        return "admin"  # in a realm without a ledger, each holder of the secret can do everything
+    wanted = invite_id(Identity(ticket.seed).peer_id)
+    invites = (await client.governance(realm).ledger()).invites
+    return next((each.role for each in invites if each.id == wanted), "unknown")
 
 
 def _addrs_of(line: str) -> tuple[str, ...]:

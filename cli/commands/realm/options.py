@@ -28,7 +28,7 @@ RoleOption = Annotated[
     typer.Option(
         "--role",
         help="One of admin, member, reader, relay, queue-host. A newcomer is admin in an open realm, member in a "
-        "governed one.",
+        "governed one; with --rights, the lowest role that includes them.",
         metavar="ROLE",
         autocompletion=complete_from(_roles),
     ),

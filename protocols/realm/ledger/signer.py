@@ -28,7 +28,7 @@ from dep2p.protocols.realm.ledger.epoch_keys import LEVEL_MAX, SECRET_BYTES, Epo
 from dep2p.protocols.realm.ledger.roster import Roster
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
-from dep2p.protocols.rights.roles import Role
+from dep2p.protocols.rights.roles import Role, least_role
 from dep2p.types import PeerId, Rng
 
 CERTIFICATE_LIFE_S: Final = 14 * 86_400.0
@@ -180,16 +180,28 @@ class LedgerSigner:
 
     def _grant(self, terms: MemberTerms, present: MemberGrant | None, peer: PeerId | None) -> MemberGrant:
         ledger = self._ledger
+        role = terms.role
+        if role is None and terms.rights is not None and self._has_default_role(present, peer):
+            role = least_role(terms.rights)
         if present is None:
             if sum(each not in ledger.removals for each in ledger.certificates) >= LISTED_MAX:
                 raise GovernanceError(f"the realm has {LISTED_MAX} members, the most possible: remove some")
             present = ADMIN_GRANT if ledger.charter is None else MemberGrant("", Role.MEMBER, Role.MEMBER.rights)
         if terms.name and terms.name != present.name:
             self._require_free(terms.name, peer)
-        role = terms.role or present.role
+        role = role or present.role
         rights = present.rights if role is present.role else role.rights
         name = present.name if terms.name is None else terms.name
         return MemberGrant(name, role, rights if terms.rights is None else terms.rights)
+
+    def _has_default_role(self, present: MemberGrant | None, peer: PeerId | None) -> bool:
+        """Whether listed rights choose the role: for a newcomer, and for another admin of an open realm.
+
+        Members of an open realm are admins by default, and an admin there can widen its own rights.
+        """
+        if present is None:
+            return True
+        return present.role is Role.ADMIN and self._ledger.charter is None and peer != self._identity.peer_id
 
     def _require_free(self, name: str, peer: PeerId | None) -> None:
         holder = Roster(self._ledger, self._now_ms).names.get(name, peer)

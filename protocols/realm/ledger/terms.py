@@ -30,7 +30,8 @@ class MemberTerms:
     """
 
     role: Role | None = None
-    """By default admin in an open realm, and member in a governed one."""
+    """By default admin in an open realm, and member in a governed one. With ``rights``, a newcomer or another admin of
+    an open realm gets the lowest role that includes them, and never admin."""
     rights: RightSet | None = None
     """By default those of the role. A new role brings its own."""
     name: str | None = None

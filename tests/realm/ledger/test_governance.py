@@ -14,6 +14,7 @@ from dep2p.limits import Limits
 from dep2p.protocols.realm.ledger.messages import ledger_protocol
 from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
+from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
 from dep2p.realm.credentials import Realm
 from dep2p.realm.ledger import service
@@ -346,3 +347,30 @@ async def test_a_removal_may_arrive_in_any_step_of_a_node_that_stops(autojump_cl
 
             nursery.start_soon(hear_of_the_removal)
             own.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("rights", "role"),
+    [
+        ("", "relay"),
+        ("subscribe:news", "reader"),
+        ("queue-host:jobs,observe", "queue-host"),
+        ("publish:sensors.*.temp", "member"),
+        ("subscribe,queue-host", "member"),
+    ],
+)
+async def test_listed_rights_give_the_least_role(autojump_clock, rights, role):
+    async with realm_nodes() as nodes:
+        ann, sensor = await open_realm(nodes, 2)
+        governance, terms = ann.membership.governance, MemberTerms(rights=RightSet.parse(rights))
+        await governance.rotate()
+        await governance.invite(InviteTerms(member=terms))
+        assert [each.role for each in governance.ledger().invites] == [role]
+        ledger = await governance.admit(sensor.host.peer_id, terms)
+        assert {each.peer: each.role for each in ledger.members} == {
+            ann.host.peer_id: "admin",
+            sensor.host.peer_id: role,
+        }
+        await meshed(ann, sensor)
+        with pytest.raises(GovernanceError, match="no admin"):
+            await sensor.membership.governance.admit(sensor.host.peer_id, ADMIN)
