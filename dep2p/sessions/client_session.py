@@ -302,11 +302,22 @@ class OpenSession:
                 if push[2] in ANSWERS and self._answers.is_urgent(push.request_id, self._consumer):
                     self._answer(push)
         if self._consumer is None:
-            while queue and queue[0][2] in ANSWERS:
-                self.core.take()
-            self.core.done()
-            self.core.idle()
+            self._drop_answers()
             self._changed.set()
+
+    def _drop_answers(self) -> None:
+        """Acknowledge the answers at the front of the queue, which no reader takes.
+
+        That acknowledges all earlier pushes, too. A reader that is gone may not have handled those that it took, so
+        the answers stay until they would block further requests.
+        """
+        receiver = self.core.receiver
+        if receiver.has_items_in_hand and not receiver.is_crowded:
+            return
+        while receiver.queue and receiver.queue[0][2] in ANSWERS:
+            self.core.take()
+            self.core.done()
+        self.core.idle()
 
     def _answer(self, push: Push) -> None:
         self.core.answered(push.request_id)

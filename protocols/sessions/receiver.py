@@ -172,6 +172,17 @@ class SessionReceiver:
             self._taken_bytes += _size(pushes)
         return pushes
 
+    @property
+    def has_items_in_hand(self) -> bool:
+        """Whether the app took items that it has not reported as handled."""
+        return self._taken_seq != self.handled
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether responses take a quarter of their half of the window, while the other half is full, too."""
+        unhandled = self.received - self.handled
+        return 8 * unhandled > 5 * self._items_max or 8 * self.unhandled_bytes > 5 * self._bytes_max
+
     def done(self) -> None:
         """Note that the app has handled all that it took."""
         self.handled = self._taken_seq

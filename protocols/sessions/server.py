@@ -215,6 +215,8 @@ class ServerSession:
             if kind == _ACK:
                 received, handled = decode_ack(frame[3])
                 made_room |= self.sender.acknowledge(received, handled, now)
+                if self._has_delivered_all:
+                    self.close("ended")
             elif kind == _REQUEST:
                 self._take_request(frame, now)
             elif kind == _CANCEL:
@@ -225,9 +227,13 @@ class ServerSession:
                 raise ProtocolError("a second RESUME on one stream")
             else:
                 raise ProtocolError(f"frame type 0x{kind:02x} is not for the server of a session")
-        if self.is_ending and self.closed is None and self.sender.received == self.sender.last_seq:
-            self.close("ended")
         return made_room
+
+    @property
+    def _has_delivered_all(self) -> bool:
+        """Whether the client has the end, and has handled all before it: until then its reader may die and resume."""
+        sender = self.sender
+        return self.is_ending and sender.received == sender.last_seq and sender.handled >= sender.last_seq - 1
 
     def _take_request(self, frame: Frame, now: float) -> None:
         bindings = self.bindings
@@ -322,7 +328,10 @@ class ServerSession:
         if self.sender.failure is not None:
             self.close(self.sender.failure, failed=True)
         elif self._expires_at is not None and self._expires_at <= now:
-            self.close(f"its client did not come back within {self.options.resume_timeout_s:g} s", failed=True)
+            if self.is_ending and self.sender.received == self.sender.last_seq:
+                self.close("ended")  # a client that has the end does not connect again
+            else:
+                self.close(f"its client did not come back within {self.options.resume_timeout_s:g} s", failed=True)
         return given_up
 
     def _count_many(self, name: str, count: int) -> None:

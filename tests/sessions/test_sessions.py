@@ -600,3 +600,20 @@ async def test_an_answer_does_not_wait_for_who_has_gone_or_for_who_does_not_want
             reader_may_end.set()
             await trio.testing.wait_all_tasks_blocked()
             assert await session.request(b"c", timeout_s=2) == b"answer to c"
+
+
+async def test_requests_go_on_after_the_reader_has_left_with_a_push_in_hand(autojump_clock):
+    async def answer(session):
+        await session.push(b"held")
+        async for request in session:
+            await request.respond(request.body)
+
+    options = SessionOptions(items_max=8)
+    async with session_sides() as [server, client]:
+        server.serve(answer, options=options)
+        async with client.service.open(server.peer, "x", options=options) as session:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(session.receive)
+            for number in range(40):
+                assert await session.request(b"%d" % number) == b"%d" % number
+                assert number > 7 or session.stats()["handled_seq"] == 0

@@ -313,3 +313,22 @@ def test_the_end_of_a_clients_handler_takes_no_answer_that_was_given(pair: Pair)
                 return await session.request(b"bye")
 
     assert len(pair.served.call(main)) == 500_000
+
+
+@pytest.mark.parametrize("meanwhile", ["push", "answer", "end"])
+def test_a_reader_that_is_gone_gets_the_pushes_that_it_held_again(pair, meanwhile):
+    pair.served.do(lambda: pair.other.sessions.serve("feed", count))
+    opened = pair.post("", 201, peer=pair.other.peer_id, name="feed")
+    pair.served.wait_until(lambda: pair.ours.sessions.stats()[0]["received_seq"] == 5, "the pushes")
+    # The task that takes the pushes ends, as that of a killed program's connection does.
+    assert len(pair.served.call(pair.served.control.sessions.take, opened["id"], 0, 10, 30).pushes) == 5
+    [session] = pair.other.sessions.served()
+    if meanwhile == "answer":
+        pair.post(f"/{opened['id']}/requests", data="x", encoding="utf-8")
+    else:
+        pair.served.do(session.end if meanwhile == "end" else lambda: session.push_nowait(b"5"))
+    pair.served.wait_until(lambda: pair.ours.sessions.stats()[0]["received_seq"] > 5, "the next item")
+    assert pair.get()[0]["handled_seq"] == 0
+    pair.post("", 201, peer=pair.other.peer_id, name="feed", token=opened["token"])
+    again = pair.post(f"/{opened['id']}/take", items_max=5)
+    assert [text(push) for push in again["pushes"]] == [b"0", b"1", b"2", b"3", b"4"]
