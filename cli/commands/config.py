@@ -40,7 +40,7 @@ def check_config(
     config = run.config(file=given)
     where = None if config.file is None else str(config.file)
     if run.json:
-        run.emit({"ok": True, "file": where})
+        run.emit({"ok": True, "file": where} | ({"warnings": config.warnings} if config.warnings else {}))
     else:
         run.print(f"ok: {where}" if where else "ok: no configuration file, defaults and environment only")
 
@@ -69,7 +69,7 @@ def example_config(run: Invocation) -> None:
 
 
 def list_variables(run: Invocation) -> None:
-    """List every DEP2P_* variable and what it sets; any other is refused."""
+    """List every DEP2P_* variable and what it sets; any other is ignored."""
     from dep2p.config.environment import RESERVED, RESERVED_STARTS
     from dep2p.config.loader import setting_variables
 

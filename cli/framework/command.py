@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import (
     TYPE_CHECKING,
@@ -87,13 +87,17 @@ class Invocation:
     """The control socket, when the command line names it."""
     given_data_dir: str | None = None
     context: str | None = None
+    _advised: set[str] = field(default_factory=set[str])
 
     def target(self, flags: Mapping[str, object] | None = None, file: Path | None = None) -> "DaemonTarget":
         """The daemon that the command is for. Raises ConfigError."""
         from dep2p.config.target import TargetArguments, find_daemon
 
         given = TargetArguments(socket=self.socket, data_dir=self.given_data_dir, context=self.context)
-        return find_daemon(given, os.environ, flags=flags, config_file=file)
+        target = find_daemon(given, os.environ, flags=flags, config_file=file)
+        for text in target.warnings:
+            self.advise(text)
+        return target
 
     def config(self, flags: Mapping[str, object] | None = None, file: Path | None = None) -> "Config":
         """The configuration that the daemon has, or would have, here. Raises ConfigError."""
@@ -136,6 +140,12 @@ class Invocation:
     def warn(self, text: str) -> None:
         """Write a warning for the user to stderr, even with --quiet."""
         print(styled(text), file=sys.stderr, flush=True)
+
+    def advise(self, text: str) -> None:
+        """Warn once of something that does not stop the command. Not with --json, whose stderr is JSON."""
+        if not self.json and text not in self._advised:
+            self._advised.add(text)
+            self.warn(f"warning: {printable(text)}")
 
     def report_feed(self, change: "FeedInterrupted | FeedResumed") -> None:
         """Report that a subscription lost the daemon, or that it goes on."""

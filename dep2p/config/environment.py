@@ -1,6 +1,7 @@
-"""The DEP2P_* variables: which there are, and that no other is taken for one of them."""
+"""The DEP2P_* variables: which there are, and what happens to others."""
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from typing import Final
 
@@ -47,27 +48,47 @@ RESERVED: Final[Mapping[str, str]] = {
 RESERVED_STARTS: Final = ("DEP2P_TEST_", "DEP2P_FUZZ_", "DEP2P_BENCH_")
 """Starts of names that tests and benchmarks use."""
 _START: Final = "DEP2P_"
+_OF_A_SERVICE: Final = r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)"
+"""The variables that Kubernetes sets in every pod for a Service called dep2p or dep2p-something."""
+_SIMILARITY_MIN: Final = 0.8
 
 
-def check_environment(environ: Mapping[str, str], settings: Iterable[str]) -> None:
-    """Check that every DEP2P_* variable is one of ``settings`` or reserved, and that none is empty.
+def read_variables(environ: Mapping[str, str], settings: Collection[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the variables that are ``settings``, under today's names, and warnings of old and misspelt names.
 
-    Raises :class:`ConfigError`: a misspelt name would be without effect, and an empty value seldom means what it does.
+    Any other variable is ignored: it may belong to another program or a later release. Raises :class:`ConfigError` for
+    an empty one of ours, which seldom means what it does.
     """
-    known = dict.fromkeys(settings)
+    found: dict[str, str] = {}
+    warnings: list[str] = []
     for name, text in environ.items():
         if not name.startswith(_START) or name in _OF_CHILDREN or name.startswith(RESERVED_STARTS):
             continue
-        if name not in known and name not in RESERVED:
-            rest = {each.removeprefix(_START): each for each in [*known, *RESERVED]}  # the common start is no likeness
-            near = get_close_matches(name.removeprefix(_START), rest, n=1, cutoff=0.6)
-            hint = f'did you mean "{rest[near[0]]}"?' if near else "`dep2p config variables` lists what there is."
-            raise ConfigError(f"environment {name}: there is no such setting; {hint} Correct or unset it.", "D1002")
-        if not text.strip():
-            raise ConfigError(
-                f"environment {name}: the variable is empty. Unset it, or give it a value; an empty value belongs in "
-                "the configuration file."
-            )
+        if name in settings or name in RESERVED:
+            if not text.strip():
+                raise ConfigError(
+                    f"environment {name}: the variable is empty. Unset it, or give it a value; an empty value belongs "
+                    "in the configuration file."
+                )
+            if name in settings:
+                found[name] = text
+            continue
+        from dep2p.deprecated.settings import VARIABLES
+
+        if name in VARIABLES:
+            warnings.append(f"environment {name} is deprecated: use {VARIABLES[name]}")
+            found.setdefault(VARIABLES[name], text)
+        elif near := _near_miss(name, settings):
+            warnings.append(f'environment {name} is ignored: there is no such setting; did you mean "{near}"?')
+    return found, warnings
+
+
+def _near_miss(name: str, settings: Collection[str]) -> str | None:
+    if re.fullmatch(_OF_A_SERVICE, name):
+        return None
+    rest = [each.removeprefix(_START) for each in (*settings, *RESERVED) if each not in _OF_CHILDREN]
+    near = get_close_matches(name.removeprefix(_START).upper(), rest, n=1, cutoff=_SIMILARITY_MIN)
+    return _START + near[0] if near else None
 
 
 _OF_CHILDREN: Final = frozenset(name for name, use in RESERVED.items() if use.startswith("set by"))

@@ -8,7 +8,7 @@ process's environment: it comes in as a mapping.
 import re
 import tomllib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -169,6 +169,8 @@ class Config:
     """$XDG_RUNTIME_DIR."""
     notify_socket: str = ""
     """$NOTIFY_SOCKET: where a service manager wants to hear that the daemon is ready."""
+    warnings: tuple[str, ...] = ()
+    """Deprecated names that were used, and variables that look misspelt."""
 
     @property
     def data_dir(self) -> Path:
@@ -288,12 +290,12 @@ def load_config(
     given = {path: value for path, value in (flags or {}).items() if value is not None}
     values: dict[str, object] = {}
     origins: dict[str, str] = {}
-    environment.check_environment(environ, setting_variables())
+    variables, warnings = environment.read_variables(environ, setting_variables())
     if config_file is None and environment.CONFIG in environ:
         config_file = Path(environ[environment.CONFIG])
-    outer = _read_flags(given), _read_environment(environ)
+    outer = _read_flags(given, warnings), _read_environment(variables)
     file, found = _find_file(config_file, outer, environ)
-    file_values = {} if file is None else _read_file(file)
+    file_values = {} if file is None else _read_file(file, warnings)
     inside = file_values.get("node.data_dir")
     if found is not None and isinstance(inside, Path) and inside.absolute() != found:
         raise ConfigError(
@@ -318,7 +320,8 @@ def load_config(
         for name in keys:
             origins.setdefault(f"{section}.{name}", "default")
     runtime = environ.get("XDG_RUNTIME_DIR", "")
-    return _build(values, origins, file, Path(runtime) if runtime else None, environ.get("NOTIFY_SOCKET", ""))
+    config = _build(values, origins, file, Path(runtime) if runtime else None, environ.get("NOTIFY_SOCKET", ""))
+    return replace(config, warnings=tuple(warnings))
 
 
 def example_toml() -> str:
@@ -343,16 +346,30 @@ def _key(path: str) -> ConfigKey:
     return KEYS[section][name]
 
 
-def _read_flags(flags: Mapping[str, object]) -> dict[str, object]:
+def _find_key(path: str, where: str, warnings: list[str]) -> ConfigKey | None:
+    """Return the key of ``section.name``. A deprecated name gives its successor and adds a warning."""
+    section, _, name = path.partition(".")
+    if name in KEYS.get(section, ()):
+        return KEYS[section][name]
+    from dep2p.deprecated.settings import SETTINGS
+
+    if path not in SETTINGS:
+        return None
+    key = _key(SETTINGS[path])
+    warnings.append(f"{where} is deprecated: use [{key.section}] {key.name}")
+    return key
+
+
+def _read_flags(flags: Mapping[str, object], warnings: list[str]) -> dict[str, object]:
     values: dict[str, object] = {}
     for path, value in flags.items():
-        section, _, name = path.partition(".")
-        if section not in KEYS or name not in KEYS[section]:
+        where = f"flag {path}"
+        key = _find_key(path, where, warnings)
+        if key is None:
             known = [key.path for keys in KEYS.values() for key in keys.values()]
             raise ConfigError(f"{path}: there is no such setting; {nearest(path, known)}", "D1002")
-        key = KEYS[section][name]
-        where = f"flag {path}"
-        values[path] = from_text(key, value, where) if isinstance(value, str) else from_toml(key, value, where)
+        if key.path == path or key.path not in flags:  # the successor comes before its old name
+            values[key.path] = from_text(key, value, where) if isinstance(value, str) else from_toml(key, value, where)
     return values
 
 
@@ -361,13 +378,9 @@ def setting_variables() -> dict[str, ConfigKey]:
     return {env_name(key): key for keys in KEYS.values() for key in keys.values()}
 
 
-def _read_environment(environ: Mapping[str, str]) -> dict[str, object]:
-    names = setting_variables()
-    return {
-        names[name].path: from_text(names[name], text, f"environment {name}")
-        for name, text in environ.items()
-        if name in names
-    }
+def _read_environment(variables: Mapping[str, str]) -> dict[str, object]:
+    keys = setting_variables()
+    return {keys[name].path: from_text(keys[name], text, f"environment {name}") for name, text in variables.items()}
 
 
 def _socket_of(environ: Mapping[str, str], given: Mapping[str, object]) -> str | None:
@@ -403,7 +416,7 @@ def _find_file(
         raise ConfigError(f"{path}: cannot look for the configuration: {error.strerror or error}", "D1004") from None
 
 
-def _read_file(file: Path) -> dict[str, object]:
+def _read_file(file: Path, warnings: list[str]) -> dict[str, object]:
     try:
         with file.open("rb") as opened:
             document = tomllib.load(opened)
@@ -422,11 +435,12 @@ def _read_file(file: Path) -> dict[str, object]:
         if not is_text_map(table):
             raise ConfigError(f"{file}: {section}: is a section, not a key. Write [{section}] on a line of its own.")
         for name, value in table.items():
-            key = KEYS[section].get(name)
             where = f"{file}: [{section}] {name}"
+            key = _find_key(f"{section}.{name}", where, warnings)
             if key is None:
                 raise ConfigError(f"{where}: there is no such key; {_nearest_key(section, name)}", "D1002")
-            values[key.path] = from_toml(key, value, where)
+            if key.name == name or key.name not in table:  # the successor comes before its old name
+                values[key.path] = from_toml(key, value, where)
     return values
 
 

@@ -15,9 +15,9 @@ Four sources, the first that has a value wins: flags, `DEP2P_*` variables, the f
 `<data_dir>/config.toml`, or the one that `--config` or `DEP2P_CONFIG` names. `dep2p config show --origin` tells where
 each value comes from, `dep2p config check` whether a file is right, `dep2p config example` prints one with every key.
 
-An unknown section or key is an error that names the nearest right one; so is an unknown variable that starts with
-`DEP2P_`, and an empty one. Any key can be given as a flag: `dep2p daemon --set limits.connections_max=100`. Lists in
-variables and flags are separated by commas.
+An unknown section or key is an error that names the nearest right one. An unknown `DEP2P_*` variable is ignored, with a
+warning if it looks like a misspelt one; a known one must not be empty. Any key can be given as a flag:
+`dep2p daemon --set limits.connections_max=100`. Lists in variables and flags are separated by commas.
 
 Times are in seconds (`_s`), sizes in bytes (`_bytes`).
 """
@@ -29,7 +29,7 @@ _VARIABLES = """
 The command line, `Client.open()` and `dep2p daemon` choose the daemon by the same rules: arguments, then
 `DEP2P_SOCKET`, `DEP2P_DATA_DIR` or `DEP2P_CONTEXT`, then the selected context (`dep2p context select`), then the
 default data directory. A data directory that is an argument comes before `DEP2P_SOCKET`. Every `DEP2P_*` variable that
-is neither above nor here is refused. `dep2p config variables` lists all.
+is neither above nor here is ignored. `dep2p config variables` lists all.
 
 | Variable | Use |
 |---|---|

@@ -49,6 +49,8 @@ class DaemonTarget(Struct, frozen=True, kw_only=True):
     ca_file: str = ""
     config: Config | None = None
     """The configuration of a daemon here."""
+    warnings: tuple[str, ...] = ()
+    """Deprecated names that were used, and variables that look misspelt."""
 
     @property
     def is_tls(self) -> bool:
@@ -114,7 +116,7 @@ def _context_of(given: TargetArguments, environ: Mapping[str, str]) -> tuple[str
     """Return the context's name and who said it; "" when none is meant."""
     if given.context is not None:
         return given.context, "argument context"
-    environment.check_environment(environ, setting_variables())
+    environment.read_variables(environ, setting_variables())  # an empty variable chooses nothing: refuse it
     here = [name for name in _OF_A_DAEMON if name in environ]
     name = environ.get(environment.CONTEXT)
     if name is not None:
@@ -143,6 +145,7 @@ def _in_context(
             token=context.token,
             fingerprint=context.fingerprint,
             ca_file=context.ca_file,
+            warnings=tuple(environment.read_variables(environ, setting_variables())[1]),
         )
     return _here(origin, context.socket or None, context.data_dir or None, environ, flags, config_file)
 
@@ -163,4 +166,4 @@ def _here(
     if not origin:
         paths = ("control.socket", "node.data_dir")
         origin = next((config.origins[path] for path in paths if config.origins[path] != "default"), "default")
-    return DaemonTarget(origin=origin, socket=config.socket_path, config=config)
+    return DaemonTarget(origin=origin, socket=config.socket_path, config=config, warnings=config.warnings)

@@ -64,6 +64,8 @@ def _run_locked(config: Config) -> int:
     except OSError as error:
         raise Problem("D1003", f"[log] file: cannot open {config.log.file}: {error.strerror or error}") from None
     try:
+        for text in config.warnings:
+            _logger.warning("%s", text)
         _raise_open_files()
         daemon = _Daemon(config, sink)
         try:

@@ -49,7 +49,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D1002",
         "unknown configuration key",
-        "A section or key of the configuration file, a DEP2P_ variable or a --set option does not exist. "
+        "A section or key of the configuration file or a --set option does not exist. "
         "It is an error, not a "
         "warning, because a misspelt limit would otherwise be silently without effect.",
         "Use the nearest name that the message gives, or see all of them with `dep2p config example`.",

@@ -47,7 +47,7 @@ def test_no_hint_widens_a_command(path: str) -> None:
 
 @pytest.mark.parametrize("verb", ["empty", "pause", "resume"])
 def test_a_misspelt_channel_is_an_argument_and_not_all_channels(cli: Callable[..., Any], verb: str) -> None:
-    for wrong in ("--chanel", "--channel", "--channels"):
+    for wrong in ("--chanel", "--channels"):
         done = cli("queue", verb, "jobs", wrong, "b")
         assert done.code == 2 and "--all-channels" not in done.err, done.err
         assert f"dep2p queue {verb} … [CHANNEL] …" in done.err

@@ -64,7 +64,7 @@ REQUIRED: Final = {name: 1 for name in ("create", "info", "put", "route", "peek"
     "expand": 2,
     "move": 3,
     "schedule set": 3,
-    **dict.fromkeys(("stats", "limit", "schedule ls", "deferred ls"), 1),
+    **dict.fromkeys(("pause", "resume", "empty", "stats", "limit", "schedule ls", "deferred ls"), 1),
     **dict.fromkeys(("retain", "browse", "backup", "restore"), 1),
     "dlq show": 3,
     "ls": 0,
@@ -118,7 +118,7 @@ def refused() -> Iterator[Refused]:
                 yield Refused(f"{command}-negative {word}", [*words, *given[: at + 1], "-1", *given[at + 2 :]])
     for command in ("pause", "resume", "empty"):
         more = ["--yes"] if command == "empty" else []
-        yield Refused(f"{command}-no channel", [command, "jobs", *more])
+        yield Refused(f"{command}-two channels", [command, "jobs", "b", "--channel", "a", *more])
         yield Refused(f"{command}-both", [command, "jobs", "b", "--all-channels", *more])
         yield Refused(f"{command}-all misspelt", [command, "jobs", "--all-chanels", *more])
         yield Refused(f"{command}-no such channel", [command, "jobs", "bb", *more])
@@ -129,6 +129,10 @@ def refused() -> Iterator[Refused]:
         yield Refused(f"dlq {command}-no such id", ["dlq", command, "jobs", "a", "7"])
     for command, given in (("rm", ["jobs"]), ("rm-channel", ["jobs", "b"]), ("empty", ["jobs", "b"])):
         yield Refused(f"{command}-nobody to ask", [command, *given])
+    yield Refused("rm-forced channel", ["rm", "jobs", "--channel", "b", "--force", "--yes"])
+    yield Refused("rm-empty channel", ["rm", "jobs", "--channel", "", "--yes"])
+    yield Refused("empty-empty channel", ["empty", "jobs", "--channel", "", "--yes"])
+    yield Refused("put-two delays", ["put", "jobs", "x", "--defer", "1", "--delay", "2"])
     yield Refused("create-order", ["create", "new", "--order", "strct"])
     yield Refused("create-access", ["create", "new", "--consume", "anyone"])
     yield Refused("expand-no number", ["expand", "jobs", "x"])

@@ -23,6 +23,7 @@ from dep2p.config.loader import (
     setting_variables,
 )
 from dep2p.config.values import as_toml, field_docs
+from dep2p.deprecated.settings import VARIABLES
 from dep2p.errors import ConfigError
 from dep2p.limits import Limits
 
@@ -190,18 +191,25 @@ def test_texts_of_variables(name: str, text: str, expected: object) -> None:
 
 
 def test_wrong_variables_and_flags_are_named() -> None:
-    with pytest.raises(ConfigError, match=r"environment DEP2P_LOG_LEVL.*DEP2P_LOG_LEVEL") as wrong:
-        load_config(environ={"DEP2P_LOG_LEVL": "info"})
-    assert wrong.value.code == "D1002"
     with pytest.raises(ConfigError, match=r"environment DEP2P_MDNS: \"maybe\" is not true or false"):
         load_config(environ={"DEP2P_MDNS": "maybe"})
     with pytest.raises(ConfigError, match=r'log\.levl.*did you mean "log\.level"'):
         load_config(flags={"log.levl": "info"})
-    with pytest.raises(ConfigError, match=r"environment DEP2P_FOREIGN: there is no such setting") as foreign:
-        load_config(environ={"DEP2P_FOREIGN": "x"})
-    assert foreign.value.code == "D1002"
-    with pytest.raises(ConfigError, match=r'DEP2P_SOKET.*did you mean "DEP2P_SOCKET"'):
-        load_config(environ={"DEP2P_SOKET": "x"})
+
+
+@pytest.mark.parametrize(("name", "meant"), [("LOG_LEVL", "LOG_LEVEL"), ("SOKET", "SOCKET"), ("mdns", "MDNS")])
+def test_a_misspelt_variable_is_ignored_with_a_warning(name: str, meant: str) -> None:
+    config = load_config(environ={f"DEP2P_{name}": "x"})
+    assert set(config.origins.values()) == {"default"}
+    (warning,) = config.warnings
+    assert f"DEP2P_{name} is ignored" in warning and f'did you mean "DEP2P_{meant}"' in warning
+
+
+@pytest.mark.parametrize("service", ["DEP2P", *(f"DEP2P_{section.upper()}" for section in KEYS)])
+def test_the_variables_of_a_kubernetes_service_are_ignored_in_silence(service: str) -> None:
+    ends = ("SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_P2P", "PORT", "PORT_4001_TCP", "PORT_4001_UDP_ADDR")
+    config = load_config(environ={f"{service}_{end}": "tcp://192.0.2.1:4001" for end in ends} | {"DEP2P_FOREIGN": ""})
+    assert set(config.origins.values()) == {"default"} and not config.warnings
 
 
 @pytest.mark.parametrize("name", ["DEP2P_DATA_DIR", "DEP2P_SOCKET", "DEP2P_CONFIG", "DEP2P_LISTEN", "DEP2P_LOG_FILE"])
@@ -222,7 +230,7 @@ def test_variables_of_commands_tests_and_child_programs_are_no_settings() -> Non
 
 
 def test_every_variable_that_the_tree_uses_is_known() -> None:
-    """A variable that code or scripts set, and that the daemon refuses, would stop a daemon started below them."""
+    """A variable that code or scripts set under an unknown name has no effect."""
     root = Path(__file__).resolve().parents[2]
     files = [
         path
@@ -230,7 +238,14 @@ def test_every_variable_that_the_tree_uses_is_known() -> None:
         for path in (root / folder).rglob("*")
         if path.suffix in (".py", ".sh", ".service") and "node_modules" not in path.parts
     ]
-    known = {*setting_variables(), *RESERVED, "DEP2P_FOREIGN", "DEP2P_SOKET", "DEP2P_LOG_LEVL", "DEP2P_PUBSUB_PUBLICK"}
+    known = {
+        *setting_variables(),
+        *RESERVED,
+        *VARIABLES,
+        "DEP2P_FOREIGN",
+        "DEP2P_SOKET",
+        "DEP2P_ABSENT",
+    }
     used = {
         name
         for path in [*files, root / "Makefile"]

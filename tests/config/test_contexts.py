@@ -74,7 +74,6 @@ def test_arguments_come_before_the_environment_before_the_selected_context_befor
             ["environment DEP2P_CONTEXT is home", "environment DEP2P_DATA_DIR is /d"],
         ),
         (TargetArguments(), {"DEP2P_CONTEXT": "x"}, ["environment DEP2P_CONTEXT", "there is no context 'x'"]),
-        (TargetArguments(), {"DEP2P_SOKET": "/s"}, ["environment DEP2P_SOKET", 'mean "DEP2P_SOCKET"?']),
         (TargetArguments(), {"DEP2P_CONTEXT": " "}, ["environment DEP2P_CONTEXT", "empty"]),
     ],
 )

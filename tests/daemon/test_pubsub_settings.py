@@ -30,8 +30,6 @@ def test_every_source_can_set_it() -> None:
     config = load_config(environ={"DEP2P_PUBSUB_PUBLIC": "true"}, flags={"pubsub.trace_json": "t.ndjson"})
     assert (config.pubsub.public, config.pubsub.trace_json) == (True, "t.ndjson")
     assert config.origins["pubsub.public"] == "environment DEP2P_PUBSUB_PUBLIC"
-    with pytest.raises(ConfigError, match="DEP2P_PUBSUB_PUBLIC"):
-        load_config(environ={"DEP2P_PUBSUB_PUBLICK": "true"})
 
 
 def test_signing_without_a_public_network_is_refused_since_it_would_do_nothing() -> None:

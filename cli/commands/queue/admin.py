@@ -39,6 +39,7 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.quantities import parse_bytes, parse_seconds
 from dep2p.cli.framework.render import byte_count, table
+from dep2p.deprecated.commands import with_channel_option, with_channel_removal, with_defer_option
 from dep2p.outside_text import printable
 
 if TYPE_CHECKING:
@@ -140,7 +141,7 @@ def create(
     async def body(client: "Client") -> "QueueInfo":
         access = {name: await peers_of(client, f"--{name}", who) for name, who in given if who is not None}
         queues = await at.queues(client)
-        nodes = await nodes_of(client, node)
+        nodes = await nodes_of(run, client, node)
         return await (await queues.create(queue, options, access=access or None, nodes=nodes)).info()
 
     found = run.with_calls(body)
@@ -467,7 +468,7 @@ def register(app: typer.Typer) -> None:
         notes="When the command has ended well, the messages are on disk and survive a crash of the daemon. When the "
         "queue is full, it says so and waits for room, at most --timeout (D5205). A daemon that is away at the start "
         "is an error; after the first messages, each further one is stored once over a restart.",
-    )(put)
+    )(with_defer_option(put))
     command(
         queue,
         "consume",
@@ -507,12 +508,12 @@ def register(app: typer.Typer) -> None:
         queue,
         "pause",
         examples=[("dep2p queue pause jobs workers", ""), ("dep2p queue pause jobs --all-channels", "")],
-    )(pause)
+    )(with_channel_option(pause))
     command(
         queue,
         "resume",
         examples=[("dep2p queue resume jobs workers", ""), ("dep2p queue resume jobs --all-channels", "")],
-    )(resume)
+    )(with_channel_option(resume))
     command(
         queue,
         "empty",
@@ -520,8 +521,8 @@ def register(app: typer.Typer) -> None:
             ("dep2p queue empty jobs workers", "of one channel; messages in flight go, too"),
             ("dep2p queue empty jobs --all-channels --yes", "the whole queue"),
         ],
-    )(empty)
-    command(queue, "rm", examples=[("dep2p queue rm jobs --yes", "")])(remove)
+    )(with_channel_option(empty))
+    command(queue, "rm", examples=[("dep2p queue rm jobs --yes", "")])(with_channel_removal(remove, remove_channel))
     command(queue, "rm-channel", examples=[("dep2p queue rm-channel jobs audit", "the queue stays")])(remove_channel)
     command(queue, "export", examples=[("dep2p queue export jobs -o jobs.ndjson", "the queue stays as it is")])(export)
     register_replay(queue)

@@ -14,7 +14,8 @@ import typer
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import byte_count, duration, table, text_of
-from dep2p.cli.framework.resolve import resolve_peer
+from dep2p.cli.framework.resolve import member_names, resolve_peer
+from dep2p.deprecated.routes import with_old_fields
 from dep2p.error_codes import EXIT_USAGE
 from dep2p.outside_text import printable
 
@@ -53,7 +54,7 @@ def reply_fields(reply: "Struct") -> dict[str, object]:
     """Return the fields of a reply as ``--json`` shows them: those of the control API."""
     from dep2p.protocols.queues.wire.admin import reply_fields as fields_of
 
-    return fields_of(reply)
+    return with_old_fields(fields_of(reply))
 
 
 def message_fields(message: "Struct", body: bytes) -> dict[str, object]:
@@ -65,7 +66,7 @@ def body_fields(body: bytes) -> dict[str, object]:
     """``body`` in base64, ``encoding``, and ``text`` when it is UTF-8."""
     text = text_of(body)
     encoded = b64encode(body).decode("ascii")
-    return {"body": encoded, "encoding": "base64", **({} if text is None else {"text": text})}
+    return with_old_fields({"body": encoded, "encoding": "base64", **({} if text is None else {"text": text})})
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +106,11 @@ def with_target(function: Callable[..., int | None]) -> Callable[..., int | None
     return call
 
 
-async def nodes_of(client: "Client", nodes: list[str] | None) -> list[str]:
+async def nodes_of(run: Invocation, client: "Client", nodes: list[str] | None) -> list[str]:
     """Return the full ids of the nodes of ``--node``, or "self". Raises :class:`CliError` for an unknown one."""
+    if nodes and "home" in nodes and "home" not in dict(await member_names(client)):
+        run.advise("home as a node is deprecated: use self")
+        nodes = ["self" if each == "home" else each for each in nodes]
     return [each if each == "self" else await resolve_peer(client, each) for each in nodes or ()]
 
 

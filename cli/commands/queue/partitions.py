@@ -56,7 +56,7 @@ def expand(
 
     async def body(client: "Client") -> "QueueExpanded":
         queues = await at.queues(client)
-        return await queues.expand(queue, partitions, nodes=await nodes_of(client, node))
+        return await queues.expand(queue, partitions, nodes=await nodes_of(run, client, node))
 
     found = run.with_calls(body)
     if run.json:
@@ -83,7 +83,7 @@ def move(
         from anyio import sleep
 
         queues, shown = await at.queues(client), ""
-        (target,) = await nodes_of(client, [node])
+        (target,) = await nodes_of(run, client, [node])
         found = await queues.move(queue, partition, target)
         while True:
             now = next((each for each in found.partitions if each.partition == partition), None)

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NoReturn, Protocol, TypeVar
 
 import msgspec
@@ -172,9 +172,13 @@ class Fields:
     """Takes fields one by one, checks each, and at the end refuses unknown ones."""
 
     def __init__(self, values: Mapping[str, object], noun: str = "field") -> None:
-        self._values = dict(values)
+        self._values: Mapping[str, object] = dict(values)
         self._noun = noun
         self._asked: dict[str, None] = {}
+
+    def translate(self, translation: Callable[[Mapping[str, object]], Mapping[str, object]]) -> None:
+        """Turn a deprecated form of the fields into today's, before they are read."""
+        self._values = translation(self._values)
 
     def wrong(self, name: str, why: str) -> Problem:
         """Return the problem of a field."""

@@ -18,8 +18,12 @@ Action = Callable[[Control, HttpRequest], Awaitable[ASGIApp]]
 class ApiRoute:
     """A route of the control API. Parts of the path in ``path_names`` may hold a slash."""
 
-    def __init__(self, method: str, path: str, action: Action, *, path_names: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, method: str, path: str, action: Action, *, path_names: tuple[str, ...] = (), successor: str = ""
+    ) -> None:
         self.name: str = f"{method} {path}"
+        self.current_name: str = successor or self.name
+        """A deprecated route has the rights and the types of its successor."""
         self.methods: tuple[str, ...] = ("GET", "HEAD") if method == "GET" else (method,)
         self.path = path
         self.action = action
@@ -45,7 +49,7 @@ class ApiRoute:
         """Check the caller's rights and run the action; an error becomes a problem. Raises ClientDisconnect."""
         request.scope[ROUTE_KEY] = self.path
         try:
-            await authorize(self.name, control, request)
+            await authorize(self.current_name, control, request)
             return await self.action(control, request)
         except ClientDisconnect:
             raise

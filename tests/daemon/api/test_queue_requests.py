@@ -97,10 +97,10 @@ def refused() -> Iterator[Refused]:
         given = {
             name: value for name, value in case.fields.items() if name in own or name not in VALID[case.op]
         }  # what is not valid is the misspelt or unknown field
-        yield _refused(str(case), call, case, given)
+        if given or "all_channels" not in own:  # an empty object is the deprecated way to say all channels
+            yield _refused(str(case), call, case, given)
     for op in ("pause", "resume", "empty"):
         yield _with_body(op, "null", {"channel": None}, "")
-        yield _with_body(op, "nothing", {}, "")
         yield _with_body(op, "a queue in the body", {"channel": "b", "queue": "jobs"}, "queue")
     for op in ("delete", "delete_channel", "list", "peek", "export", "dead", "route"):
         yield _with_body(op, "a body", {"channel": "b"}, "")

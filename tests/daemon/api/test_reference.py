@@ -79,7 +79,7 @@ def test_every_route_is_documented() -> None:
         routes_queues,
     ):
         for route in module.ROUTES:
-            assert f"`{route.name}`" in page, f"{route.name} is not in docs/reference/control-api.md"
+            assert f"`{route.current_name}`" in page, f"{route.name} is not in docs/reference/control-api.md"
     for code in re.findall(r"\bD\d{4}\b", page):
         assert code in ERRORS
 

@@ -61,7 +61,7 @@ def test_an_observer_changes_nothing_and_reads_no_payload(served: Served) -> Non
     opened = open_routes(served, "observe")
     assert {"GET /v1/status", "GET /v1/queues/{queue}", "GET /metrics"} <= opened
     assert all(name.startswith("GET ") for name in opened)
-    assert not [name for name in opened if re.search("/(messages|export|dead-letters|notifies|items|streams)$", name)]
+    assert not [name for name in opened if re.search("/(messages|export|dead.*|notifies|items|streams)$", name)]
 
 
 def test_rights_for_other_names_open_only_routes_that_need_a_secret_id(served: Served) -> None:
@@ -71,7 +71,7 @@ def test_rights_for_other_names_open_only_routes_that_need_a_secret_id(served: S
 
 def test_all_rights_together_do_not_make_an_owner(served: Served) -> None:
     opened = open_routes(served, *ALL_RIGHTS.to_wire())
-    assert opened == set(RULES)
+    assert opened == {each.name for each in all_routes() if each.current_name in RULES}
     assert not [name for name in opened if re.search("/(tokens|config|shutdown|drain|invite)", name)]
 
 

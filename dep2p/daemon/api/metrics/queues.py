@@ -8,6 +8,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.metrics.channels import channel_metrics
+from dep2p.deprecated.routes import METRICS
 
 _QUEUES_MAX: Final = 1_000
 """Queues with metrics of their own; further ones are summed up under the name "…"."""
@@ -190,3 +191,6 @@ def _distributed(control: Control) -> Iterator[Metric]:
         for name, value in control.node.queues.distributed_values(realm.name).items():
             family.add_metric([realm.name, name], value)
     yield family
+    old = GaugeMetricFamily(METRICS[family.name], f"Deprecated: use {family.name}.")
+    old.samples = [each._replace(name=old.name) for each in family.samples]
+    yield old

@@ -11,6 +11,7 @@ import msgspec
 import dep2p
 from dep2p.daemon.api.openapi.operations import EVENTS, JSON, LINES, ROUTE_TYPES, RouteTypes
 from dep2p.daemon.api.routing import ApiRoute
+from dep2p.deprecated.routes import describe_old_names
 from dep2p.protocols.queues import admin
 
 _Json = dict[str, Any]
@@ -52,7 +53,7 @@ def openapi_document(routes: Iterable[ApiRoute]) -> bytes:
     for route in routes:
         method, path = route.name.split(" ")
         names: list[str] = re.findall(r"\{(\w+)\}", path)
-        types = ROUTE_TYPES.get(route.name)
+        types = ROUTE_TYPES.get(route.current_name)
         if types is not None and types.call is not None and issubclass(types.call, admin.AdminRequest):
             for name in (*names, *_BETWEEN_NODES):
                 _rename(schemas[types.call.__name__], name, None)
@@ -60,6 +61,7 @@ def openapi_document(routes: Iterable[ApiRoute]) -> bytes:
     for struct, (old, new) in _RENAMED.items():
         _rename(schemas[struct], old, new)
     schemas["ReceiveMessages"]["properties"]["count"]["default"] = 1  # the route's own
+    describe_old_names(paths, schemas)
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",

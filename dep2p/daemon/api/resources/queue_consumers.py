@@ -16,6 +16,7 @@ from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegi
 from dep2p.daemon.api.resources.watched_consumer import WatchedConsumer
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.problems import Problem, problem_of, problem_response
+from dep2p.deprecated.routes import with_old_fields
 from dep2p.errors import Dep2pError, LockLostError, NotInFlightError, StreamClosedError
 from dep2p.protocols.queues.attributes import readable_attributes
 from dep2p.protocols.queues.names import message_id
@@ -197,7 +198,7 @@ class ConsumerLines:
                     if not watched.send(taken):
                         continue
                     left -= len(taken)
-                    lines = [_line(each) for each in taken]
+                    lines = [_line(each, self._consuming) for each in taken]
                     self._counts["queue_deliveries"] += len(lines)
                     self._out += lines
                     self._has_lines.set()
@@ -258,7 +259,7 @@ class ConsumerLines:
         await self._end(encode_line({"error": problem_of(Problem("D5230", text))}), scope)
 
 
-def _line(delivery: MessageDelivery) -> bytes:
+def _line(delivery: MessageDelivery, consuming: Consuming) -> bytes:
     attributes = readable_attributes(delivery.attributes)
     left_s = max(0.0, round(delivery.deadline_s - trio.current_time(), 3))
     message = DeliveredMessage(
@@ -273,4 +274,6 @@ def _line(delivery: MessageDelivery) -> bytes:
         priority=attributes.priority,
         headers=encode_headers(attributes.headers),
     )
-    return encode_line(reply_fields(message))
+    fields = reply_fields(message)
+    # Read receipts are younger than the field `body`: a client that sends them needs no second copy of it.
+    return encode_line(fields if consuming.sends_receipts else with_old_fields(fields))
