@@ -18,7 +18,7 @@ from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
 from dep2p.links.pull_link import LinkCalls, SessionLink
 from dep2p.messaging.handlers import NotifyEntry
-from dep2p.protocols.delivery.wire import BATCH_BYTES_MAX, delivery_protocol
+from dep2p.protocols.delivery.wire import BATCH_BYTES_MAX, EPOCH_BYTES, IDLE_FEATURE, delivery_protocol
 from dep2p.protocols.rights.sealing import SealedKind
 from dep2p.protocols.wire.compression import Zstd
 from dep2p.protocols.wire.payload import payload_bytes_max
@@ -110,6 +110,14 @@ class DeliveryContext:
                 finally:
                     unsubscribe()
         return sealer.open(kind, name, sealed)
+
+    def new_epoch(self) -> bytes:
+        """Return an epoch that no run has used."""
+        return self.rng.randbytes(EPOCH_BYTES)
+
+    def has_idle_acks(self, connection: Connection) -> bool:
+        """Whether the peer sends and reads `Ack.is_idle`."""
+        return IDLE_FEATURE in self.gate.features(connection)
 
     def zstd_for(self, connection: Connection) -> Zstd | None:
         """The compressor, if the peer offered to take compressed bodies."""

@@ -204,6 +204,15 @@ class Journal:
             pending.batch.forgotten += keys
             self._commits.kick()
 
+    async def note_epoch(self, realm: str, peer: str, window: SendWindowRow) -> bool:
+        """Write a receiver's new epoch. Returns when it is on disk; False when that failed."""
+        pending = self._changes.pending
+        # In `windows` too, or the entry of a message that waits for this commit would bring the old epoch back.
+        pending.batch.epochs[(realm, peer)] = pending.batch.windows[(realm, peer)] = window
+        self._commits.kick()
+        await pending.done.wait()
+        return pending.error is None
+
     async def note_handled(self, realm: str, peer: str, row: InboxRow) -> bool:
         """Write a receive window. Returns when it is on disk; False when that failed and is tried again."""
         pending = self._changes.pending

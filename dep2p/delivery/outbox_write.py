@@ -53,7 +53,7 @@ class OutboxWrite(Struct, eq=False):
             receipt.body,
             round(receipt.ttl_s * 1_000) if receipt.ttl_s else 0,
         )
-        return context.journal.add(row, SendWindowRow(core.epoch, core.next_number), self._accepted, self._refused)
+        return context.journal.add(row, SendWindowRow(core.epoch, core.epoch_end), self._accepted, self._refused)
 
     def _accepted(self) -> None:
         self.on_accepted(self.receipt)

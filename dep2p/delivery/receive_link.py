@@ -17,7 +17,7 @@ from dep2p.links.link import PAUSED_BY_INBOX
 from dep2p.links.pull_link import LinkCalls, SessionLink
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.protocols.delivery.receiver import ReceiveWindow
-from dep2p.protocols.delivery.wire import Hello, decode_batch, decode_hello, split_ack
+from dep2p.protocols.delivery.wire import Ack, Hello, decode_batch, decode_hello, encode_ack, split_ack
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.rights.sealing import MARK, MARK_BYTES, is_sealed
 from dep2p.protocols.wire.frame import Frame, FrameType
@@ -116,6 +116,10 @@ class ReceiveLink:
         """Whether a message is here without a result for its sender, and no report has said so yet."""
         self._is_over = False
         self._is_idle = False
+        self._has_lost_results = False
+        """Whether the disk has refused results of this link, which were therefore not reported."""
+        self._is_writing = False
+        """Whether results are on their way to the disk, and so not reported yet."""
         self._is_durable = context.journal.is_durable
         self._ack_items = _DURABLE_ACK_ITEMS if self._is_durable else _ACK_ITEMS
         self._notifies = context.notify_entries
@@ -489,7 +493,11 @@ class ReceiveLink:
             if not self._windows.is_current(self.link.peer, window):
                 continue  # the sender has new numbers: nothing waits for these
             row = InboxRow(window.epoch, *window.dump(), window.dump_rejected())
-            if await context.journal.note_handled(context.realm_id, self.link.peer, row):
+            self._is_writing = True
+            is_written = await context.journal.note_handled(context.realm_id, self.link.peer, row)
+            self._is_writing = False
+            self._has_lost_results |= not is_written
+            if is_written:
                 self._put(handled, rejected)
             # otherwise unacknowledged: the sender tries again, and gets the result then
 
@@ -505,9 +513,23 @@ class ReceiveLink:
     def _put(self, handled: list[int], rejected: list[tuple[int, str]]) -> None:
         if self.link.error is None:
             self._reported_received, self._reported_s = self._received, trio.current_time()
-            for frame in split_ack(self._received, handled, rejected):
+            is_idle = not handled and not rejected and self._may_report_idle()
+            for frame in (
+                [encode_ack(Ack(self._received, is_idle=True))]
+                if is_idle
+                else split_ack(self._received, handled, rejected)
+            ):
                 with contextlib.suppress(StreamClosedError):  # the link ends, and the sender asks again
                     self.link.out.put_urgent(frame)
+
+    def _may_report_idle(self) -> bool:
+        """Whether every message without a reported result waits for an app, and the sender reads such a report."""
+        return (
+            self._is_idle
+            and not (self._inbox or self._handled or self._rejected or self._is_writing or self._has_lost_results)
+            and not (self.window is None or self.window.is_handling)
+            and self._context.has_idle_acks(self.link.connection)
+        )
 
     # A sign of life while handlers run
 

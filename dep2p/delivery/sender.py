@@ -15,6 +15,7 @@ from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.compression import Compression
 from dep2p.protocols.wire.frame import HEADER, VERSION, Frame, FrameType
 from dep2p.protocols.wire.payload import compressed_body
+from dep2p.storage.delivery_store import SendWindowRow
 from dep2p.types import PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.io")
@@ -70,6 +71,7 @@ class PeerSender:
                 link.pulled.write_now()
         elif not self._is_kept:
             self.resume()
+        self.leave_old_epoch()
         if self.core.expiry_s < self.armed_at:
             self._context.due.schedule(self)
 
@@ -99,12 +101,34 @@ class PeerSender:
         """Try at once: the peer can be reached now."""
         self._link_needed.set()
 
+    # The epoch
+
+    def leave_old_epoch(self) -> None:
+        """End the link when its epoch has done its work: the next link carries the held messages under a new one."""
+        if self.link is not None and self.core.is_epoch_over:
+            self._link_needed.set()
+            self.link.end(StreamClosedError("the sender begins a new epoch"))
+
+    async def _begin_epoch(self) -> None:
+        """Begin a new epoch. It is on disk before its first use, so that a crash sends no message under two epochs."""
+        context, core = self._context, self.core
+        core.begin_epoch(context.new_epoch())
+        failures = 0
+        while not await context.journal.note_epoch(
+            context.realm_id, self.peer, SendWindowRow(core.epoch, core.epoch_end)
+        ):
+            self.last_error = "the outbox cannot be written: see the log"
+            failures += 1
+            await trio.sleep(_BACKOFF.jittered(failures, context.rng))
+
     # The link
 
     async def _keep_linked(self) -> None:
         failures = 0
         try:
             while self.core.unsettled:
+                if self.core.is_epoch_over:
+                    await self._begin_epoch()
                 self._link_needed = trio.Event()
                 try:
                     await self._one_link()
@@ -130,12 +154,13 @@ class PeerSender:
         zstd = context.zstd_for(connection)
         self._compression = None if zstd is None else Compression(zstd, limits.compress_bytes_min)
         link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))
-        self.core.link_up(trio.current_time())
+        self.core.link_up(trio.current_time(), reports_idle=context.has_idle_acks(connection))
         self.link = link
         self._counters["links_opened"] += 1
         link.start()
         link.pulled.wake()
         context.due.schedule(self)
+        self.leave_old_epoch()
         await link.run()
         if link.error is not None:
             self.last_error = str(link.error)
@@ -202,6 +227,7 @@ class PeerSender:
         if core.has_unsent:
             link.pulled.wake()
         self._admit(before - len(core.unsettled), now)
+        self.leave_old_epoch()
 
     def _admit(self, freed: int, now: float) -> None:
         """Note that so many places are free. Admit waiting tasks when that fills a write, else a moment later.
@@ -255,6 +281,7 @@ class PeerSender:
             self._hold(0.0)
         self._note_flow(now)
         self.core.on_deadline(now)
+        self.leave_old_epoch()
         if self.core.has_unsent and self.link is not None:
             self.link.pulled.wake()
         if self._counters["messages_retried"] != before:

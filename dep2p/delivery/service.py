@@ -27,7 +27,6 @@ from dep2p.outside_text import one_line
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus
-from dep2p.protocols.delivery.wire import EPOCH_BYTES
 from dep2p.protocols.fairness.shares import SHARE_OF_FREE
 from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
@@ -172,8 +171,6 @@ class ReliableDelivery:
         wall_us = time.time_ns() // 1000
         for peer, inbox in stored.inboxes.items():
             self.inbound.restore(PeerId(peer), inbox)
-        for peer, window in stored.windows.items():
-            self._sending[PeerId(peer)] = self._make_sending(PeerId(peer), window.epoch, window.next_number)
         by_peer: dict[str, list[Receipt]] = {}
         for row in stored.rows:
             age_s = max(0.0, (wall_us - row.created_us) / 1e6)  # a clock that was set back makes no message older
@@ -186,8 +183,16 @@ class ReliableDelivery:
             receipt.number = row.number
             by_peer.setdefault(row.peer, []).append(receipt)
             self._quota.acquire(receipt)
-        for peer, receipts in by_peer.items():
-            self._sending[PeerId(peer)].core.restore(receipts)
+        last_numbers: dict[str, int] = {}
+        for each in (*stored.rows, *stored.lost):  # those that were held have numbers beyond their window's
+            last_numbers[each.peer] = max(each.number, last_numbers.get(each.peer, 0))
+        for peer, window in stored.windows.items():
+            receipts = by_peer.get(peer)
+            epoch = window.epoch if receipts else self.context.new_epoch()
+            next_number = max(window.next_number, last_numbers.get(peer, 0) + 1)
+            sending = self._sending[PeerId(peer)] = self._make_sending(PeerId(peer), epoch, next_number)
+            if receipts:
+                sending.core.restore(receipts, epoch_end=window.next_number)
         self._journal.forget_lost(self.realm_id, self._lost.restore(stored.lost))
         if stored.rows:
             self.counts["messages_restored"] += len(stored.rows)
@@ -380,7 +385,7 @@ class ReliableDelivery:
             raise StreamClosedError("this node takes no more messages: it is stopping, or has left the realm")
         core = sending.core
         if core.is_full and core.is_settled:
-            core.renew(self.context.rng.randbytes(EPOCH_BYTES))
+            core.renew(self.context.new_epoch())
         return not core.is_full and not self._is_over_share(sending)
 
     def _is_over_share(self, sending: PeerSender) -> bool:
@@ -392,7 +397,7 @@ class ReliableDelivery:
         if len(self._sending) >= self.context.limits.peers_known_max:
             for known in [known for known, each in self._sending.items() if each.is_idle]:
                 del self._sending[known]
-        sending = self._sending[peer] = self._make_sending(peer, self.context.rng.randbytes(EPOCH_BYTES), 1)
+        sending = self._sending[peer] = self._make_sending(peer, self.context.new_epoch(), 1)
         return sending
 
     def _make_sending(self, peer: PeerId, epoch: bytes, next_number: int) -> PeerSender:
@@ -508,6 +513,7 @@ class ReliableDelivery:
             for receipt in list(sending.core.unsettled.values()):
                 if message_id is None or f"{sending.peer}:{receipt.number}" == message_id:
                     dropped += sending.core.drop(receipt.number, _DROPPED)
+            sending.leave_old_epoch()
         self._quota.admit()
         return dropped
 

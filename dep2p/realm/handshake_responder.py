@@ -21,6 +21,7 @@ from dep2p.errors import (
 )
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import Limits
+from dep2p.protocols.delivery.wire import IDLE_FEATURE
 from dep2p.protocols.messaging.notify import NOTIFIES_FEATURE
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
@@ -42,7 +43,7 @@ from dep2p.protocols.wire.frame import encode_error
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
 from dep2p.types import PeerId, RealmId, Rng
 
-FEATURES: Final = ("zstd", NOTIFIES_FEATURE)
+FEATURES: Final = ("zstd", NOTIFIES_FEATURE, IDLE_FEATURE)
 """Features of this implementation. The same for all realms, or they would tell them apart."""
 RESPONDING_MAX: Final = 256
 """Inbound handshakes at work at a time; each has a stream and a few hundred bytes."""

@@ -18,10 +18,15 @@ from typing import Final, Literal, NamedTuple, Protocol
 from msgspec import DecodeError, Struct, msgpack, structs
 
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
+from dep2p.formats import DELIVERY
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.wire import as_ranges
+from dep2p.storage.sqlite.versions import checked_version, keep_copy, write_version
 
-SCHEMA_VERSION: Final = 5
+_READABLE_FROM: Final = 4
+"""The first format that `SqliteDeliveryStore.load` reads without a conversion."""
+_RUNS_FROM: Final = 5
+"""The first format in which messages share rows. Format 6 has the same tables, and adds held messages."""
 _RANGE: Final = struct.Struct(">II")
 
 
@@ -49,6 +54,7 @@ class SendWindowRow(Struct, frozen=True, gc=False):
 
     epoch: bytes
     next_number: int
+    """The first number outside the epoch. Messages from this number on are held: none of them was ever sent."""
 
 
 class InboxRow(NamedTuple):
@@ -73,13 +79,15 @@ class DeliveryBatch:
     """Lost messages that are not kept any more: (realm, peer, number)."""
     windows: dict[tuple[str, str], SendWindowRow] = field(default_factory=dict[tuple[str, str], SendWindowRow])
     """By (realm, peer)."""
+    epochs: dict[tuple[str, str], SendWindowRow] = field(default_factory=dict[tuple[str, str], SendWindowRow])
+    """New epochs, by (realm, peer). Unlike `windows`, they are written without a message."""
     inboxes: dict[tuple[str, str], InboxRow] = field(default_factory=dict[tuple[str, str], InboxRow])
     """By (realm, peer)."""
 
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to write: a numbering is written with a message."""
-        return not (self.added or self.removed or self.inboxes or self.lost or self.forgotten)
+        return not (self.added or self.removed or self.inboxes or self.lost or self.forgotten or self.epochs)
 
     @property
     def groups(self) -> list[int]:
@@ -175,7 +183,14 @@ create table if not exists inboxes(
     rejected blob not null default x'',
     primary key (realm, peer)) without rowid;
 """
-
+_LATER_COLUMNS: Final = (
+    ("inboxes", "rejected", "blob not null default x''"),
+    ("outbox", "ttl_ms", "integer not null default 0"),
+    ("outbox", "following", "integer not null default 0"),
+    ("outbox", "followers", "blob not null default x''"),
+    ("lost", "may_have_been_taken", "integer not null default 1"),
+)
+"""The columns that files of earlier formats may lack."""
 
 _MESSAGE_COLUMNS: Final = "realm, peer, number, created_us, name, topic, head, flags, body, ttl_ms"
 _COLUMNS: Final = f"{_MESSAGE_COLUMNS}, following, followers"
@@ -247,8 +262,8 @@ class SqliteDeliveryStore:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.location: str = str(path)
-        self._is_schema_4 = False
-        """Whether the next commit converts the file. A start does not, so that it works on a full disk."""
+        self._version = 0
+        self._has_copy = False
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):
@@ -267,37 +282,44 @@ class SqliteDeliveryStore:
     def _prepare(self) -> None:
         db = self._db
         db.execute("pragma locking_mode=exclusive")
+        self._version = checked_version(db, self.path, DELIVERY)
         db.execute("pragma journal_mode=wal")
         db.execute("pragma synchronous=full")
         db.execute("pragma wal_autocheckpoint=512")  # an fsync costs more while the log still grows
         db.execute("begin immediate")  # takes the lock, for as long as the file is open
-        version = db.execute("pragma user_version").fetchone()[0]
-        if version > SCHEMA_VERSION:
-            db.execute("rollback")
-            raise StoreError(
-                f"the outbox {self.path} was written by a newer dep2p (schema {version}; this one knows "
-                f"{SCHEMA_VERSION}): start that version, or let it send what is left and move the file away"
-            )
-        for statement in _SCHEMA.split(";"):
-            if statement.strip():
-                db.execute(statement)
-        if version == 1:  # that version kept rejected numbers among the done ones
-            db.execute("alter table inboxes add column rejected blob not null default x''")
-        if "ttl_ms" not in {row[1] for row in db.execute("pragma table_info(outbox)")}:  # of schema 1 or 2
-            db.execute("alter table outbox add column ttl_ms integer not null default 0")
-        if "may_have_been_taken" not in {row[1] for row in db.execute("pragma table_info(lost)")}:  # of schema 3
-            db.execute("alter table lost add column may_have_been_taken integer not null default 1")
-        self._is_schema_4 = version == 4
-        if version < 4:  # a start writes nothing else, and so works on a full disk
-            self._convert_to_runs()
         db.execute("commit")
+        try:
+            self._convert()
+        except StoreFullError:  # a node starts on a full disk, and converts with a later commit
+            if self._version < _READABLE_FROM:
+                raise
 
-    def _convert_to_runs(self) -> None:
+    def _convert(self) -> None:
+        """Create the tables of a new file, or convert an earlier format after keeping a copy. Raises StoreError."""
         db = self._db
-        if "following" not in {row[1] for row in db.execute("pragma table_info(outbox)")}:
-            db.execute("alter table outbox add column following integer not null default 0")
-            db.execute("alter table outbox add column followers blob not null default x''")
-        db.execute(f"pragma user_version={SCHEMA_VERSION}")
+        if self._version >= DELIVERY.version:
+            return
+        if self._version and not self._has_copy:
+            try:
+                keep_copy(db, self.path, DELIVERY, self._version)
+            except StoreError as error:  # nearly always for lack of space
+                raise StoreFullError(str(error)) from error
+            self._has_copy = True
+        try:
+            db.execute("begin immediate")
+            for statement in _SCHEMA.split(";"):
+                if statement.strip():
+                    db.execute(statement)
+            for table, column, definition in _LATER_COLUMNS:
+                if column not in {row[1] for row in db.execute(f"pragma table_info({table})")}:
+                    db.execute(f"alter table {table} add column {column} {definition}")
+            write_version(db, DELIVERY)
+            db.execute("commit")
+        except sqlite3.Error as error:
+            with contextlib.suppress(sqlite3.Error):
+                db.execute("rollback")
+            raise self._explain(error) from error
+        self._version = DELIVERY.version
 
     def _explain(self, error: sqlite3.Error) -> StoreError:
         name = getattr(error, "sqlite_errorname", "")
@@ -316,7 +338,7 @@ class SqliteDeliveryStore:
         """Return the state of a realm."""
         found = StoredDelivery()
         try:
-            columns = f"{_MESSAGE_COLUMNS}, 0, x''" if self._is_schema_4 else _COLUMNS
+            columns = f"{_MESSAGE_COLUMNS}, 0, x''" if self._version < _RUNS_FROM else _COLUMNS
             query = f"select {columns} from outbox where realm = ? order by peer, number"
             found.rows += _messages(self._db.execute(query, (realm,)))
             for peer, epoch, next_number in self._db.execute(
@@ -345,27 +367,26 @@ class SqliteDeliveryStore:
     def commit(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction."""
         self._write(batch, "commit")
-        self._is_schema_4 = False
 
     def check(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction that is undone."""
         self._write(batch, "rollback")
 
     def _write(self, batch: DeliveryBatch, end: Literal["commit", "rollback"]) -> None:
+        if batch.added or self._version < _RUNS_FROM:  # removals free space, so they do not wait for a conversion
+            self._convert()
         db = self._db
         try:
             db.execute("begin immediate")
             try:
-                if self._is_schema_4:
-                    self._convert_to_runs()
                 # Removals come first: an earlier batch accepted those messages, and their numbers may be used anew.
                 self._remove(batch.removed)
                 self._add(batch.added)
                 self._write_lost(batch)
-                if batch.windows:
+                if windows := batch.epochs | batch.windows:
                     db.executemany(
                         "insert or replace into lanes values(?,?,?,?)",
-                        [(*key, row.epoch, row.next_number) for key, row in batch.windows.items()],
+                        [(*key, row.epoch, row.next_number) for key, row in windows.items()],
                     )
                 if batch.inboxes:
                     db.executemany(

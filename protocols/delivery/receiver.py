@@ -123,6 +123,11 @@ class ReceiveWindow:
         """Whether a message is with its handler, or waits for it."""
         return bool(self._working) or bool(self._waiting)
 
+    @property
+    def is_handling(self) -> bool:
+        """Whether a handler runs."""
+        return bool(self._working)
+
     def reason(self, number: int) -> str:
         """Return the reason of a rejection."""
         return self._rejected.get(number, "")

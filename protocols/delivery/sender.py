@@ -3,6 +3,10 @@
 Numbers count per receiver from 1 and are contiguous, so that what the receiver has to remember is a floor and a few
 ranges. The sender repeats messages that were unsettled when a link ended, that the receiver did not mention for the ack
 timeout, and that the receiver has passed over: a message behind them is settled.
+
+An epoch and a number identify a message. A run never sends a new message under an epoch that it read from disk: the
+disk may hold a backup, and the receiver may know the next numbers already. So the messages of earlier runs finish under
+their epoch, while new ones are held until `begin_epoch`. The numbers go on counting across that change.
 """
 
 from collections import deque
@@ -17,6 +21,8 @@ from dep2p.protocols.delivery.wire import NUMBER_MAX, WINDOW_MAX, Ack, Hello
 
 SETTLED_STEP: Final = 1_024
 """Newly settled numbers after which HELLO is sent again."""
+PRESUMED_IDLE_S: Final = 30.0
+"""Seconds without a result after which a receiver that cannot report `Ack.is_idle` counts as idle."""
 
 RETRIES_USED_UP: Final = "no acknowledgement: all tries are used up"
 TOO_OLD: Final = "it was not acknowledged within the age allowed"
@@ -77,6 +83,7 @@ class Outgoing(msgspec.Struct, eq=False):
 
 
 _NEVER: Final = float("inf")
+_NONE_HELD: Final = NUMBER_MAX + 1
 _CREATED: Final = DeliveryState.CREATED
 _SENDING: Final = DeliveryState.SENDING
 _DELIVERED: Final = DeliveryState.DELIVERED
@@ -111,6 +118,12 @@ class SendWindow(Generic[M]):
         """Unsettled messages by number, in rising order."""
         self.reports_all = True
         """Whether `on_state` is called for SENDING and DELIVERED too: a third of the cost of a message."""
+        self._held_from = _NONE_HELD
+        """The first number that must not be sent under this epoch."""
+        self._is_receiver_idle = False
+        self._reports_idle = False
+        self._result_s = 0.0
+        """When the link began, or brought its latest result."""
         self._reserved: dict[int, None] = {}
         self._leaving: dict[int, None] = {}
         self.free_until: int = 0
@@ -161,7 +174,26 @@ class SendWindow(Generic[M]):
         self.epoch = epoch
         self.next_number = 1
         self._highest_sent = self.free_until = 0
+        self._held_from = _NONE_HELD
         self._reported_settled = -1
+
+    @property
+    def epoch_end(self) -> int:
+        """The first number that does not belong to the epoch: that of a held message, or the next one."""
+        return min(self._held_from, self.next_number)
+
+    @property
+    def is_epoch_over(self) -> bool:
+        """Whether messages are held, and the stored epoch has done its work: each of its messages is settled, or is
+        known to wait for an app. A receiver forgets an epoch when it meets the next one."""
+        if self._held_from == _NONE_HELD or next(reversed(self.unsettled), 0) < self._held_from:
+            return False
+        return self._is_receiver_idle or next(iter(self.unsettled)) >= self._held_from
+
+    def begin_epoch(self, epoch: bytes) -> None:
+        """Move all unsettled messages to a new epoch, between two links. It must be on disk before the next link."""
+        self.epoch = epoch
+        self._held_from = _NONE_HELD
 
     def reserve(self) -> int:
         """Reserve the next number, for a message that is added when it is on disk. It may stay unused: gaps are
@@ -190,7 +222,8 @@ class SendWindow(Generic[M]):
         """Take a message with the number reserved for it; in the order of reserving."""
         del self._reserved[message.number]
         self.unsettled[message.number] = message
-        self.unsent.append(message)
+        if message.number < self._held_from:
+            self.unsent.append(message)
         self._note_expiry(message)
 
     def add_now(self, message: M) -> None:
@@ -202,12 +235,19 @@ class SendWindow(Generic[M]):
         if message.created_s < self._noted_from_s or message.ttl_s:
             self._note_expiry(message)
 
-    def restore(self, messages: Iterable[M]) -> None:
-        """Restore messages of an earlier run with their numbers, in rising order, before anything is added."""
+    def restore(self, messages: Iterable[M], *, epoch_end: int = _NONE_HELD) -> None:
+        """Restore messages of an earlier run with their numbers, in rising order, before anything is added.
+
+        Messages from the number ``epoch_end`` on, restored or new, are held until `begin_epoch`.
+        """
+        self._held_from = epoch_end
         for message in messages:
             self.unsettled[message.number] = message
-            self.unsent.append(message)
             self._note_expiry(message)
+        self._queue_unsettled()
+
+    def _queue_unsettled(self) -> None:
+        self.unsent = deque(message for number, message in self.unsettled.items() if number < self._held_from)
 
     def _note_expiry(self, message: M) -> None:
         expires_s = message.created_s + (message.ttl_s or self._age_max_s)
@@ -230,12 +270,17 @@ class SendWindow(Generic[M]):
 
     # For the link
 
-    def link_up(self, now: float) -> None:
-        """Begin a link: everything unsettled goes out again, in order, behind a HELLO."""
+    def link_up(self, now: float, *, reports_idle: bool = True) -> None:
+        """Begin a link: everything unsettled goes out again, in order, behind a HELLO.
+
+        ``reports_idle``: whether the receiver sends `Ack.is_idle`.
+        """
         self._linked = True
-        self._heard_s = now
+        self._heard_s = self._result_s = now
+        self._reports_idle = reports_idle
+        self._is_receiver_idle = False
         self._received = 0
-        self.unsent = deque(self.unsettled.values())
+        self._queue_unsettled()
         self._reported_settled = -1
 
     def link_down(self) -> None:
@@ -243,7 +288,7 @@ class SendWindow(Generic[M]):
         if not self._linked:
             return
         self._linked = False
-        self.unsent = deque(self.unsettled.values())
+        self._queue_unsettled()
         for message in self.unsettled.values():
             if message.state in (DeliveryState.SENDING, DeliveryState.DELIVERED):
                 self._set(message, DeliveryState.RETRYING)
@@ -305,6 +350,20 @@ class SendWindow(Generic[M]):
         if ack.received > self._received:
             self._received = ack.received
             self._mark_delivered(ack.received)
+        if self._held_from != _NONE_HELD:
+            self._note_idle(ack, now)
+
+    def _note_idle(self, ack: Ack, now: float) -> None:
+        """Note whether held messages may stop waiting for those of the stored epoch."""
+        if ack.handled or ack.rejected:
+            self._result_s = now
+        is_idle = ack.is_idle if self._reports_idle else now - self._result_s >= PRESUMED_IDLE_S
+        # Only an ACK that finds held messages counts: by the time one is added, a handler may run again.
+        self._is_receiver_idle = (
+            is_idle
+            and next(reversed(self.unsettled), 0) >= self._held_from
+            and not any(ack.received < number < self._held_from for number in self.unsettled)
+        )
 
     def _settle_handled(self, ack: Ack) -> list[M]:
         """Return the messages that this ACK is the first to call handled."""

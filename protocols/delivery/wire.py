@@ -23,6 +23,8 @@ WINDOW_MAX: Final = 65_536
 REASON_BYTES_MAX: Final = 256
 RANGES_MAX: Final = 4_096
 """Ranges in one ACK."""
+IDLE_FEATURE: Final = "idle-acks"
+"""Offered in the realm handshake by a node that sends and reads `Ack.is_idle`."""
 
 BATCH_ITEMS_MAX: Final = 1_024
 """Messages in one ACK_REQUESTS."""
@@ -34,6 +36,7 @@ _HELLO: Final = struct.Struct(">8sI")
 _COUNTS: Final = struct.Struct(">IHH")
 _RANGE: Final = struct.Struct(">II")
 _REJECTED: Final = struct.Struct(">IB")
+_IDLE: Final = b"\x01"
 _ACK: Final = int(FrameType.ACK)
 _ACK_REQUEST: Final = int(FrameType.ACK_REQUEST)
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
@@ -50,7 +53,7 @@ class Hello(Struct, frozen=True):
     """The first frame of a link, and again whenever ``settled`` has moved far."""
 
     epoch: bytes
-    """The name of a numbering of the sender for this receiver; another one begins at 1."""
+    """The name of a numbering of the sender for this receiver."""
     settled: int
     """Everything up to this number is settled: it will not be sent again, so the receiver may forget it."""
 
@@ -65,6 +68,8 @@ class Ack:
     """Inclusive ranges of numbers whose handlers took them."""
     rejected: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
     """Numbers that will not be handled, and why."""
+    is_idle: bool = False
+    """Whether the receiver has reported all results and runs no handler: what else it has received waits for an app."""
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -132,6 +137,8 @@ def encode_ack(ack: Ack) -> bytes:
     for number, reason in ack.rejected:
         text = reason.encode("utf-8", "replace")[: REASON_BYTES_MAX - 1].decode("utf-8", "ignore").encode()
         parts.append(_REJECTED.pack(number, len(text)) + text)
+    if ack.is_idle:
+        parts.append(_IDLE)
     return encode_frame(_ACK, b"".join(parts))
 
 
@@ -162,9 +169,10 @@ def decode_ack(frame: Frame) -> Ack:
             raise ProtocolError("ACK is cut off or rejects number 0")
         at += size
         rejected.append((number, text.decode("utf-8", "replace")))
-    if at != len(payload):
+    is_idle = not handled and not rejected and payload[at:] == _IDLE
+    if at != len(payload) and not is_idle:
         raise ProtocolError("ACK with bytes behind its end")
-    return Ack(received, handled, rejected)
+    return Ack(received, handled, rejected, is_idle)
 
 
 def as_ranges(numbers: Iterable[int]) -> list[tuple[int, int]]:

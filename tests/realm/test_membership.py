@@ -37,10 +37,10 @@ async def test_two_nodes_verify_each_other_and_report_features(autojump_clock: C
         a, b = await nodes.add(), await nodes.add()
         connection = await a.connect(b)
         gate: RealmGate = a.membership
-        assert gate.is_verified(connection) and gate.features(connection) == {"zstd", "notifies"}
+        assert gate.is_verified(connection) and gate.features(connection) == {"zstd", "notifies", "idle-acks"}
         assert gate.verified_connection(b.host.peer_id) is connection and gate.realm_id == TEAM.realm_id
         (inbound,) = b.host.connections()
-        assert b.membership.is_verified(inbound) and b.membership.features(inbound) == {"zstd", "notifies"}
+        assert b.membership.is_verified(inbound) and b.membership.features(inbound) == {"zstd", "notifies", "idle-acks"}
         assert a.kinds(b) == b.kinds(a) == ["joined", "up"]
         await until(lambda: a.membership.members()[0].addrs == (b.host.addr,))
         await until(lambda: b.membership.members()[0].addrs == (a.host.addr,))

@@ -49,7 +49,11 @@ async def test_members_on_real_hosts_verify_and_learn_of_each_other() -> None:
     async with memberships(3) as (made, hosts):
         for membership in made[1:]:
             connection = await membership.connect(hosts[0].peer_id, hosts[0].listen_addrs())
-            assert membership.is_verified(connection) and membership.features(connection) == {"zstd", "notifies"}
+            assert membership.is_verified(connection) and membership.features(connection) == {
+                "zstd",
+                "notifies",
+                "idle-acks",
+            }
         await until_all_up(made, 2)
 
 

@@ -1,11 +1,14 @@
 """The outbox on disk: many rows in one statement are the same rows."""
 
+import contextlib
 import random
+import sqlite3
 from pathlib import Path
 
 import pytest
 from msgspec.structs import astuple, replace
 
+from dep2p.formats import DELIVERY, LaterReleaseError
 from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SendWindowRow, SqliteDeliveryStore
 
 REALM, ANN, BOB = "a" * 64, "ann", "bob"
@@ -70,3 +73,28 @@ def test_messages_that_share_a_row_end_in_any_order_and_keep_their_own_fields(tm
         rows = [each for each in rows if each.number not in gone]
     assert not store.load(REALM).rows
     store.close()
+
+
+def test_a_conversion_keeps_a_copy_and_writes_a_log_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path = tmp_path / "delivery.sqlite"
+    with contextlib.closing(SqliteDeliveryStore(path)) as store:
+        store.commit(DeliveryBatch(added=[row(ANN, 1)]))
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        db.executescript("drop table format; pragma user_version=5")
+    assert kept(path) == [row(ANN, 1)]
+    assert "delivery.sqlite.format-5" in caplog.text
+    with contextlib.closing(sqlite3.connect(f"{path}.format-5")) as copy:
+        assert copy.execute("select user_version, number from pragma_user_version, outbox").fetchall() == [(5, 1)]
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        assert db.execute("select oldest_reader from format").fetchall() == [(DELIVERY.oldest_reader,)]
+
+
+def test_a_file_of_a_later_release_is_refused_and_left_untouched(tmp_path: Path) -> None:
+    path = tmp_path / "delivery.sqlite"
+    SqliteDeliveryStore(path).close()
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        db.executescript("update format set oldest_reader = '9.0.0'; pragma user_version=99")
+    before = path.read_bytes()
+    with pytest.raises(LaterReleaseError, match=r"9\.0\.0 or later"):
+        SqliteDeliveryStore(path)
+    assert path.read_bytes() == before
