@@ -8,6 +8,9 @@ both: docs/design/queues.md.
 
 Numbers are known to the node that took them. So the destination of a batch for a queue on several nodes is kept beside
 its number, and it changes only when nothing was taken there: its keys have moved away, or the node was never reached.
+
+A number counts together with the publisher id that is stored beside it. The database may be a backup whose next numbers
+the queues know already. So a relay only continues a numbering that it began itself; otherwise it draws a new id.
 """
 
 import inspect
@@ -171,6 +174,8 @@ def _checked(table: str) -> str:
 class RelayBatch(Struct, frozen=True):
     """Messages of one queue that a relay publishes together."""
 
+    publisher: bytes
+    """The id under which the queues know the number."""
     number: int
     """The sequence number of its first message, by which the queue recognizes a batch that is sent again."""
     queue: str
@@ -179,6 +184,13 @@ class RelayBatch(Struct, frozen=True):
     ids: list[int]
     """The rows of the messages."""
     messages: list[WireMessage]
+
+
+class _Numbering(NamedTuple):
+    """The publisher id of an outbox, and its next number."""
+
+    publisher: bytes
+    next_number: int
 
 
 class OutboxDatabase:
@@ -194,8 +206,8 @@ class OutboxDatabase:
         self._close: Callable[[], None] = _nothing
         self._mark = "?"
         self._lock = ""
-        self.publisher: bytes = b""
-        """The name under which the queues know the outbox's numbers."""
+        self._written: _Numbering | None = None
+        """The numbering as this relay last wrote it."""
 
     @property
     def _is_postgres(self) -> bool:
@@ -227,8 +239,6 @@ class OutboxDatabase:
                 secrets.token_bytes(PUBLISHER_BYTES),
                 self._owner,
             )
-            row = self._run(f"select publisher from {self._table}_relay where one = 1").fetchone()
-            (self.publisher,) = convert(row, tuple[bytes])
         self._has_claimed = True
 
     def close(self) -> None:
@@ -243,10 +253,10 @@ class OutboxDatabase:
         if done is None and not self._has_work():
             return None
         with self._step():
-            number = self._claim()
-            if done is not None:
+            stored = self._claim()
+            if done is not None and done.publisher == stored.publisher:  # else the database was restored meanwhile
                 self._run(f"delete from {self._table} where batch = ?", done.number)
-            return self._unfinished() or self._new(number)
+            return self._unfinished(stored.publisher) or self._new(stored)
 
     def set_apart(self, batch: RelayBatch, error: str) -> None:
         """Act on a refusal: a single message stays in the table with its error; the messages of a larger batch go one
@@ -274,7 +284,7 @@ class OutboxDatabase:
         """Give batches new numbers, higher than all before, in their order."""
         numbers: list[int] = []
         with self._step():
-            number = self._claim()
+            _publisher, number = self._take_numbers(self._claim(), sum(len(ids) for ids, _destination in batches))
             for ids, destination in batches:
                 numbers.append(number)
                 for each in ids:
@@ -282,23 +292,33 @@ class OutboxDatabase:
                         f"update {self._table} set batch = ?, destination = ? where id = ?", number, destination, each
                     )
                 number += len(ids)
-            self._run(f"update {self._table}_relay set next = ? where one = 1", number)
         return numbers
+
+    def _take_numbers(self, stored: _Numbering, count: int) -> _Numbering:
+        """Take ``count`` numbers that no queue has seen; return the first, with its publisher id.
+
+        No batch may be in doubt, since it would be sent again under another id. That holds for all callers: only the
+        lowest batch is ever sent, and it is done or refused before they run.
+        """
+        publisher = stored.publisher if stored == self._written else secrets.token_bytes(PUBLISHER_BYTES)
+        self._written = _Numbering(publisher, stored.next_number + count)
+        self._run(f"update {self._table}_relay set publisher = ?, next = ? where one = 1", *self._written)
+        return _Numbering(publisher, stored.next_number)
 
     def _has_work(self) -> bool:
         return self._run(f"select 1 from {self._table} where error is null limit 1").fetchone() is not None
 
-    def _claim(self) -> int:
-        """Return the next number. Raises StoreLockedError when another relay has the outbox."""
-        row = self._run(f"select next, owner from {self._table}_relay where one = 1{self._lock}").fetchone()
-        number, owner = (0, b"") if row is None else convert(row, tuple[int, bytes])
+    def _claim(self) -> _Numbering:
+        """Return the stored numbering. Raises StoreLockedError when another relay has the outbox."""
+        row = self._run(f"select publisher, next, owner from {self._table}_relay where one = 1{self._lock}").fetchone()
+        publisher, number, owner = (b"", 0, b"") if row is None else convert(row, tuple[bytes, int, bytes])
         if owner != self._owner:
             raise StoreLockedError(
                 f"another relay has taken the outbox {self._table!r} over: only one at a time publishes what is in it"
             )
-        return number
+        return _Numbering(publisher, number)
 
-    def _unfinished(self) -> RelayBatch | None:
+    def _unfinished(self, publisher: bytes) -> RelayBatch | None:
         """Return the batch that was taken, and perhaps published, before a crash: it goes again, under the same
         number."""
         found = self._run(
@@ -306,9 +326,9 @@ class OutboxDatabase:
             f"(select min(batch) from {self._table}) order by id"
         ).fetchall()
         rows = convert(found, list[tuple[int, str, bytes, bytes, int, str]])
-        return _batch([_Row(*row[:4]) for row in rows], rows[0][4], rows[0][5]) if rows else None
+        return _batch([_Row(*row[:4]) for row in rows], publisher, rows[0][4], rows[0][5]) if rows else None
 
-    def _new(self, number: int) -> RelayBatch | None:
+    def _new(self, stored: _Numbering) -> RelayBatch | None:
         found = self._run(
             f"select id, queue, attributes, body from {self._table} where batch is null and error is null "
             "order by id limit ?",
@@ -326,10 +346,10 @@ class OutboxDatabase:
             if taken and size > _BATCH_BYTES:
                 break
             taken.append(row)
+        publisher, number = self._take_numbers(stored, len(taken))
         for row in taken:
             self._run(f"update {self._table} set batch = ?, destination = '' where id = ?", number, row.id)
-        self._run(f"update {self._table}_relay set next = ? where one = 1", number + len(taken))
-        return _batch(taken, number, "")
+        return _batch(taken, publisher, number, "")
 
     @property
     def waiting(self) -> tuple[int, int]:
@@ -372,8 +392,9 @@ class _Transaction:
         self._db.execute("commit" if kind is None else "rollback")
 
 
-def _batch(rows: Sequence[_Row], number: int, destination: str) -> RelayBatch:
+def _batch(rows: Sequence[_Row], publisher: bytes, number: int, destination: str) -> RelayBatch:
     return RelayBatch(
+        publisher,
         number,
         rows[0].queue,
         destination,
@@ -401,8 +422,6 @@ class NumberedBroker(Protocol):
 class OutboxWork(Struct, frozen=True):
     """The steps of a relay at its database, `OutboxDatabase`, each in a thread."""
 
-    publisher: Callable[[], bytes]
-    """Returns the name under which the queues know the outbox's numbers."""
     set_apart: Callable[[RelayBatch, str], Awaitable[None]]
     send_to: Callable[[RelayBatch, Sequence[str]], Awaitable[list[int]]]
 
@@ -450,7 +469,7 @@ class RelayFlow:
         try:
             if not batch.destination and batch.queue in self._distributed:
                 raise QueueIsDistributedError(f"the queue {batch.queue!r} is on several nodes")
-            publisher = (self._work.publisher(), batch.number)
+            publisher = (batch.publisher, batch.number)
             await self._broker.publish_sequenced(batch.queue, batch.messages, publisher, batch.destination)
             return True
         except (QueueIsDistributedError, PartitionMovedError) as error:

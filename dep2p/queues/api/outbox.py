@@ -24,7 +24,7 @@ class OutboxRelay:
         if not 0.001 <= poll_s <= 3_600:
             raise ValueError(f"poll_s is {poll_s}: it is 0.001 to 3,600")
         self._database = OutboxDatabase(address, table)
-        self._flow = RelayFlow(broker, OutboxWork(lambda: self._database.publisher, self._set_apart, self._send_to))
+        self._flow = RelayFlow(broker, OutboxWork(self._set_apart, self._send_to))
         self.counts: Counter[str] = self._flow.counts
         """``published`` (batches after a crash count, too), ``refused``, ``failed``, and ``redirected``: messages that
         got another node of a distributed queue."""

@@ -301,3 +301,45 @@ async def test_a_database_that_cannot_be_opened_is_told_at_once(tmp_path: Path) 
                 pass
         with pytest.raises(ValueError, match="poll_s"):
             LocalQueues(StoreOwnership(engine), Rights.__new__(Rights), "").relay(tmp_path / "app.db", poll_s=0)
+
+
+async def test_new_rows_become_messages_after_the_database_was_restored(app: App) -> None:
+    backup = sqlite3.connect(":memory:")
+    async with queue_sides(1) as (broker,):
+        await broker.queues.create("jobs")
+
+        async def relay_orders(*numbers: int) -> None:
+            async with broker.queues.relay(app.path) as relay:
+                app.order(*numbers)
+                await relay.flush()
+
+        await relay_orders(1)
+        app.db.backup(backup)
+        await relay_orders(2, 3)
+        backup.backup(app.db)
+        await relay_orders(4, 5, 6)
+        assert await _bodies(broker.queues) == [1, 2, 3, 4, 5, 6]
+    backup.close()
+
+
+@pytest.mark.parametrize("is_renumbered", [False, True])
+def test_a_restore_under_a_running_relay_repeats_no_number(app: App, is_renumbered: bool) -> None:
+    backup, database = sqlite3.connect(":memory:"), OutboxDatabase(app.path, "dep2p_outbox")
+    database.open()
+    app.order(1)
+    first = database.step(None)
+    app.db.backup(backup)
+    app.order(2)
+    second = database.step(first)
+    assert database.step(second) is None
+    backup.backup(app.db)
+    assert database.step(None) == first  # the queue recognizes it
+    if is_renumbered:
+        database.send_to(first, ["elsewhere"])
+        third = database.step(None)
+    else:
+        app.order(3)
+        third = database.step(first)
+    assert third.number == second.number and third.publisher != second.publisher
+    database.close()
+    backup.close()
