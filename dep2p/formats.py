@@ -62,7 +62,7 @@ QUEUES_POSTGRES: Final = StoredFormat("queues in PostgreSQL", {"0.1.0": 2}, "0.1
 QUEUES_REDIS: Final = StoredFormat("queues in Redis", {"0.1.0": 0}, "0.1.0")
 
 DELIVERY: Final = StoredFormat("delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 6}, "0.3.0")
-APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.2.0": 0}, "0.2.0")
+APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.1.0": 0, "0.3.0": 1}, "0.2.0")
 
 PEERS: Final = StoredFormat("peers.sqlite", {"0.1.0": 1}, "0.1.0")
 REALM: Final = StoredFormat("a realm's secret file", {"0.1.0": 1, "0.2.0": 2}, "0.2.0")

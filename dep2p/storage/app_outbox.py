@@ -19,10 +19,10 @@ import re
 import secrets
 import sqlite3
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, Unpack
+from typing import Final, NamedTuple, Protocol, Unpack, cast
 
 from msgspec import Struct, convert
 
@@ -40,6 +40,7 @@ from dep2p.errors import (
     QueueNotFoundError,
     StoreLockedError,
 )
+from dep2p.formats import APP_OUTBOX
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.names import check_name
 from dep2p.protocols.queues.options import MessageOptions
@@ -61,17 +62,22 @@ _DISTRIBUTED_MAX: Final = 1_024
 """Queues that are known to be on several nodes; for others the relay asks again."""
 _ERROR_CHARS: Final = 500
 
+_FORMAT_COLUMNS: Final = (
+    f"format integer not null default {APP_OUTBOX.version}, "
+    f"oldest_reader text not null default '{APP_OUTBOX.oldest_reader}'"
+)
+"""Tables from before these columns are otherwise the same, and stay as they are: a relay need not own its tables."""
 _SQLITE: Final = (
     "create table if not exists {t} (id integer primary key autoincrement, queue text not null, "
     "attributes blob not null, body blob not null, batch integer, error text, destination text not null default '')",
     "create table if not exists {t}_relay (one integer primary key check (one = 1), publisher blob not null, "
-    "next integer not null, owner blob not null)",
+    f"next integer not null, owner blob not null, {_FORMAT_COLUMNS})",
 )
 _POSTGRES: Final = (
     "create table if not exists {t} (id bigint generated always as identity primary key, queue text not null, "
     "attributes bytea not null, body bytea not null, batch bigint, error text, destination text not null default '')",
     "create table if not exists {t}_relay (one integer primary key check (one = 1), publisher bytea not null, "
-    "next bigint not null, owner bytea not null)",
+    f"next bigint not null, owner bytea not null, {_FORMAT_COLUMNS})",
 )
 
 
@@ -113,15 +119,33 @@ def create_outbox(connection: SqlConnection, *, table: str = DEFAULT_TABLE) -> N
     """Make the outbox's two tables in the app's database, if they are not there; in the connection's transaction.
     Tables of an earlier version get what they lack.
 
-    ``connection``: of `sqlite3` or `psycopg`. Raises ``ValueError`` (another kind of connection, the table's name), and
-    what the database raises.
+    ``connection``: of `sqlite3` or `psycopg`. Raises ``ValueError`` (another kind of connection, the table's name),
+    StoreError (the tables are of a later release), and what the database raises.
     """
     dialect = _dialect(connection)
-    for statement in dialect.tables:
-        connection.execute(statement.format(t=_checked(table)))
-    columns = [column[0] for column in connection.execute(f"select * from {table} limit 0").description or ()]
-    if "destination" not in columns:
+    messages, relay = (statement.format(t=_checked(table)) for statement in dialect.tables)
+    connection.execute(relay)
+    _check_format(connection, table)
+    connection.execute(messages)
+    if "destination" not in _columns(connection, table):
         connection.execute(f"alter table {table} add column destination text not null default ''")
+
+
+def _columns(connection: SqlConnection, table: str) -> list[object]:
+    return [column[0] for column in connection.execute(f"select * from {table} limit 0").description or ()]
+
+
+def _check_format(connection: SqlConnection, table: str) -> None:
+    """Raise LaterReleaseError for an outbox that this release must not touch."""
+    if "format" not in _columns(connection, f"{table}_relay"):
+        return
+    later = f"from {table}_relay where format > {APP_OUTBOX.version}"
+    row = connection.execute(f"select format, oldest_reader {later}").fetchone()
+    if row is not None:  # a tuple or a mapping, as the app has set up its connection
+        values = (
+            cast("Mapping[str, object]", row).values() if isinstance(row, Mapping) else cast("Iterable[object]", row)
+        )
+        APP_OUTBOX.check(f"the outbox table {table!r}", *convert(tuple(values), tuple[int, str]))
 
 
 def publish_in(

@@ -343,3 +343,27 @@ def test_a_restore_under_a_running_relay_repeats_no_number(app: App, is_renumber
     assert third.number == second.number and third.publisher != second.publisher
     database.close()
     backup.close()
+
+
+def test_an_outbox_of_a_later_release_is_refused_and_left_untouched(app: App) -> None:
+    app.db.execute("insert into dep2p_outbox_relay values (1, x'00', 1, x'00', 99, '9.0.0')")
+    app.order(1)
+    before = list(app.db.iterdump())
+    database = OutboxDatabase(app.path, "dep2p_outbox")
+    for use in (database.open, lambda: create_outbox(app.db)):
+        with pytest.raises(StoreError, match=r"9\.0\.0 or later"):
+            use()
+    database.close()
+    assert list(app.db.iterdump()) == before
+
+
+def test_an_outbox_without_a_version_is_relayed(app: App) -> None:
+    app.db.executescript(
+        "drop table dep2p_outbox_relay;"
+        "create table dep2p_outbox_relay (one integer primary key, publisher blob, next integer, owner blob)"
+    )
+    app.order(1)
+    database = OutboxDatabase(app.path, "dep2p_outbox")
+    database.open()
+    assert [message.body for message in database.step(None).messages] == [b"1"]
+    database.close()
