@@ -31,6 +31,7 @@ from dep2p.protocols.fairness.shares import SHARE_OF_FREE
 from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
 from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
+from dep2p.storage.delivery_store import OutboxRow
 from dep2p.token_bucket import TokenBucket
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng
@@ -184,7 +185,8 @@ class ReliableDelivery:
             by_peer.setdefault(row.peer, []).append(receipt)
             self._quota.acquire(receipt)
         last_numbers: dict[str, int] = {}
-        for each in (*stored.rows, *stored.lost):  # those that were held have numbers beyond their window's
+        messages: list[OutboxRow | LostMessage] = [*stored.rows, *stored.lost]
+        for each in messages:  # those that were held have numbers beyond their window's
             last_numbers[each.peer] = max(each.number, last_numbers.get(each.peer, 0))
         for peer, window in stored.windows.items():
             receipts = by_peer.get(peer)

@@ -157,7 +157,8 @@ def test_what_was_published_without_an_answer_is_published_once(scripted: Script
         async with client.queues.relay(app.path) as relay:  # after a crash of the first one
             await relay.flush()
         assert len(broker.taken) == 3
-        assert len({each["publisher"] for each in broker.batches}) == 1
+        first, *_, unanswered, repeated = (each["publisher"] for each in broker.batches)
+        assert first != unanswered == repeated
 
     scripted(body)
 
