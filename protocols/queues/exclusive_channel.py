@@ -254,15 +254,18 @@ class ExclusiveChannel(Channel):
         """Whether a member may be at work on messages that the channel does not know of, as after a restart."""
         return self.group.is_restoring or any(lock.partition not in self._served for lock in self.group.locks.all())
 
-    def holder(self, partition: int, epoch: int) -> ExclusiveChannelConsumer:
-        """Return the consumer that may settle messages of a partition under that epoch. Raises LockLostError."""
-        if self._is_fenced(partition, epoch):
+    def holder(self, partition: int, epoch: int, member: bytes | None = None) -> ExclusiveChannelConsumer:
+        """Return the consumer that may settle messages of a partition under that epoch. Raises LockLostError.
+
+        ``member`` sent the results, and must hold the lock: a store that was restored grants the same epoch again.
+        """
+        lock = self.group.locks.of(partition)
+        if lock is None or self._is_fenced(partition, epoch) or member not in (None, lock.holder):
             raise LockLostError(
                 f"results of epoch {epoch} for partition {partition} come too late: the consumer has lost the partition"
             )
-        lock = self.group.locks.of(partition)
         for consumer in self.consumers.values():
-            if isinstance(consumer, ExclusiveChannelConsumer) and lock is not None and consumer.member == lock.holder:
+            if isinstance(consumer, ExclusiveChannelConsumer) and consumer.member == lock.holder:
                 return consumer
         raise LockLostError(f"no consumer holds the partition {partition}")
 

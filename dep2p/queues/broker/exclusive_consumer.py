@@ -76,7 +76,7 @@ class BrokerGroupMember(LocalConsumer):
     def apply_fenced(self, epoch: int, results: Sequence[DeliveryResult]) -> Settled:
         """Apply results for messages of one partition that were delivered under that epoch."""
         try:
-            holder = self._exclusive.holder(results[0].partition, epoch)
+            holder = self._exclusive.holder(results[0].partition, epoch, self.member.member)
         except LockLostError:
             self._exclusive.counts["refused_lock_lost"] += len(results)
             return Settled(0, [(each.partition, each.seq, int(QueueCode.LOCK_LOST)) for each in results], [])

@@ -329,7 +329,7 @@ class Member:
     def _settle(
         self, delivery: ChannelDelivery, what: Callable[[ExclusiveChannelConsumer, tuple[int, int]], Any]
     ) -> Any:
-        consumer = self.channel.holder(delivery.partition, delivery.epoch)
+        consumer = self.channel.holder(delivery.partition, delivery.epoch, self.core.member)
         found = what(consumer, (delivery.partition, delivery.message.seq))
         self.world.settle()
         return found
@@ -422,6 +422,20 @@ def test_results_of_a_lock_that_is_over_are_refused_and_change_nothing() -> None
     assert new.bodies() == [b"a 1"]
     new.finish(new.take()[0])
     assert new.bodies() == [b"a 2"]
+
+
+def test_a_result_from_before_a_restore_does_not_finish_the_message_of_another_consumer() -> None:
+    world, queue, channel = _ordered()
+    old = Member(world, channel, A)
+    _put(world, queue, "a old")
+    world, queue, channel = _ordered()  # the store as it was before the grant
+    new = Member(world, channel, B)
+    _put(world, queue, "a new")
+    (stale,), (fresh,) = old.got, new.got
+    assert (stale.partition, stale.epoch, stale.message.seq) == (fresh.partition, fresh.epoch, fresh.message.seq)
+    with pytest.raises(LockLostError):
+        Member(world, channel, A).finish(stale)
+    assert new.finish(fresh) == []
 
 
 def test_what_a_leaving_consumer_never_saw_was_not_tried() -> None:
