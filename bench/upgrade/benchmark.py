@@ -158,7 +158,8 @@ async def upgrade(_run: Run) -> list[Result]:
         for daemon in daemons:
             stack.push_async_callback(daemon.kill)
             await daemon.start(previous)
-            clients.append(await stack.enter_async_context(Client.open(data_dir=daemon.data_dir, reconnect_s=_WAIT_S)))
+            opened = Client.open(data_dir=daemon.data_dir, call_reconnect_s=_WAIT_S)
+            clients.append(await stack.enter_async_context(opened))
         for client in clients:
             await _until("the start of a daemon", client.healthy)
         await _form_realm(clients)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, Unpack, overload
 from urllib.parse import quote
 
+import msgspec
 from msgspec import UNSET
 
 from dep2p.arguments import check_decorated, check_handler, checks_arguments
@@ -26,7 +27,7 @@ from dep2p.client.monitor import MonitorClientApi
 from dep2p.client.network import NetworkClientApi
 from dep2p.client.opening import transport_to
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
-from dep2p.client.reconnection.outages import ReconnectOptions, reconnect_bounds
+from dep2p.client.reconnection.outages import ReconnectOptions, reconnect_bounds, repeated_while_peer_restarts
 from dep2p.client.rights import ClientBlockList, RightsClientApi
 from dep2p.client.services import ServiceClientApi
 from dep2p.client.sessions.sessions import ClientSessions
@@ -378,10 +379,17 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
             timeout_s=timeout_s,
             idempotent=idempotent,
         )
-        answer = await self._transport.ask(
-            "POST", "/v1/requests", RequestReply, call, timeout_s=_longer(timeout_s), repeatable=idempotent
-        )
-        return answer.data
+
+        async def ask(left_s: float | None) -> bytes:
+            sent = msgspec.structs.replace(call, timeout_s=left_s)
+            answer = await self._transport.ask(
+                "POST", "/v1/requests", RequestReply, sent, timeout_s=_longer(left_s), repeatable=idempotent
+            )
+            return answer.data
+
+        if idempotent:
+            return await repeated_while_peer_restarts(self._transport.watch, ask, timeout_s)
+        return await ask(timeout_s)
 
     async def notify(
         self,

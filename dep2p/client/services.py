@@ -4,10 +4,12 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Unpack
 from urllib.parse import quote
 
+import msgspec
 from msgspec import UNSET
 
 from dep2p.arguments import checks_arguments
 from dep2p.client.models import realm_text
+from dep2p.client.reconnection.outages import repeated_while_peer_restarts
 from dep2p.client.transport import Transport
 from dep2p.control_api.calls import RequestAny, base64_text
 from dep2p.control_api.encoding import encode_headers
@@ -54,10 +56,17 @@ class ServiceClientApi:
             schema=options.get("schema"),
         )
         path = f"/v1/services/{quote(name, safe='')}/requests"
-        reply = await self._transport.ask(
-            "POST", path, RequestReply, call, timeout_s=timeout_s + _MARGIN_S, repeatable=call.idempotent
-        )
-        return reply.data
+
+        async def ask(left_s: float | None) -> bytes:
+            sent = msgspec.structs.replace(call, timeout_s=left_s)
+            reply = await self._transport.ask(
+                "POST", path, RequestReply, sent, timeout_s=timeout_s + _MARGIN_S, repeatable=call.idempotent
+            )
+            return reply.data
+
+        if call.idempotent:
+            return await repeated_while_peer_restarts(self._transport.watch, ask, timeout_s)
+        return await ask(timeout_s)
 
     async def offered_services(self, *, realm: "RealmChoice" = None) -> Mapping[str, Sequence[ServiceSummary]]:
         """The services of a realm, by name, and the members that offer each. Raises NotInRealmError."""

@@ -24,7 +24,15 @@ from dep2p.client import (
     Notification,
     Request,
 )
-from dep2p.errors import HandlerError, NotInFlightError, NotInRealmError, StreamClosedError, TopicNotFoundError
+from dep2p.control_api.errors import code_of
+from dep2p.errors import (
+    Dep2pError,
+    HandlerError,
+    NotInFlightError,
+    NotInRealmError,
+    StreamClosedError,
+    TopicNotFoundError,
+)
 from dep2p.protocols.sessions.resume_token import SessionToken, encode_token
 from dep2p.types import PeerId, peer_id_bytes
 from tests.client.scripted_daemon import Answer, Call, Ending, ScriptedDaemon, refused, scripted_daemon
@@ -780,3 +788,19 @@ def test_the_text_that_rejects_a_message_or_a_request_can_always_be_sent(run: Ru
         assert orders is not None and work is not None
 
     run(body)
+
+
+@pytest.mark.parametrize("code", ["D4001", "D4002", "D5009", "D5003"])
+def test_only_an_idempotent_request_waits_for_a_peer_that_restarts(run: Run, code: str) -> None:
+    async def body(daemon: ScriptedDaemon, client: Client) -> None:
+        answers = iter([refused(code)] * 3)
+        reply = {"peer": ANN, "data": text(b"back"), "encoding": "base64", "elapsed_ms": 1.0}
+        daemon.answer = lambda _call: next(answers, None) or Answer(fields=reply)
+        for options in ({}, {"idempotent": True, "timeout_s": 0.01}):
+            with pytest.raises(Dep2pError) as failed:
+                await client.request(ANN, "x", b"", **options)
+            assert code_of(failed.value) == code
+        assert await client.request(ANN, "x", b"", idempotent=True) == b"back"
+        assert len(daemon.calls) == 4
+
+    run(body, call_reconnect_s=10.0)

@@ -47,6 +47,9 @@ NOT_NOW: Final = frozenset(
 )
 """Codes of the errors after which a feed that was open waits. Any other ends it: the same call would fail again."""
 
+_PEER_RESTARTS: Final = frozenset({"D4001", "D4002", "D5003", "D5009", "D5017", "D5018", "D6001"})
+"""Codes of the errors that a request gets while the daemon that serves it stops, is down, or waits for its programs."""
+
 
 class ReconnectBounds(Struct, frozen=True):
     """How long a client goes on without its daemon. Raises ValueError."""
@@ -208,6 +211,29 @@ class Outages:
             _logger.warning("%s goes on", one_line(self.feed))
         self._watch.report(change)
         return change
+
+
+async def repeated_while_peer_restarts(
+    watch: DaemonWatch, attempt: Callable[[float | None], Awaitable[T]], timeout_s: float | None
+) -> T:
+    """Make an idempotent request, and make it again for ``call_s`` while its peer may be restarting.
+
+    ``attempt`` takes the seconds that are left of ``timeout_s``.
+    """
+    deadline_s = math.inf if timeout_s is None else anyio.current_time() + timeout_s
+    until_s, left_s, tries = deadline_s, timeout_s, 0
+    while True:
+        try:
+            return await attempt(left_s)
+        except Dep2pError as error:
+            now = anyio.current_time()
+            until_s = until_s if tries else min(until_s, now + watch.bounds.call_s)
+            tries += 1
+            pause_s = _BACKOFF.jittered(tries, random)
+            if code_of(error) not in _PEER_RESTARTS or now + pause_s >= until_s:
+                raise
+        left_s = None if timeout_s is None else deadline_s - now - pause_s
+        await anyio.sleep(pause_s)
 
 
 async def repeated(
