@@ -269,7 +269,7 @@ _ROWS: Final = (
         "D4002",
         "not a member of the realm",
         "The peer is not a verified member of the realm at this moment, or it does not take this node for one.",
-        "See `dep2p realm members`; both sides need the same invite or realm file.",
+        "See `dep2p realm members`; both sides need the same invite or realm file, and dep2p 0.2.0 or later.",
         403,
         EXIT_REFUSED,
     ),

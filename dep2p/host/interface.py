@@ -375,6 +375,10 @@ class Host(Protocol):
         """Known addresses of a peer."""
         ...
 
+    def peer_protocols(self, peer: PeerId) -> tuple[str, ...]:
+        """The protocols that a connected peer named in identify; empty before that."""
+        ...
+
     def peer_agent(self, peer: PeerId) -> str:
         """The software that a connected peer named in identify; "" when it named none."""
         ...

@@ -22,6 +22,7 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
+from dep2p.formats import LaterReleaseError
 from dep2p.host.interface import (
     Connection,
     ConnectionPreferred,
@@ -38,6 +39,7 @@ from dep2p.limits import Limits
 from dep2p.outside_text import one_line
 from dep2p.protocols.addresses.dialable import addrs_for_others, link_scope
 from dep2p.protocols.realm.anti_entropy import SendFrames
+from dep2p.protocols.realm.handshake import EXTENSIONS_FEATURE, withdrawn_auth_protocol
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
 from dep2p.protocols.realm.ledger.witnesses import WitnessRule
 from dep2p.protocols.realm.member_table import (
@@ -178,6 +180,8 @@ class Membership(LedgerStanding):
         """Peers whose addresses came with the realm or an invite to it."""
         self._has_logged_alone = False
         self._saved_version = 0
+        self._unused_records: str | None = None
+        """Why this node neither reads nor writes its file of member records."""
         self._subscribers: dict[int, Callable[[MemberEvent], None]] = {}
         self._loss_subscribers: dict[int, Callable[[Connection], None]] = {}
         self._verified_subscribers: dict[int, Callable[[Connection], None]] = {}
@@ -322,6 +326,9 @@ class Membership(LedgerStanding):
             "taken from it until some of them prove themselves"
             for peer in self._table.full_introducers()[:PROBLEMS_MAX]
         ]
+        unverified = dict.fromkeys(each.peer for each in self._host.connections() if each.id not in self._verified)
+        texts += [text for peer in unverified if (text := self._too_old(peer))][:PROBLEMS_MAX]
+        texts += [] if self._unused_records is None else [self._unused_records]
         own = ledger_problems(self._core, self._host.peer_id, self.admission.time().now_ms)
         if self.is_removed(self._host.peer_id):
             return tuple(own)
@@ -490,11 +497,20 @@ class Membership(LedgerStanding):
                 await self._wait_ended(connection)
                 continue
             except (ProtocolNotSupportedError, NotMemberError):
-                refusal = self.admission.refusal(connection)
+                refusal = self.admission.refusal(connection) or self._too_old(peer)
                 raise NotMemberError(refusal or f"{peer} is not in the realm {self.realm.name!r}") from None
             if connection.id in self._verified:
                 return connection
         raise PeerNotFoundError(f"connections to {peer} end before the realm handshake does")
+
+    def _too_old(self, peer: PeerId) -> str | None:
+        """Return a sentence if the peer has announced, in identify, the withdrawn handshake for this realm."""
+        if withdrawn_auth_protocol(self.realm_id) not in self._host.peer_protocols(peer):
+            return None
+        return (
+            f"{peer} runs release 0.1.0 of dep2p, which is too old: its realm handshake was withdrawn for security. "
+            "Upgrade that node; its invite is not the cause"
+        )
 
     async def _wait_ended(self, connection: Connection) -> None:
         """Give a connection whose stream was lost the time to end, so that the next dial does not take it again."""
@@ -564,7 +580,13 @@ class Membership(LedgerStanding):
         self._counts["save_failures"] += 1
 
     def _load(self, path: Path) -> list[StoredRecord]:
-        return load_records(path, records_max=self._limits.members_per_realm_max)
+        try:
+            return load_records(path, records_max=self._limits.members_per_realm_max)
+        except LaterReleaseError as error:
+            self._records_path = None
+            self._unused_records = f"{error}. Until then, or until you delete the file, each start finds members anew"
+            _logger.warning("%s", self._unused_records)
+            return []
 
     # Calls of the host, the handshakes and the links
 
@@ -639,7 +661,8 @@ class Membership(LedgerStanding):
 
     def link_opened(self, link: int, connection: Connection) -> None:
         """For `MemberLinks`."""
-        self._feed(LinkOpened(link, connection.peer, link_scope(connection.remote_addr)))
+        takes_extensions = EXTENSIONS_FEATURE in self.features(connection)
+        self._feed(LinkOpened(link, connection.peer, link_scope(connection.remote_addr), takes_extensions))
 
     def link_closed(self, link: int, connection: Connection) -> None:
         """For `MemberLinks`."""

@@ -625,6 +625,10 @@ class MemoryHost:
     def addrs(self, peer: PeerId) -> list[str]:
         return list(self._addrs.get(peer, {}))
 
+    def peer_protocols(self, peer: PeerId) -> tuple[str, ...]:
+        """Return no protocols: hosts in memory do not identify."""
+        return ()
+
     def peer_agent(self, peer: PeerId) -> str:
         """Return no name: hosts in memory do not identify."""
         return ""

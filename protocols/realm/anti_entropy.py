@@ -5,10 +5,13 @@ neighbours; whatever gossip missed is found by comparing sums (SUMMARY), then li
 
 A list is a claim that nothing proves before the record has come. So a claim keeps other neighbours from being asked for
 two seconds, no longer: those that claim the same record meanwhile wait in line.
+
+A neighbour without the feature `extensions` would refuse a record that has some, and end the link after a few. It is
+neither sent such a record nor told of it.
 """
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -74,6 +77,7 @@ class _Claim:
 class _SyncLink:
     peer: PeerId
     scope: AddressScope
+    takes_extensions: bool
     digest_sent_at: float | None = None
     wanted: dict[PeerId, float] = field(default_factory=dict[PeerId, float])
     invalid: int = 0
@@ -108,12 +112,19 @@ class MemberSync:
         return AddressScope.PUBLIC if entry is None else entry.scope
 
     def opened(
-        self, link: int, peer: PeerId, own: bytes | None, now: float, *, scope: AddressScope = AddressScope.PUBLIC
+        self,
+        link: int,
+        peer: PeerId,
+        own: bytes | None,
+        now: float,
+        *,
+        scope: AddressScope = AddressScope.PUBLIC,
+        takes_extensions: bool = False,
     ) -> list[SendFrames]:
         """Greet a link's peer with our own record, then compare. ``scope``: how far the connection's addresses
         reach."""
         self.closed(link)
-        self._links[link] = _SyncLink(peer, scope)
+        self._links[link] = _SyncLink(peer, scope, takes_extensions)
         self._by_peer.setdefault(peer, []).append(link)
         if self._summary_due is None:
             self._summary_due = now + self._jittered(SUMMARY_INTERVAL_S)
@@ -186,8 +197,20 @@ class MemberSync:
         news, entry.news = entry.news, []
         without = {entry.peer, news[0][0]} if len(news) == 1 else {entry.peer}
         links = [of_peer[-1] for peer, of_peer in self._by_peer.items() if peer not in without]
+        if self._withheld(owner for owner, _ in news):
+            # The others get the rest of these records when they compare.
+            links = [each for each in links if self._links[each].takes_extensions]
+            self.pulled(now)
         frames = tuple(encode_records([envelope for _, envelope in news]))
         return [SendFrames(link, frames, is_reply=False) for link in self._sample(links)]
+
+    def _withheld(self, peers: Iterable[PeerId]) -> dict[PeerId, None]:
+        """Return those of the peers whose records have extensions."""
+        return {peer: None for peer in peers if (sealed := self._store.get(peer)) and sealed.record.extensions}
+
+    def _digest_for(self, link: _SyncLink, entries: list[tuple[PeerId, int]]) -> list[bytes]:
+        withheld = {} if link.takes_extensions else self._withheld(peer for peer, _ in entries)
+        return encode_digest([each for each in entries if each[0] not in withheld])
 
     def on_summary(self, link: int, digest: bytes, now: float) -> list[SendFrames]:
         """Answer with our own sum and list when the sums differ and the peer has not just got our list.
@@ -204,8 +227,8 @@ class MemberSync:
         entry.digest_sent_at = now
         if (new := self._store.entries_since(digest)) is not None:
             self._counts["digest_of_changes"] += 1
-            return [SendFrames(link, tuple(encode_digest(new)), is_reply=True)]
-        frames = (encode_summary(self._store.summary()), *encode_digest(self._store.entries()))
+            return [SendFrames(link, tuple(self._digest_for(entry, new)), is_reply=True)]
+        frames = (encode_summary(self._store.summary()), *self._digest_for(entry, self._store.entries()))
         return [SendFrames(link, frames, is_reply=True)]
 
     def on_digest(self, link: int, digest: Digest, now: float) -> list[SendFrames]:
@@ -292,7 +315,8 @@ class MemberSync:
         """Send the records that were asked for; what we do not have is left out."""
         if link not in self._links:
             return []
-        found = [self._store.get(peer) for peer in dict.fromkeys(want.peers)]
+        withheld = {} if self._links[link].takes_extensions else self._withheld(want.peers)
+        found = [self._store.get(peer) for peer in dict.fromkeys(want.peers) if peer not in withheld]
         frames = tuple(encode_records([sealed.envelope for sealed in found if sealed is not None]))
         return [SendFrames(link, frames, is_reply=True)] if frames else []
 

@@ -59,6 +59,9 @@ FEATURE_BYTES_MAX: Final = 32
 LEDGER_FEATURE: Final = "ledger"
 """The feature by which a side says that the secret alone admits no peer. Only a peer that has proved it hears that."""
 
+EXTENSIONS_FEATURE: Final = "extensions"
+"""The feature of a node that takes member records and ledger entries with optional fields of later releases."""
+
 _FIRST: Final = 1
 _SECOND: Final = 2
 
@@ -67,6 +70,11 @@ AUTH_PROTOCOL: Final = "/dep2p/realm/auth/3.0.0"
 """The protocol id of the handshake of all realms."""
 REALMS_PADDING: Final = 16
 """A responder computes tags for a multiple of so many realms, so that its time does not count its realms."""
+
+
+def withdrawn_auth_protocol(realm_id: RealmId) -> str:
+    """Return the protocol id of the handshake of release 0.1.0. Never ask a peer for it: that reveals the realm."""
+    return f"/dep2p/realm/{realm_id}/auth/1.0.0"
 
 
 class HandshakeEndedError(ProtocolError):

@@ -52,6 +52,7 @@ State = Literal["active", "left"]
 _STATES: Final[tuple[State, ...]] = ("active", "left")
 
 _PEER, _ADDRS, _SEQ, _ISSUED, _EXPIRES, _STATE, _FEATURES, _FIELDS, _SERVICES, _GROUPS = range(1, 11)
+_EXTENSION_KEY_MAX: Final = 255
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,8 @@ class MemberRecord:
     features: tuple[str, ...] = ()
     statement: MemberStatement = field(default_factory=MemberStatement)
     """The member's words about itself, for programs."""
+    extensions: tuple[tuple[int, object], ...] = ()
+    """Optional fields of later releases, by rising key. This release keeps and forwards them, and reads none."""
 
 
 class SealedRecord(Struct, frozen=True):
@@ -160,6 +163,7 @@ def _signed_bytes(realm_id: RealmId, body: bytes) -> bytes:
 
 def _encode_body(record: MemberRecord) -> bytes:
     fields: dict[int, object] = {
+        **dict(record.extensions),
         _PEER: peer_id_bytes(record.peer),
         _ADDRS: list(record.addrs),
         _SEQ: record.seq,
@@ -193,12 +197,15 @@ def _decode_body(body: bytes) -> MemberRecord:
         state=_state(fields.get(_STATE)),
         features=_texts(fields.get(_FEATURES, []), "features", RECORD_FEATURES_MAX, _is_feature),
         statement=decode_statement(fields.get(_FIELDS), fields.get(_SERVICES), fields.get(_GROUPS)),
+        extensions=tuple(
+            (key, value) for key, value in fields.items() if type(key) is int and _GROUPS < key <= _EXTENSION_KEY_MAX
+        ),
     )
     if not record.issued_ms < record.expires_ms <= record.issued_ms + LIFE_MS_MAX:
         raise ProtocolError("a member record's life is not between 1 ms and 7 days")
     if record.state == "left" and record.statement:
         raise ProtocolError("the record of a member that left has a statement")
-    # Also refuses unknown keys: what is not understood could not be checked by a later version's rules.
+    # This also refuses a key that is neither known nor that of an extension.
     if _encode_body(record) != body:
         raise ProtocolError("a member record's body is not in canonical form or has unknown fields")
     return record

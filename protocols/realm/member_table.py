@@ -102,6 +102,8 @@ class LinkOpened(Struct, frozen=True):
     peer: PeerId
     scope: AddressScope = AddressScope.PUBLIC
     """How far the connection's addresses reach."""
+    takes_extensions: bool = False
+    """Whether the peer has offered that feature."""
 
 
 class LinkClosed(Struct, frozen=True):
@@ -325,7 +327,11 @@ class MemberTable:
             case LinkOpened():
                 current = self._own_record.current
                 own = None if current is None else current.envelope
-                return list(self._sync.opened(event.link, event.peer, own, now, scope=event.scope))
+                return list(
+                    self._sync.opened(
+                        event.link, event.peer, own, now, scope=event.scope, takes_extensions=event.takes_extensions
+                    )
+                )
             case LinkClosed():
                 self._sync.closed(event.link)
                 return []

@@ -124,6 +124,7 @@ def test_realm_records_and_identity_are_read_as_before(folder: Path) -> None:
     assert [realm.name, realm.psk.hex(), str(realm.realm_id), list(realm.bootstrap)] == EXPECTED["realm"]
     records = load_records(folder / "members.cbor", records_max=9)
     members = [as_json(open_envelope(each.envelope, realm.keys)[0]) for each in records]
+    assert [member[0].pop() for member in members] == [[]] * len(members), "no extensions"
     assert [member[0].pop() for member in members] == [[{}, [], []]] * len(members), "nothing more was said"
     assert members == EXPECTED["members"]
     assert records and not any(each.is_proved for each in records)

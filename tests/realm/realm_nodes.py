@@ -13,7 +13,7 @@ from dep2p.identity import Identity
 from dep2p.limits import Limits
 from dep2p.protocols.wire.frame import Frame, FrameDecoder
 from dep2p.realm.credentials import Realm
-from dep2p.realm.handshake_responder import RealmResponder
+from dep2p.realm.handshake_responder import FEATURES, RealmResponder
 from dep2p.realm.interface import MemberEvent
 from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.testing import MemoryHost, MemoryNetwork
@@ -73,11 +73,12 @@ class Nodes:
         limits: Limits | None = None,
         records_path: Path | None = None,
         clock: Callable[[], float] = wall_clock_s,
+        features: tuple[str, ...] = FEATURES,
     ) -> Node:
         host = host or self.network.host(identity)
         limits = limits or Limits()
         if host.peer_id not in self.responders or self.responders[host.peer_id][0] is not host:
-            responder = RealmResponder(host, host.peer_id, limits, rng=Random(host.peer_id))
+            responder = RealmResponder(host, host.peer_id, limits, rng=Random(host.peer_id), features=features)
             self.responders[host.peer_id] = (host, responder)
         membership = Membership(
             realm,
@@ -88,6 +89,7 @@ class Nodes:
                 records_path=records_path,
                 rng=Random(host.peer_id),
                 wall_clock_s=clock,
+                features=features,
                 responder=self.responders[host.peer_id][1],
             ),
         )

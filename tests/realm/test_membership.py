@@ -13,6 +13,7 @@ from dep2p.limits import Limits
 from dep2p.protocols.realm.member_record import LIFE_MS, SKEW_MS
 from dep2p.protocols.realm.peer_selection import PROBES_MAX
 from dep2p.realm.credentials import Realm
+from dep2p.realm.handshake_responder import FEATURES
 from dep2p.realm.interface import MemberEvent, RealmGate
 from tests.realm.realm_nodes import OTHER, TEAM, WALL_S, Node, Nodes, realm_nodes, until
 
@@ -37,10 +38,10 @@ async def test_two_nodes_verify_each_other_and_report_features(autojump_clock: C
         a, b = await nodes.add(), await nodes.add()
         connection = await a.connect(b)
         gate: RealmGate = a.membership
-        assert gate.is_verified(connection) and gate.features(connection) == {"zstd", "notifies", "idle-acks"}
+        assert gate.is_verified(connection) and gate.features(connection) == set(FEATURES)
         assert gate.verified_connection(b.host.peer_id) is connection and gate.realm_id == TEAM.realm_id
         (inbound,) = b.host.connections()
-        assert b.membership.is_verified(inbound) and b.membership.features(inbound) == {"zstd", "notifies", "idle-acks"}
+        assert b.membership.is_verified(inbound) and b.membership.features(inbound) == set(FEATURES)
         assert a.kinds(b) == b.kinds(a) == ["joined", "up"]
         await until(lambda: a.membership.members()[0].addrs == (b.host.addr,))
         await until(lambda: b.membership.members()[0].addrs == (a.host.addr,))

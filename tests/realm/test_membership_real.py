@@ -53,6 +53,7 @@ async def test_members_on_real_hosts_verify_and_learn_of_each_other() -> None:
                 "zstd",
                 "notifies",
                 "idle-acks",
+                "extensions",
             }
         await until_all_up(made, 2)
 

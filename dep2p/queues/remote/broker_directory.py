@@ -19,7 +19,7 @@ from dep2p.links.link import LinkPool
 from dep2p.protocols.queues.admin import AdminRequest, R, ReadFailoverGroup
 from dep2p.protocols.queues.failover_group import FailoverGroup
 from dep2p.protocols.queues.wire import frames as wire
-from dep2p.protocols.queues.wire.admin import decode_answer, encode_admin
+from dep2p.protocols.queues.wire.admin import decode_answer, encode_admin, explained_refusal
 from dep2p.protocols.wire.frame import encode_frame
 from dep2p.queues.remote.link import LinkAnswer, QueueLink
 from dep2p.types import PeerId, parse_peer_id
@@ -283,7 +283,7 @@ async def exchange(link: QueueLink, frame: Callable[[int], bytes], deadline_s: f
 def reply_of(request: AdminRequest[R], answer: LinkAnswer) -> R:
     """Decode the reply of an ANSWER to a request. Raises the refusal, ProtocolError."""
     if answer.error is not None:
-        raise answer.error
+        raise explained_refusal(answer.error)
     if answer.type != wire.ANSWER:
         raise ProtocolError(f"a frame of type 0x{answer.type:02x} answers a request", ErrorCode.INVALID_REQUEST)
     return decode_answer(request, answer.payload)

@@ -21,7 +21,7 @@ from dep2p.errors import (
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import Limits
 from dep2p.outside_text import one_line
-from dep2p.protocols.realm.handshake import LEDGER_FEATURE
+from dep2p.protocols.realm.handshake import EXTENSIONS_FEATURE, LEDGER_FEATURE
 from dep2p.protocols.realm.ledger.admission import (
     CATCH_UP_S,
     AdmissionEffect,
@@ -48,6 +48,7 @@ _TICK_S: Final = 15.0
 _UNSENT_BYTES: Final = 1_048_576
 """Unsent bytes of a link, besides three times the size of the ledger."""
 _OLD_VERSION: Final = "runs a version of dep2p that knows no ledger: upgrade it"
+_CANNOT_READ: Final = "runs a dep2p that is too old to read all of the ledger, and may miss a removal: upgrade it"
 _UNWITNESSED: Final = (
     "waits until this node, which was away, has heard another member: start one, or wait for realm_witnesses_timeout_s"
 )
@@ -204,11 +205,13 @@ class AdmissionService:
     def problems(self) -> list[str]:
         """Return a sentence for each thing that an operator has to mend."""
         old = [each.connection.peer for each in self._proved.values() if isinstance(each.failure, NotMemberError)]
+        too_old = self.core.too_old()
         return [
             *([] if self._save_failure is None else [self._save_failure]),
             *(f"{peer} does not admit this node: {one_line(why)}" for peer, why in self.core.refused_by().items()),
             *(f"{peer} {_UNWITNESSED}" for peer in self.core.waiting_for_witnesses()),
-            *(f"{peer} {_DISAGREES}" for peer in self.core.disagreeing(trio.current_time())),
+            *(f"{peer} {_CANNOT_READ}" for peer in too_old),
+            *(f"{peer} {_DISAGREES}" for peer in self.core.disagreeing(trio.current_time()) if peer not in too_old),
             *(f"{peer} {_OLD_VERSION}" for peer in old if peer in self.core.roster.valid),
         ]
 
@@ -370,8 +373,10 @@ class AdmissionService:
         ]
         if len(unlisted) > UNLISTED_LINKS_MAX:
             self._links.end(min(unlisted[:-1], key=self.core.is_expected), "surplus")
-        is_verified = self._owner.is_verified(connection)
-        self._perform(self.core.opened(link, connection.peer, self.time(), is_verified=is_verified))
+        is_verified, takes = self._owner.is_verified(connection), EXTENSIONS_FEATURE in proved.features
+        self._perform(
+            self.core.opened(link, connection.peer, self.time(), is_verified=is_verified, takes_extensions=takes)
+        )
 
     def link_message(self, link: int, message: LedgerMessage) -> None:
         """Act on a message."""

@@ -3,6 +3,7 @@
 A malformed request is refused with one sentence that names the field and the expected value. Pure.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Final, cast, get_args
 
@@ -10,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from dep2p.control_api.structs import FieldError, S, convert_fields
-from dep2p.errors import ErrorCode, ProtocolError
+from dep2p.errors import Dep2pError, ErrorCode, ProtocolError
 from dep2p.protocols.queues.admin import (
     AdminReply,
     AdminRequest,
@@ -32,6 +33,7 @@ from dep2p.protocols.queues.admin import (
 )
 from dep2p.protocols.queues.operations.catalog import ALL_REQUESTS
 
+_UNKNOWN_NAME: Final = re.compile(r"no operation '\w+' on queues|\w+: there is no field '[\w.]+'", re.ASCII)
 _BY_OPERATION: Final = {operation_of(each): each for each in ALL_REQUESTS}
 _REPLIES: Final[dict[type[AdminRequest[AdminReply]], type[AdminReply]]] = {
     each: get_args(vars(each)["__orig_bases__"][0])[0] for each in ALL_REQUESTS
@@ -64,11 +66,29 @@ def encode_admin(request: AdminRequest[AdminReply]) -> bytes:
 
 
 def decode_admin(payload: bytes) -> dict[str, object]:
-    """Decode the object of an ADMIN frame, for `parse_request`. Raises :class:`ProtocolError`."""
+    """Decode the object of an ADMIN frame, for `parse_request`. Raises :class:`ProtocolError`.
+
+    Later releases put their optional fields into ``extensions``. This release knows none, and goes on without them.
+    """
     fields = _decode_object(payload, "ADMIN")
     if not isinstance(fields.get("op"), str):
         raise ProtocolError("ADMIN without an operation")
+    if isinstance(fields.get("extensions"), dict):
+        del fields["extensions"]
     return fields
+
+
+def explained_refusal(error: Dep2pError) -> Dep2pError:
+    """Return a broker's refusal of a request, with the cause if the broker does not know an operation or a field.
+
+    The sender has encoded a struct of its own release, so such a name is not misspelt: the broker is older.
+    """
+    unknown = _UNKNOWN_NAME.match(str(error)) if isinstance(error, ProtocolError) else None
+    if unknown is None:
+        return error
+    return ProtocolError(
+        f"the node of the queue runs a dep2p that is too old for this request ({unknown[0]}): upgrade it"
+    )
 
 
 # The fields of replies that have other names between nodes than in the API, and the requests whose replies have some.

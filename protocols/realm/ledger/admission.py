@@ -105,6 +105,7 @@ AdmissionEffect = SendLedger | LinkJudged | LinkBroken | LedgerChanged
 @dataclass(slots=True)
 class _Link:
     peer: PeerId
+    takes_extensions: bool = False
     sent_summary: bytes = b""
     peer_summary: bytes = b""
     asked_at: tuple[bytes, bytes] | None = None
@@ -128,6 +129,10 @@ class _Link:
     verdict: str | None = None
     peer_verdict: str | None = None
 
+    def messages_of(self, entries: Iterable[LedgerEntry]) -> list[LedgerEntries]:
+        """Return the entries that the peer can read: it would end the link at any other."""
+        return in_messages(each for each in entries if self.takes_extensions or not each.has_extensions)
+
 
 class RealmAdmission:
     """The ledger, the keys and the ledger links of one node in one realm."""
@@ -148,6 +153,7 @@ class RealmAdmission:
         self._claim: LedgerEntry | None = None
         self._invitation = b""
         self._announced: dict[bytes, None] = {}
+        self._has_extensions = False
         self._keys_version = 0
         self._member_keys = self.keyring.member_keys(0.0)
         self._missing_keys: tuple[bytes, ...] = ()
@@ -218,6 +224,11 @@ class RealmAdmission:
         quiet = (each for each in self._links.values() if each.verdict == "" and now - each.active_at > DISAGREEMENT_S)
         return [each.peer for each in quiet if each.peer_summary not in (self.ledger.summary, WITHHELD)]
 
+    def too_old(self) -> list[PeerId]:
+        """Return the listed peers that cannot read some entries of the ledger."""
+        links = self._links.values() if self._has_extensions else ()
+        return [each.peer for each in links if not each.takes_extensions and self._may_read(each.peer)]
+
     @property
     def is_refused(self) -> bool:
         """Whether this node is removed, or is no member and has a refusal from each peer."""
@@ -272,7 +283,9 @@ class RealmAdmission:
             self._rotate(time)
         return self.settle(time)
 
-    def opened(self, link: int, peer: PeerId, time: RealmTime, *, is_verified: bool = False) -> list[AdmissionEffect]:
+    def opened(
+        self, link: int, peer: PeerId, time: RealmTime, *, is_verified: bool = False, takes_extensions: bool = False
+    ) -> list[AdmissionEffect]:
         """Begin a link. ``is_verified``: its connection was in use before the realm had a ledger."""
         self._observe(time)
         was_away = self._has_slept or not (is_verified or any(self.is_admitted(each) for each in self._links))
@@ -287,7 +300,7 @@ class RealmAdmission:
                 for each in self._links.values():
                     each.is_compared = each.is_compared and each.verdict != ""
         self._has_slept = False
-        self._links[link] = _Link(peer)
+        self._links[link] = _Link(peer, takes_extensions)
         return self.settle(time, only=link)
 
     def closed(self, link: int) -> None:
@@ -344,7 +357,7 @@ class RealmAdmission:
             case LedgerHave():
                 held = dict.fromkeys(message.ids)
                 entries = self.ledger.entries.values() if self._may_read(state.peer) else ()
-                return [*in_messages(each for each in entries if each.id not in held), LedgerDone()]
+                return [*state.messages_of(each for each in entries if each.id not in held), LedgerDone()]
             case LedgerEntries():
                 self._on_entries(state, message.entries, time)
             case LedgerDone():
@@ -461,6 +474,7 @@ class RealmAdmission:
         is_stale = roster.summary != ledger.summary or not roster.since_ms <= time.now_ms < roster.until_ms
         if is_stale:
             self.has_ledger = self.has_ledger or bool(ledger.entries)
+            self._has_extensions = any(each.has_extensions for each in ledger.entries.values())
             self.roster = Roster(ledger, time.now_ms)
             current = ledger.current_epoch()
             self._epoch_issued_ms = None if current is None else ledger.entries[current].issued_ms
@@ -588,7 +602,7 @@ class RealmAdmission:
         summary = ledger.summary if self._may_read(state.peer) else WITHHELD
         if summary != state.sent_summary:
             if state.sent_summary not in (b"", WITHHELD) and summary not in (WITHHELD, state.peer_summary):
-                out += news
+                out += news if state.takes_extensions or not self._has_extensions else []  # else the peer asks
             state.sent_summary, state.active_at = summary, time.now
             out.append(LedgerSummary(summary))
         verdict = self._judge(state, time)
@@ -604,7 +618,7 @@ class RealmAdmission:
             state.verdict = verdict
             if verdict:
                 self.counts["admission_refused"] += 1
-                out += self._proof_of_removal(state.peer)
+                out += self._proof_of_removal(state)
             out.append(LedgerVerdict(verdict))
         return out
 
@@ -654,10 +668,10 @@ class RealmAdmission:
         state.sent_want = self._missing_keys
         return out
 
-    def _proof_of_removal(self, peer: PeerId) -> list[LedgerEntries]:
+    def _proof_of_removal(self, state: _Link) -> list[LedgerEntries]:
         """Return a peer's removal and its signer's certificate: a node that is not hostile then stops by itself."""
-        if peer not in self.ledger.removals:
+        if state.peer not in self.ledger.removals:
             return []
-        removal = self.ledger.removals[peer][0]
+        removal = self.ledger.removals[state.peer][0]
         held = self.ledger.certificates.get(removal.signer)
-        return in_messages([removal] if held is None else [held[0], removal])
+        return state.messages_of([removal] if held is None else [held[0], removal])

@@ -149,6 +149,8 @@ class LedgerEntry:
     """Empty for a charter, which has any number of signers."""
     signatures: Mapping[PeerId, bytes] = field(repr=False)
     body: bytes = field(repr=False)
+    has_extensions: bool = False
+    """Whether the body ends in optional fields of a later release. They are signed and forwarded, but not read."""
 
     @property
     def encoded(self) -> bytes:
@@ -182,15 +184,20 @@ def decode_entry(encoded: bytes) -> LedgerEntry:
     fields = FieldReader(body)
     kind, issued_ms = fields.number(), fields.number()
     content = _read_content(kind, fields)
-    # This also refuses surplus fields, and keys that are out of order or repeated.
-    if encode_canonical([kind, issued_ms, *_fields_of(content)[1]]) != body or _encode(body, signatures) != encoded:
+    # A claim has none: its signer could fill the ledger with claims that differ only there.
+    extensions = [] if isinstance(content, InviteClaim) else [fields.item() for _ in range(len(fields))]
+    # This also refuses keys that are out of order or repeated.
+    canonical = encode_canonical([kind, issued_ms, *_fields_of(content)[1], *extensions])
+    if canonical != body or _encode(body, signatures) != encoded:
         raise ProtocolError("a ledger entry is not in canonical form")
     if isinstance(content, Charter):
-        return LedgerEntry(hashlib.sha256(body).digest(), issued_ms, content, PeerId(""), signatures, body)
-    if len(signatures) != 1:
+        signer, named = PeerId(""), body
+    elif len(signatures) == 1:
+        (signer,) = signatures
+        named = body + key_bytes(signer)
+    else:
         raise ProtocolError("a ledger entry other than a charter has one signature")
-    (signer,) = signatures
-    return LedgerEntry(hashlib.sha256(body + key_bytes(signer)).digest(), issued_ms, content, signer, signatures, body)
+    return LedgerEntry(hashlib.sha256(named).digest(), issued_ms, content, signer, signatures, body, bool(extensions))
 
 
 def key_bytes(key: PeerId) -> bytes:

@@ -93,7 +93,9 @@ def test_an_entry_has_one_encoding_and_holds_in_one_realm() -> None:
     assert founded().nodes[1].ledger.add(entry, WALL_MS) == "forged"
     body, signature = cbor2.loads(entry.encoded)
     longer = cbor2.dumps([*cbor2.loads(body), 0])
-    for parts in ([body, signature * 2], [body, b""], [longer, signature], [body[:1] + b"\x18" + body[1:], signature]):
+    assert decode_entry(cbor2.dumps([longer, signature])).id != entry.id
+    assert not decode_entry(cbor2.dumps([longer, signature])).has_valid_signatures(RealmId("0" * 64))
+    for parts in ([body, signature * 2], [body, b""], [body[:1] + b"\x18" + body[1:], signature]):
         with pytest.raises(ProtocolError):
             decode_entry(cbor2.dumps(parts))
 
