@@ -51,6 +51,11 @@ class StoredFormat(NamedTuple):
             f"Nothing was changed. Install {release}, or restore the backup from before the upgrade"
         )
 
+    def check_mark(self, place: object, text: str, prefix: str, oldest_reader: str | None = None) -> None:
+        """As `check`, for a ``text`` that starts with ``prefix`` and its version. Any other text passes."""
+        if found := re.match(rf"{re.escape(prefix)}(\d{{1,9}})", text, re.ASCII):
+            self.check(place, int(found[1]), oldest_reader)
+
 
 def _numbers_of(release: str) -> tuple[int, ...]:
     found = _RELEASE.match(release)
@@ -65,13 +70,15 @@ DELIVERY: Final = StoredFormat("delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.
 APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.1.0": 0, "0.3.0": 1}, "0.2.0")
 
 PEERS: Final = StoredFormat("peers.sqlite", {"0.1.0": 1}, "0.1.0")
+NODE_KEY: Final = StoredFormat("node.key", {"0.1.0": 1}, "0.1.0")
+INVITE: Final = StoredFormat("an invite", {"0.1.0": 1, "0.2.0": 2}, "0.2.0")
 REALM: Final = StoredFormat("a realm's secret file", {"0.1.0": 1, "0.2.0": 2}, "0.2.0")
 MEMBERS: Final = StoredFormat("a realm's member records", {"0.1.0": 1, "0.2.0": 2}, "0.2.0")
 LEDGER: Final = StoredFormat("a realm's ledger", {"0.2.0": 2}, "0.2.0")
 TOKENS: Final = StoredFormat("tokens.json", {"0.2.0": 0}, "0.2.0")
 BLOCKED: Final = StoredFormat("blocked.json", {"0.2.0": 0}, "0.2.0")
 DASHBOARD: Final = StoredFormat("dashboard.json", {"0.2.0": 0}, "0.2.0")
-CONTEXTS: Final = StoredFormat("contexts.json", {"0.2.0": 0}, "0.2.0")
+CONTEXTS: Final = StoredFormat("contexts.json", {"0.2.0": 1}, "0.2.0")
 TRACES: Final = StoredFormat("trace files", {"0.1.0": 1}, "0.1.0")
 
 FORMATS: Final[tuple[StoredFormat, ...]] = tuple(

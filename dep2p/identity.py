@@ -11,6 +11,7 @@ import nacl.bindings
 import nacl.exceptions
 
 from dep2p.errors import IdentityError
+from dep2p.formats import NODE_KEY, LaterReleaseError
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 
 _logger = logging.getLogger("dep2p.identity")
@@ -20,7 +21,8 @@ _LEFTOVER_S: Final = 60.0
 # protobuf PublicKey{Type: Ed25519 (1), Data: 32 bytes} inside an identity multihash: libp2p's Ed25519 peer ids.
 _KEY_PREFIX: Final = bytes([0x08, 0x01, 0x12, 0x20])
 _MULTIHASH_PREFIX: Final = bytes([0x00, len(_KEY_PREFIX) + 32])
-_FILE_HEADER: Final = "dep2p-ed25519-seed-v1:"
+_FILE_MARK: Final = "dep2p-ed25519-seed-v"
+_FILE_HEADER: Final = f"{_FILE_MARK}{NODE_KEY.version}:"
 
 
 class Identity:
@@ -61,9 +63,12 @@ class Identity:
             _logger.warning("the key file %s can be read by others (mode %04o): chmod 600 it", path, mode)
         header, _, digits = text.strip().partition(":")
         try:
+            NODE_KEY.check_mark(path, header, _FILE_MARK)
             if header + ":" != _FILE_HEADER:
                 raise ValueError("wrong first line")
             return cls(bytes.fromhex(digits))
+        except LaterReleaseError as error:
+            raise IdentityError(str(error)) from None
         except ValueError as error:
             raise IdentityError(
                 f"{path} is not a dep2p key file ({error}): "

@@ -7,13 +7,15 @@ import re
 import stat
 from collections.abc import Generator, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Struct
 
 from dep2p.config.validation import split_address
 from dep2p.errors import ConfigError
+from dep2p.formats import CONTEXTS, LaterReleaseError
+from dep2p.stored_json import check_version, encode_indented, unknown_fields
 
 DEFAULT: Final = "default"
 """The name that stands for the daemon of the default data directory; no context can have it."""
@@ -25,7 +27,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
-class Context(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class Context(Struct, frozen=True, omit_defaults=True):
     """One daemon: exactly one of ``data_dir``, ``socket`` and ``addr`` is set."""
 
     data_dir: str = ""
@@ -47,10 +49,20 @@ class Context(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         return bool(self.addr)
 
 
-class _Stored(Struct, forbid_unknown_fields=True):
-    version: int = 1
+class _Stored(Struct):
+    version: Annotated[int, msgspec.Meta(ge=1)] = CONTEXTS.version
     selected: str = ""
     contexts: dict[str, Context] = msgspec.field(default_factory=dict[str, Context])
+
+
+def _with_unknown_fields(stored: _Stored, before: Mapping[str, object]) -> dict[str, object]:
+    """Return the file's next content. A context that was replaced loses its unknown fields."""
+    rows = msgspec.convert(before.get("contexts", {}), dict[str, dict[str, object]])
+    contexts = {
+        name: rows[name] if name in rows and msgspec.convert(rows[name], Context) == context else context
+        for name, context in stored.contexts.items()
+    }
+    return {**msgspec.to_builtins(stored), "contexts": contexts, **unknown_fields(before, _Stored)}
 
 
 def fingerprint_of(text: str, where: str) -> str:
@@ -189,6 +201,10 @@ class ContextsFile:
             stored.selected = "" if name == DEFAULT else name
 
     def _load(self) -> _Stored:
+        return self._read()[0]
+
+    def _read(self) -> tuple[_Stored, dict[str, object]]:
+        """Return the known content, and the whole of it."""
         try:
             found = self.path.stat()
             if found.st_size > FILE_BYTES_MAX:
@@ -197,18 +213,20 @@ class ContextsFile:
                 raise ConfigError(f"{self.path}: others may read it, and it holds tokens: chmod 600 it.")
             content = self.path.read_bytes()
         except (FileNotFoundError, NotADirectoryError):
-            return _Stored()
+            return _Stored(), {}
         except OSError as error:
             raise ConfigError(f"{self.path}: cannot read the contexts: {error.strerror or error}", "D1004") from None
         try:
-            stored = msgspec.json.decode(content, type=_Stored)
+            document = msgspec.json.decode(content, type=dict[str, object])
+            check_version(document, self.path, CONTEXTS)
+            stored = msgspec.convert(document, _Stored)
+        except LaterReleaseError as error:
+            raise ConfigError(f"{error}.", "D1004") from None
         except (ValueError, RecursionError) as error:
             raise ConfigError(f"{self.path}: not a list of contexts: {error}. Move it away.", "D1004") from None
-        if stored.version != 1:
-            raise ConfigError(f"{self.path}: version {stored.version} is of a later dep2p.", "D1004")
         for name, context in stored.contexts.items():
             check_context(name, context, str(self.path))
-        return stored
+        return stored, document
 
     @contextlib.contextmanager
     def _changed(self) -> Generator[_Stored, None, None]:
@@ -218,13 +236,13 @@ class ContextsFile:
             directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
                 fcntl.flock(directory, fcntl.LOCK_EX)
-                stored = self._load()
+                stored, before = self._read()
                 yield stored
                 import tempfile  # most commands only read
 
                 descriptor, temporary = tempfile.mkstemp(prefix=".contexts.", suffix=".tmp", dir=self.path.parent)
                 with os.fdopen(descriptor, "wb") as file:  # mkstemp makes it with mode 0600
-                    file.write(msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n")
+                    file.write(encode_indented(_with_unknown_fields(stored, before)))
                     file.flush()
                     os.fsync(file.fileno())
                 os.replace(temporary, self.path)

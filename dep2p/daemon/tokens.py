@@ -16,8 +16,10 @@ import trio
 
 from dep2p.control_api.rights import TokenSummary
 from dep2p.daemon.problems import Problem
+from dep2p.formats import TOKENS
 from dep2p.private_file import replace_private_file
 from dep2p.protocols.rights.right_set import EVERY_NAME, NO_RIGHTS, RightKind, RightSet
+from dep2p.stored_json import JsonListFile
 from dep2p.types import PeerId
 
 SECRET_PREFIX: Final = "dep2p.t1."
@@ -47,7 +49,7 @@ class IssuedToken:
         self.rights.require(kind, name, holder=f"the token {self.name!r}")
 
 
-class _StoredToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class _StoredToken(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     sha256: str
     rights: list[str]
@@ -66,14 +68,15 @@ class TokenTable:
         *,
         is_member: Callable[[PeerId], bool] = lambda _: False,
     ) -> None:
-        """Read the file, if there is one. Raises :class:`Problem` D4043."""
+        """Read the file, if there is one. Raises :class:`Problem` D4043, LaterReleaseError."""
         self._path = path
+        self._file = JsonListFile(path, TOKENS, _StoredToken, lambda token: token.sha256)
         self._clock = clock
         self._is_member = is_member
         self._changing = trio.Lock()
         self._by_hash: dict[str, IssuedToken] = {}
         try:
-            for each in msgspec.json.decode(path.read_bytes(), type=list[_StoredToken]):
+            for each in self._file.read():
                 rights = RightSet(each.rights)
                 self._by_hash[each.sha256] = IssuedToken(
                     each.name, rights, each.created_at_s, each.expires_at_s, each.member
@@ -181,7 +184,7 @@ class TokenTable:
             _StoredToken(each.name, digest, each.rights.to_wire(), each.created_at_s, each.expires_at_s, each.member)
             for digest, each in kept.items()
         ]
-        content = msgspec.json.format(msgspec.json.encode(rows)) + b"\n"
+        content = self._file.content_of(rows)
         try:
             await trio.to_thread.run_sync(replace_private_file, self._path, content)
         except OSError as error:

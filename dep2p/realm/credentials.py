@@ -7,6 +7,7 @@ import hashlib
 import json
 import logging
 import os
+import re
 import stat
 import tempfile
 import time
@@ -18,6 +19,7 @@ from typing import Final, Self
 from dep2p.encoding.decoded import are_texts, is_array, is_map
 from dep2p.encoding.shapes import list_of
 from dep2p.errors import ProtocolError, RealmFileError, RealmSecretError
+from dep2p.formats import INVITE, REALM, LaterReleaseError
 from dep2p.identity import Identity
 from dep2p.protocols.realm.keys import PSK_BYTES, RealmKeys, derive_keys, stretch_passphrase
 from dep2p.protocols.realm.ledger.entries import (
@@ -41,6 +43,8 @@ _INVITE_PREFIX_2: Final = "dep2p-invite-v2:"
 _FILE_FORMAT: Final = "dep2p-realm-v1"
 _FILE_FORMAT_2: Final = "dep2p-realm-v2"
 """Only a realm that needs it has version 2, in files and invites: older nodes go on reading the others."""
+_FILE_MARK: Final = "dep2p-realm-v"
+_FILE_FIELDS: Final = ("format", "name", "psk", "bootstrap", "charter", "ticket", "founding")
 _FILE_BYTES_MAX: Final = 65_536
 _INVITE_CHARACTERS_MAX: Final = 8_192
 _CHECKSUM_BYTES: Final = 8
@@ -145,7 +149,10 @@ class Realm:
     def to_file_bytes(self) -> bytes:
         """Return the contents of a realm file: JSON with name, secret and bootstrap addresses. Handle them like a
         password."""
-        document = {
+        return _file_bytes(self._file_fields())
+
+    def _file_fields(self) -> dict[str, object]:
+        document: dict[str, object] = {
             "format": _FILE_FORMAT,
             "name": self.name,
             "psk": base64.b64encode(self.psk).decode("ascii"),
@@ -156,7 +163,7 @@ class Realm:
             document["charter"] = (self.charter_id or b"").hex()
             document["ticket"] = _ticket_bytes(self.ticket).hex()
             document["founding"] = [entry.encoded.hex() for entry in self.founding]
-        return (json.dumps(document, ensure_ascii=False, indent=2) + "\n").encode("utf-8")
+        return document
 
     @classmethod
     def from_file_bytes(cls, data: bytes, *, source: str = "the realm file") -> Self:
@@ -171,11 +178,16 @@ class Realm:
         if not is_map(document):
             raise RealmFileError(f"{source} is not a JSON object, so it is no realm file. {advice}")
         fields = document
-        if fields.get("format") not in (_FILE_FORMAT, _FILE_FORMAT_2):
+        mark, oldest_reader = fields.get("format"), fields.get("oldest_reader")
+        if not isinstance(mark, str) or not re.fullmatch(f"{_FILE_MARK}[1-9][0-9]{{0,8}}", mark):
             raise RealmFileError(
-                f"{source} has format {_shortened(fields.get('format'))}, not {_FILE_FORMAT!r}: it is no realm file, "
-                "or one of a newer dep2p. Upgrade dep2p, or check that it is the right file."
+                f"{source} has format {_shortened(mark)}, not {_FILE_FORMAT!r}: it is no realm file. Check that it is "
+                "the right file."
             )
+        try:
+            REALM.check_mark(source, mark, _FILE_MARK, oldest_reader if isinstance(oldest_reader, str) else None)
+        except LaterReleaseError as error:
+            raise RealmFileError(f"{error}.") from None
         name, psk, bootstrap = fields.get("name"), fields.get("psk"), fields.get("bootstrap", [])
         if not isinstance(name, str) or not isinstance(psk, str) or not is_array(bootstrap):
             raise RealmFileError(f"{source} lacks a name, a psk or a list bootstrap. {advice}")
@@ -218,11 +230,13 @@ class Realm:
     def save(self, path: Path | str, *, overwrite: bool = False) -> None:
         """Write a realm file, mode 0600, complete or not at all.
 
-        A file with the same secret is replaced; another one only with ``overwrite``, since its secret would be lost.
+        A file with the same secret is replaced, and keeps the fields that a later release has added. Another one is
+        replaced only with ``overwrite``, since its secret would be lost.
         Raises :class:`RealmFileError`.
         """
         path = Path(path)
-        if not overwrite and path.exists() and not self._is_in(path):
+        kept = self._later_fields_in(path)
+        if not overwrite and kept is None and path.exists():
             raise RealmFileError(
                 f"{path} exists and is not this realm's file: its secret would be lost. Choose another name or move it."
             )
@@ -232,7 +246,7 @@ class Realm:
             remove_leftovers(path.parent, path.name, older_than_s=LEFTOVER_S)
             descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)  # 0600
             with os.fdopen(descriptor, "wb") as file:
-                file.write(self.to_file_bytes())
+                file.write(_file_bytes(self._file_fields() | (kept or {})))
                 file.flush()
                 os.fsync(file.fileno())
             os.replace(temporary, path)
@@ -243,11 +257,17 @@ class Realm:
                 f"cannot write the realm file {path} ({error.strerror}): check the directory and the space left."
             ) from error
 
-    def _is_in(self, path: Path) -> bool:
+    def _later_fields_in(self, path: Path) -> dict[str, object] | None:
+        """Return what a later release has added to this realm's file; None when the file is not this realm's."""
         try:
-            return Realm.from_psk_file(path) == self
-        except RealmFileError:
-            return False
+            if Realm.from_psk_file(path) != self:
+                return None
+            present: dict[str, object] = json.loads(path.read_bytes())
+        except (RealmFileError, OSError, ValueError):
+            return None
+        if present["format"] not in (_FILE_FORMAT, _FILE_FORMAT_2):
+            return present | self._file_fields() | {"format": present["format"]}
+        return {name: value for name, value in present.items() if name not in _FILE_FIELDS}
 
     # Invites
 
@@ -270,6 +290,10 @@ class Realm:
         Raises :class:`RealmFileError`, which tells a typo from a wrong kind of text.
         """
         compact = "".join(text.split())
+        try:
+            INVITE.check_mark("this invite", compact, "dep2p-invite-v")
+        except LaterReleaseError:
+            raise RealmFileError("this invite was made by a newer dep2p: upgrade dep2p on this machine.") from None
         prefix = compact[: len(INVITE_PREFIX)]
         if prefix not in (INVITE_PREFIX, _INVITE_PREFIX_2):
             raise RealmFileError(
@@ -338,6 +362,10 @@ def _decode_invite(payload: bytes) -> Invite:
     except RealmSecretError:
         raise RealmFileError(unusable) from None
     return Invite(realm, realm.bootstrap)
+
+
+def _file_bytes(document: dict[str, object]) -> bytes:
+    return (json.dumps(document, ensure_ascii=False, indent=2) + "\n").encode("utf-8")
 
 
 def _ticket_bytes(ticket: InviteTicket | None) -> bytes:

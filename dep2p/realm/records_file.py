@@ -13,11 +13,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from dep2p.formats import MEMBERS
+from dep2p.private_file import replace_private_file
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.realm.member_record import RECORD_BYTES_MAX
 from dep2p.protocols.realm.record_store import StoredRecord
 
-_FORMAT: Final = b"dep2p-members-v2\n"
+_MARK: Final = "dep2p-members-v"
+_FORMAT: Final = f"{_MARK}{MEMBERS.version}\n".encode()
 _FORMAT_1: Final = b"dep2p-members-v1\n"
 _IS_PROVED: Final = 1
 _SCOPE_SHIFT: Final = 1
@@ -28,7 +31,7 @@ _logger = logging.getLogger("dep2p.realm")
 
 
 def load_records(path: Path, *, records_max: int) -> list[StoredRecord]:
-    """Return the records in the file; empty when there is none.
+    """Return the records in the file; empty when there is none. Raises LaterReleaseError.
 
     A file that is damaged is moved aside to ``<name>.corrupt`` (replacing an earlier one) with a warning: members are
     found again without it.
@@ -42,6 +45,7 @@ def load_records(path: Path, *, records_max: int) -> list[StoredRecord]:
     except OSError as error:
         _logger.warning("cannot read the member records %s (%s): members are found anew", path, error.strerror)
         return []
+    MEMBERS.check_mark(path, data[:_HASH_BYTES].decode("latin-1"), _MARK)
     records = _parse(data, records_max) if len(data) <= bytes_max else None
     if records is None:
         aside = path.with_name(path.name + ".corrupt")
@@ -51,7 +55,20 @@ def load_records(path: Path, *, records_max: int) -> list[StoredRecord]:
         except OSError as error:
             _logger.warning("cannot move %s aside: %s", path, error.strerror)
         return []
+    if data.startswith(_FORMAT_1):
+        _keep_copy(path, data)
     return records
+
+
+def _keep_copy(path: Path, data: bytes) -> None:
+    """Keep a file of version 1, which the next `save_records` replaces."""
+    copy = path.with_name(f"{path.name}.format-1")
+    try:
+        replace_private_file(copy, data)
+    except OSError as error:
+        _logger.warning("cannot copy %s before its conversion: %s", path, error.strerror)
+        return
+    _logger.warning("converting %s from format 1 to %d. The old file is kept as %s", path, MEMBERS.version, copy.name)
 
 
 def save_records(path: Path, records: Sequence[StoredRecord]) -> None:

@@ -7,14 +7,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-import msgspec
 import trio
 
 from dep2p.arguments import checks_arguments, unchecked
 from dep2p.control_api.rights import BlockedPeer
 from dep2p.errors import StoreError
+from dep2p.formats import BLOCKED
 from dep2p.host.interface import Host
 from dep2p.private_file import replace_private_file
+from dep2p.stored_json import JsonListFile
 from dep2p.types import PeerId, parse_peer_id
 
 BLOCKED_MAX: Final = 10_000
@@ -34,7 +35,8 @@ class BlockList:
     def __init__(self, host: Host, data_dir: Path | None, resolve: Callable[[str], PeerId] = PeerId) -> None:
         self._resolve = resolve
         self._host = host
-        self._path = None if data_dir is None else data_dir / "blocked.json"
+        path = None if data_dir is None else data_dir / "blocked.json"
+        self._file = None if path is None else JsonListFile(path, BLOCKED, BlockedPeer, lambda entry: entry.peer)
         self._blocked: dict[PeerId, BlockedPeer] = {}
         self._watchers: list[Callable[[PeerId, bool], None]] = []
         self._writing = trio.Lock()
@@ -74,17 +76,18 @@ class BlockList:
 
     def load(self) -> None:
         """Block the peers of the file. The node calls it before it joins a realm. Raises StoreError."""
-        if self._path is None:
+        if self._file is None:
             return
         try:
-            for entry in msgspec.json.decode(self._path.read_bytes(), type=list[BlockedPeer]):
+            for entry in self._file.read():
                 self._blocked[parse_peer_id(entry.peer)] = entry
                 self._apply(entry.peer, blocked=True)
         except FileNotFoundError:
             return
-        except (OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
+        except (OSError, ValueError, RecursionError) as error:
             raise StoreError(
-                f"cannot read the blocked peers in {self._path}: {error}. Mend the file, or delete it to block none"
+                f"cannot read the blocked peers in {self._file.path}: {error}. "
+                "Mend the file, or delete it to block none"
             ) from None
 
     @unchecked
@@ -105,15 +108,15 @@ class BlockList:
             set_blocked(peer, blocked)
 
     async def _store(self) -> None:
-        if self._path is None:
+        if self._file is None:
             return
         with trio.CancelScope(shield=True):
             async with self._writing:
-                content = msgspec.json.format(msgspec.json.encode(self.listing())) + b"\n"
+                content = self._file.content_of(self.listing())
                 try:
-                    await trio.to_thread.run_sync(replace_private_file, self._path, content)
+                    await trio.to_thread.run_sync(replace_private_file, self._file.path, content)
                 except OSError as error:
                     raise StoreError(
-                        f"cannot write {self._path}: {error.strerror or error}. The change holds until the node "
+                        f"cannot write {self._file.path}: {error.strerror or error}. The change holds until the node "
                         "stops: repeat it when the disk works"
                     ) from None

@@ -148,7 +148,7 @@ def test_a_context_that_cannot_be_used_is_not_stored(file: ContextsFile, name: s
         b"[]",
         b'{"version": 2}',
         b'{"contexts": {"x": {"addr": "192.0.2.7:1"}}}',
-        b'{"contexts": {"x": {"socket": "/s", "more": 1}}}',
+        b'{"contexts": {"x": {"sokcet": "/s"}}}',
         b'{"contexts": {"x": {"socket": 1}}}',
         b"\xff",
         b"[" * 100_000,

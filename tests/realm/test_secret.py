@@ -108,7 +108,7 @@ def test_a_file_that_others_can_read_is_warned_of(tmp_path: Path, caplog: pytest
         (b"[" * 60_000, "not JSON"),
         (b"[]", "not a JSON object"),
         (b"{}", "format None"),
-        (b'{"format": "dep2p-realm-v9"}', "Upgrade"),
+        (b'{"format": "dep2p-realm-v9"}', "newer dep2p"),
         (b'{"format": "dep2p-realm-v1", "name": "x"}', "lacks"),
         (b'{"format": "dep2p-realm-v1", "name": "x", "psk": "AAAA"}', "malformed name or psk"),
         (b'{"format": "dep2p-realm-v1", "name": "x", "psk": "!!"}', "malformed name or psk"),

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import trio
 
+from dep2p.formats import PEERS, LaterReleaseError
 from dep2p.host.addresses import expect_peer
 from dep2p.host.counters import Counters
 from dep2p.protocols.addresses.dialable import AddressScope, addrs_over
@@ -27,7 +28,7 @@ PROTOCOLS_BYTES_PER_PEER_MAX = 16_384
 """Bytes of the names of a peer's protocols together; further names are not remembered."""
 TTL_S_MAX = 30 * 86_400.0
 """No address is remembered for longer than 30 days without being named again."""
-_SCHEMA_VERSION = 1
+_SCHEMA_VERSION = PEERS.version
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS addrs (
     peer TEXT NOT NULL, addr TEXT NOT NULL, expires_s REAL NOT NULL, PRIMARY KEY (peer, addr)
@@ -217,6 +218,10 @@ class PeerStore:
             return
         try:
             rows = _read_rows(self._path, self._peers_max * ADDRS_PER_PEER_MAX)
+        except LaterReleaseError as error:
+            self._path = None
+            logger.warning("%s. Until then, or until you delete the file, this node keeps addresses in memory", error)
+            return
         except (sqlite3.Error, ValueError) as error:
             aside = self._path.with_name(f"{self._path.name}.damaged-{int(self._now_s())}")
             os.replace(self._path, aside)
@@ -255,6 +260,7 @@ class PeerStore:
 def _read_rows(path: Path, rows_max: int) -> list[tuple[object, object, float]]:
     with closing(sqlite3.connect(path)) as db:
         version = db.execute("PRAGMA user_version").fetchone()[0]
+        PEERS.check(path, version)
         if version != _SCHEMA_VERSION:
             raise ValueError(f"schema version {version}, not {_SCHEMA_VERSION}")
         verdict = db.execute("PRAGMA quick_check(1)").fetchone()[0]

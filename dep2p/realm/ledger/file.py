@@ -13,13 +13,15 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.errors import ProtocolError
+from dep2p.formats import LEDGER
 from dep2p.protocols.realm.ledger.entries import FieldReader, LedgerEntry, decode_entry
 from dep2p.protocols.realm.ledger.epoch_keys import EpochKey
 from dep2p.protocols.realm.ledger.messages import encode_keys, read_keys
 from dep2p.protocols.realm.ledger.state import ENTRIES_MAX, LEDGER_BYTES_MAX
 from dep2p.protocols.wire.cbor import encode_canonical
 
-_FORMAT: Final = b"dep2p-ledger-v2\n"
+_MARK: Final = "dep2p-ledger-v"
+_FORMAT: Final = f"{_MARK}{LEDGER.version}\n".encode()
 _BODY_AT: Final = len(_FORMAT) + 32
 
 _logger = logging.getLogger("dep2p.realm")
@@ -33,7 +35,7 @@ class StoredLedger(Struct, frozen=True):
 
 
 def load_ledger(path: Path) -> StoredLedger | None:
-    """Read the file; None when there is none.
+    """Read the file; None when there is none. Raises LaterReleaseError.
 
     A file that cannot be used gives an empty ledger, which admits no peer until a member has sent the entries. It
     stays in place until then, since its absence would open the realm; a copy goes to ``<name>.corrupt``.
@@ -41,6 +43,7 @@ def load_ledger(path: Path) -> StoredLedger | None:
     try:
         with path.open("rb") as file:
             data = file.read(3 * LEDGER_BYTES_MAX)
+        LEDGER.check_mark(path, data[:_BODY_AT].decode("latin-1"), _MARK)
         if data[:_BODY_AT] != _FORMAT + hashlib.sha256(data[_BODY_AT:]).digest():
             raise ProtocolError("its checksum is wrong")
         read = FieldReader(data[_BODY_AT:], 2 * ENTRIES_MAX)

@@ -1,0 +1,23 @@
+"""The page of stored formats agrees with the table in the code."""
+
+from pathlib import Path
+
+from dep2p.formats import FORMATS, TRACES
+from dep2p.traces.schema import SCHEMA_VERSION
+
+PAGE = Path(__file__).parents[2] / "docs/reference/formats.md"
+
+
+def rows():
+    for each in FORMATS:
+        history = ", ".join(f"{version} in {release}" for release, version in each.written_by.items())
+        yield f"| {each.name} | {each.version} | {each.oldest_reader} | {history} |"
+
+
+def test_the_page_lists_each_format_with_its_versions():
+    table = PAGE.read_text().partition("|---|---|---|---|\n")[2].partition("\n\n")[0]
+    assert table.splitlines() == list(rows())
+
+
+def test_traces_have_the_version_of_the_table():
+    assert TRACES.version == SCHEMA_VERSION
