@@ -1,20 +1,24 @@
 """Access to the queues of a realm: which peers may do which operations."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from enum import Enum
 from functools import partial
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from msgspec import UNSET, Struct, convert
 
 from dep2p.errors import QueueAccessError
 from dep2p.protocols.queues.admin import AccessChange, QueueAccess
 from dep2p.protocols.queues.message import author_mark
-from dep2p.protocols.queues.ordering.placement import queue_of_shard
+from dep2p.protocols.queues.ordering.placement import is_shard_of, queue_of_shard
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.wire.cbor import decode_bounded, encode_canonical
 from dep2p.types import PeerId, RealmId, parse_peer_id
+
+if TYPE_CHECKING:
+    from dep2p.protocols.queues.queue import Queue
 
 _PREFIX: Final = "access/"
 _PEERS_MAX: Final = 1_000
@@ -44,13 +48,47 @@ _KINDS: Final = {
 """The rights of a certificate, of which one must allow the operation."""
 
 
-def require_certified(members: MemberRights, peer: PeerId, name: str, right: Right) -> None:
-    """Raises QueueAccessError unless the certificates let the member do that, and this node host the queue."""
-    queue = queue_of_shard(name)
+def rights_name(name: str, stored: "Queue | None") -> str:
+    """Return the name that rights need for a queue of this node: for a shard, that of its distributed queue.
+
+    A shard serves a range of keys or has been in a move. Before that, its name ends in the id of its maker.
+    """
+    if stored is not None and (stored.serves is not None or stored.move.number or is_shard_of(name, stored.made_by)):
+        return queue_of_shard(name)
+    return name
+
+
+def require_certified(
+    members: MemberRights, peer: PeerId, name: str, right: Right, stored: "Queue | None", access: "Access"
+) -> None:
+    """Raises QueueAccessError unless the certificates let the member do that, and this node host the queue.
+
+    ``stored`` and ``access`` are those of the queue; ``stored`` is None when there is none.
+    """
+    queue, distributed = rights_name(name, stored), queue_of_shard(name)
+    if queue != distributed and _may_mean_a_shard(members, peer, name, right, stored, access):
+        with suppress(QueueAccessError):
+            return _require_kinds(members, peer, distributed, right, is_shard=True)
+    return _require_kinds(members, peer, queue, right, is_shard=queue != name)
+
+
+def _may_mean_a_shard(
+    members: MemberRights, peer: PeerId, name: str, right: Right, stored: "Queue | None", access: "Access"
+) -> bool:
+    """Whether a request may be for a shard that is not there, or not complete."""
+    if stored is None and (right is not Right.CREATE or is_shard_of(name, peer)):
+        return True  # its controller makes it; others learn that it is not here
+    # After a failover, a controller makes shards whose names have the id of the earlier one.
+    is_listed = stored is None or (not isinstance(access.administer, str) and peer in access.administer)
+    is_host = members.allows(peer, RightKind.QUEUE_HOST, queue_of_shard(name))
+    return is_listed and is_host and right not in (Right.PUBLISH, Right.CONSUME)
+
+
+def _require_kinds(members: MemberRights, peer: PeerId, queue: str, right: Right, *, is_shard: bool) -> None:
     if right is not Right.DESCRIBE:
-        require_host(members, members.own, name)
+        _require_host(members, members.own, queue)
     # A host of a distributed queue may be its controller, which works on the shards for others.
-    kinds = _KINDS[right] if queue == name else (*_KINDS[right], RightKind.QUEUE_HOST)
+    kinds = (*_KINDS[right], RightKind.QUEUE_HOST) if is_shard else _KINDS[right]
     for kind in kinds:
         if members.allows(peer, kind, queue):
             return
@@ -58,8 +96,15 @@ def require_certified(members: MemberRights, peer: PeerId, name: str, right: Rig
 
 
 def require_host(members: MemberRights, broker: PeerId, name: str) -> None:
-    """Raises QueueAccessError when the broker's certificate does not let it store the queue for others."""
-    queue = queue_of_shard(name)
+    """Raises QueueAccessError when another broker's certificate does not let it store the queue for others.
+
+    Only that broker knows whether the queue is a shard, so the right for either name will do.
+    """
+    if members.lacks(broker, RightKind.QUEUE_HOST, name):
+        _require_host(members, broker, queue_of_shard(name))
+
+
+def _require_host(members: MemberRights, broker: PeerId, queue: str) -> None:
     if members.lacks(broker, RightKind.QUEUE_HOST, queue):
         raise QueueAccessError(denial_text(f"the broker {broker}", RightKind.QUEUE_HOST, queue))
 

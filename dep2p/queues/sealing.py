@@ -21,7 +21,6 @@ from dep2p.protocols.queues.admin import (
     ReceivedMessages,
 )
 from dep2p.protocols.queues.operations.schedules import ScheduleInfo, ScheduleList, SetSchedule
-from dep2p.protocols.queues.ordering.placement import queue_of_shard
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, WireMessage
 from dep2p.protocols.rights.sealing import MARK, MARK_BYTES, Sealer, is_sealed
 from dep2p.queues.types import MessageDelivery
@@ -63,11 +62,10 @@ class QueueSealing:
             return replace(request, body=self._sealer.outgoing("queue", seen.queue, seen.body))
         return request
 
-    def require_sealed(self, name: str, messages: Sequence[WireMessage]) -> None:
+    def require_sealed(self, queue: str, messages: Sequence[WireMessage]) -> None:
         """Raises QueueAccessError for a member's plain payload in a queue that this broker's rules call sealed."""
         if not self._sealer.has_rules:
             return
-        queue = queue_of_shard(name)
         if self._sealer.audience_of("queue", queue) is not None and not all(is_sealed(each.body) for each in messages):
             raise QueueAccessError(
                 f"the queue {queue!r} takes only sealed payloads: add it to [sealed] queues at the publisher's node"

@@ -21,6 +21,7 @@ from dep2p.gossipsub.events import RpcReceived
 from dep2p.gossipsub.rpc import Rpc
 from dep2p.protocols.messaging.answers import ANSWER_NAME
 from dep2p.protocols.netcheck.member_report import NETWORK_NAME
+from dep2p.protocols.queues.admin import ServeRange
 from dep2p.protocols.rights.member_rights import REQUESTS_OF_EVERY_MEMBER
 from dep2p.protocols.rights.roles import Role
 from dep2p.protocols.services.info import INFO_NAME
@@ -253,3 +254,35 @@ async def test_a_removed_member_leaves_the_access_lists_of_queues(autojump_clock
         certify(mallory, "removed", at=[ann])
         access = (await ann.queues.of().info("jobs")).access
         assert (access.publish, access.consume) == ((bob.peer_id,), "owner")
+
+
+async def test_a_plain_queue_named_like_a_shard_has_its_own_rights(autojump_clock):
+    name = "orders.2026.invoices"
+    async with open_nodes(2) as (ann, clerk):
+        queues = clerk.queues.at(ann.peer_id)
+        certify(clerk, "queue-administer:orders", at=[ann])
+        with pytest.raises(QueueAccessError, match=f"queue-administer:{name}"):
+            await queues.create(name)
+        certify(clerk, f"queue-administer:{name},queue-publish:{name}", at=[ann])
+        await trio.sleep(1)
+        await queues.create(name)
+        await queues.publish(name, b"confidential")
+        for rights in ("queue-consume:orders,queue-administer:orders", "queue-host"):
+            certify(clerk, rights, at=[ann])
+            await trio.sleep(1)
+            for call in (queues.peek, queues.delete):
+                with pytest.raises(QueueAccessError, match=name):
+                    await call(name)
+        certify(clerk, f"queue-consume:{name}", at=[ann])
+        await trio.sleep(1)
+        assert [each.body for each in await queues.peek(name)] == [b"confidential"]
+
+
+async def test_a_host_makes_and_serves_a_shard_that_is_named_after_an_earlier_controller(autojump_clock):
+    async with open_nodes(3) as (ann, controller, worker):
+        certify(controller, "queue-host:jobs", at=[ann])
+        certify(worker, "queue-consume:jobs", at=[ann])
+        queues, shard = controller.queues.at(ann.peer_id), "jobs.1.Abcdefgh"
+        await queues.create(shard, access={"administer": [controller.peer_id]})
+        await queues.ask(ServeRange(queue=shard, low=0, high=1024))
+        assert not await worker.queues.at(ann.peer_id).peek(shard)

@@ -9,10 +9,11 @@ from urllib.parse import unquote
 
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_json
+from dep2p.daemon.api.queue_choice import chosen_queues
 from dep2p.daemon.asgi import HttpRequest
 from dep2p.daemon.tokens import IssuedToken
-from dep2p.errors import AccessDeniedError
-from dep2p.protocols.queues.ordering.placement import queue_of_shard
+from dep2p.errors import AccessDeniedError, QueueNotFoundError
+from dep2p.protocols.queues.ordering.placement import is_shard_of, queue_of_shard
 from dep2p.protocols.rights.right_set import RightKind
 
 TOKEN_KEY: Final = "dep2p.token"
@@ -57,12 +58,37 @@ def _some(*kinds: RightKind) -> Rule:
 def _in_path(part: str, *kinds: RightKind) -> Rule:
     """Need one of these kinds for the name in the path."""
 
-    async def rule(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
-        name = queue_of_shard(_path(request, part)) if part == "queue" else _path(request, part)
-        if not any(token.rights.allows(kind, name) for kind in kinds):
-            token.require(kinds[0], name)
+    async def rule(token: IssuedToken, control: Control, request: HttpRequest) -> None:
+        def allows(name: str) -> bool:
+            return any(token.rights.allows(kind, name) for kind in kinds)
+
+        names = [given := _path(request, part)]
+        if part == "queue" and allows(given) != allows(queue_of_shard(given)):
+            names = await _rights_names(control, request, given)
+        for name in names:
+            if not allows(name):
+                token.require(kinds[0], name)
 
     return rule
+
+
+async def _rights_names(control: Control, request: HttpRequest, name: str) -> list[str]:
+    """Ask the broker whether a queue whose name has the form of a shard's is one; return the names that need the right.
+
+    A shard has one partition, its controllers alone administer it, and its name ends in the id of one of them.
+    """
+    distributed = queue_of_shard(name)
+    if is_shard_of(name, control.node.peer_id):
+        return [distributed]
+    try:
+        info = await chosen_queues(control, query_fields(request)).info(name)
+    except QueueNotFoundError:
+        return [name]
+    if isinstance(info.access.administer, str) or info.options.partitions > 1:
+        return [name]
+    if any(is_shard_of(name, each) for each in info.access.administer):
+        return [distributed]
+    return [name, distributed]  # it may be the shard of a controller that was removed from the realm
 
 
 def _in_query(parameter: str, kind: RightKind) -> Rule:
@@ -97,9 +123,9 @@ async def _list_or_serve_sessions(token: IssuedToken, _control: Control, request
         token.require(RightKind.SERVE, name)
 
 
-async def _set_schedule(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
+async def _set_schedule(token: IssuedToken, control: Control, request: HttpRequest) -> None:
     for kind in (RightKind.QUEUE_ADMINISTER, RightKind.QUEUE_PUBLISH):
-        token.require(kind, queue_of_shard(_path(request, "queue")))
+        await _in_path("queue", kind)(token, control, request)
 
 
 # The list of sessions shows their ids, so an id proves nothing here.

@@ -54,7 +54,6 @@ from dep2p.protocols.nsq.session import NsqSession
 from dep2p.protocols.queues.consumer import SIGN_OF_LIFE_S
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.names import message_id, parse_message_id
-from dep2p.protocols.queues.ordering.placement import queue_of_shard
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.queues.broker.engine import QueueEngine
@@ -104,6 +103,10 @@ class NsqQueues(Protocol):
 
     def namespace(self) -> str:
         """The namespace of the topics. Raises NotInRealmError."""
+        ...
+
+    def rights_name(self, topic: str) -> str:
+        """The name that a token's rights need for a topic."""
         ...
 
     async def topic(self, namespace: str, name: str, rate: TokenBucket | None) -> None:
@@ -380,7 +383,7 @@ class NsqConnection:
     def _require(self, kind: RightKind, verb: str, topic: str, channel: str = "") -> None:
         if self.token is not None:
             try:
-                self.token.require(kind, queue_of_shard(topic))
+                self.token.require(kind, self._queues.rights_name(topic))
             except AccessDeniedError as error:
                 raise NsqError("E_UNAUTHORIZED", f'AUTH failed for {verb} on "{topic}" "{channel}": {error}') from None
 

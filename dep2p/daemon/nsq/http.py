@@ -35,7 +35,6 @@ from dep2p.protocols.nsq.identify import VERSION
 from dep2p.protocols.nsq.lookup import channels_of, node_of, producer_of
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.names import check_name
-from dep2p.protocols.queues.ordering.placement import queue_of_shard
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind
 
 _logger = logging.getLogger("dep2p.nsq")
@@ -127,7 +126,7 @@ class NsqHttp:
             raise _Refused(401, "AUTH_FAILED")
         if caller.on_proven is not None:
             caller.on_proven()
-        name = EVERY_NAME if path in _WITHOUT_TOPIC else queue_of_shard(_first(query, "topic")) or EVERY_NAME
+        name = EVERY_NAME if path in _WITHOUT_TOPIC else self._server.rights_name(_first(query, "topic")) or EVERY_NAME
         if not any(token.rights.allows(kind, name) for kind in rights):
             token.require(rights[0], name)
         with tokens.in_use(token):

@@ -42,6 +42,7 @@ from dep2p.protocols.nsq.frames import FRAME_ERROR, encode_frame
 from dep2p.protocols.nsq.limits import NsqLimits
 from dep2p.protocols.nsq.lookup import NsqAddress, NsqListing, channels_of
 from dep2p.protocols.queues.names import is_ephemeral
+from dep2p.queues.access import rights_name
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.token_bucket import TokenBucket
@@ -111,6 +112,13 @@ class NsqServer:
     def engine(self) -> QueueEngine:
         """The engine. Raises NotOwnerError while another node is the broker of the queues."""
         return self._ownership.engine
+
+    def rights_name(self, topic: str) -> str:
+        """Return the name that a token's rights need for a topic: for a shard, that of its distributed queue."""
+        try:
+            return rights_name(topic, self.engine.registry.queues.get((self.namespace(), topic)))
+        except Dep2pError:  # the realm is not joined, or another node keeps the queues: the command fails, too
+            return topic
 
     async def topic(self, namespace: str, name: str, rate: TokenBucket | None) -> None:
         """Make a topic when it is new, as soon as ``rate`` allows it, and load it.

@@ -43,7 +43,7 @@ from dep2p.protocols.queues.wire.exclusive import MEMBER_BYTES
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightSet
 from dep2p.protocols.wire.frame import encode_frame
-from dep2p.queues.access import Right, Rights, require_certified, require_host
+from dep2p.queues.access import Right, Rights, require_certified, require_host, rights_name
 from dep2p.queues.api.queues import Queues
 from dep2p.queues.broker.admin import RIGHTS, BrokerAdmin
 from dep2p.queues.broker.connection import ServedQueueLink
@@ -250,7 +250,7 @@ class QueueService:
         """See `QueueHost`."""
         engine = self._engine
         self._require(name, peer, Right.PUBLISH)
-        self.sealing.require_sealed(name, messages)
+        self.sealing.require_sealed(self._rights_name(name), messages)
         self._quotas.admit_publish(peer, self._realm_id, name, messages, publisher)
         author = author_mark(self._realm_id, peer)
         engine.publish_soon(self._realm_id, name, new_messages(messages), publisher, on_done, author)
@@ -284,7 +284,7 @@ class QueueService:
         for a program of this node."""
         if peer is not None and peer not in self._ownership.nodes:
             name = request.queue if isinstance(request, QueueRequest) else EVERY_NAME
-            require_certified(self._gate.rights, peer, name, RIGHTS.get(type(request), Right.ADMINISTER))
+            self._require_certified(name, peer, RIGHTS.get(type(request), Right.ADMINISTER))
         if isinstance(request, CreateQueue | MayCreate):
             self._require_create(request, peer)
         elif isinstance(request, QueueRequest) and peer is not None:
@@ -295,7 +295,7 @@ class QueueService:
                 require_host(self._gate.rights, peer, request.queue)
             if isinstance(request, SetSchedule):
                 self._require(request.queue, peer, Right.PUBLISH)
-                self.sealing.require_sealed(request.queue, [WireMessage(b"", request.body)])
+                self.sealing.require_sealed(self._rights_name(request.queue), [WireMessage(b"", request.body)])
             if isinstance(request, DeleteQueue):
                 try:
                     self._require_own_shard(request.queue, peer)
@@ -305,8 +305,15 @@ class QueueService:
     def _require(self, name: str, peer: PeerId, right: Right) -> None:
         """Check one right. All nodes that share the store count as its owners."""
         if peer not in self._ownership.nodes:
-            require_certified(self._gate.rights, peer, name, right)
+            self._require_certified(name, peer, right)
             self._rights.require(self._realm_id, name, peer, right)
+
+    def _require_certified(self, name: str, peer: PeerId, right: Right) -> None:
+        stored = self._engine.registry.queues.get((self._realm_id, name))
+        require_certified(self._gate.rights, peer, name, right, stored, self._rights.of(self._realm_id, name))
+
+    def _rights_name(self, name: str) -> str:
+        return rights_name(name, self._engine.registry.queues.get((self._realm_id, name)))
 
     def _require_create(self, request: CreateQueue | MayCreate, peer: PeerId | None) -> None:
         """Raises QueueAccessError unless the asker may make that queue, and the member for whom the controller of a

@@ -208,7 +208,10 @@ def shard_name(queue: str, partition: int, controller: str) -> str:
 
 
 def queue_of_shard(name: str) -> str:
-    """Return the name of the distributed queue of a shard; any other name as it is. Rights name the former."""
+    """Return the name of the distributed queue of a shard; a name of another form as it is.
+
+    A plain queue can have a name of that form, too, so the result alone gives no rights.
+    """
     return name.rsplit(".", 2)[0] if "." in name and _SHARD.fullmatch(name) else name
 
 

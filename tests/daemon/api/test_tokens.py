@@ -15,6 +15,7 @@ from dep2p.daemon.api.app import all_routes
 from dep2p.daemon.api.route_rights import RULES
 from dep2p.daemon.problems import Problem
 from dep2p.daemon.tokens import TokenTable
+from dep2p.identity import Identity
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind
 from dep2p.testing import open_nodes
 from tests.daemon.api.harness import Served
@@ -161,3 +162,17 @@ async def test_the_token_of_a_member_ends_with_its_open_calls_at_the_removal(tmp
         assert call.cancel_called and not TokenTable(path, is_member=is_member).find(secret.encode())
         await ann.leave_realm(None)
         assert not table.find(secret.encode())
+
+
+@pytest.mark.parametrize(("right", "opens"), [("orders", "shard"), ("orders.>", "plain")])
+def test_a_token_tells_a_shard_from_a_plain_queue_with_such_a_name(served, right, opens):
+    engine = served.node.queues.engine
+    served.call(engine.open)
+    served.call(served.control.nursery.start, engine.run)
+    controller = Identity.generate().peer_id
+    names = {"plain": "orders.2026.invoices", "shard": f"orders.1.{controller[-8:]}"}
+    for kind, body in (("plain", {}), ("shard", {"access": {"administer": [controller]}})):
+        assert served.http.post("/v1/queues", json={"name": names[kind], **body}).is_success
+    with program(served, f"queue-consume:{right}") as http:
+        statuses = {kind: http.get(f"/v1/queues/{name}").status_code for kind, name in names.items()}
+    assert statuses == {"plain": 403, "shard": 403, opens: 200}

@@ -69,7 +69,7 @@ async def test_nothing_is_done_without_tls_a_token_and_its_right(autojump_clock:
         for line, body in (("PUB in", b"x"), ("DPUB in 1", b"x"), ("MPUB in", None), ("SUB out c", None)):
             assert (await (await site.client()).ask(line, body)).startswith("E_AUTH_FIRST")
         assert await (await site.client()).ask("AUTH", site.secret.encode() + b"x") == "E_AUTH_FAILED AUTH failed"
-        for line, body in (("PUB out", b"x"), ("DPUB out 1", b"x"), ("SUB in c", None)):
+        for line, body in (("PUB out", b"x"), ("DPUB out 1", b"x"), ("SUB in c", None), ("PUB in.2026.invoices", b"x")):
             assert (await (await site.known_client()).ask(line, body)).startswith("E_UNAUTHORIZED")
         assert site.world.engine.queue_names("") == []
         client = await site.known_client()
