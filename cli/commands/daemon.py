@@ -8,6 +8,7 @@ import typer
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.concurrency.imports import lasting_objects
+from dep2p.secret_text import SecretText
 
 AddrsOption = list[str] | None
 
@@ -71,7 +72,7 @@ def daemon(
 def _setting(text: str) -> tuple[str, Any]:
     key, equals, value = text.partition("=")
     if not equals or "." not in key:
-        raise CliError(f"--set {text!r} is not SECTION.KEY=VALUE", "D1001", tries=("dep2p config example",))
+        raise CliError(f"--set {SecretText(text)!r} is not SECTION.KEY=VALUE", "D1001", tries=("dep2p config example",))
     return key.strip(), value
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dep2p.errors import ConfigError
+from dep2p.secret_text import SecretText
 
 _URL: Final = re.compile(r"https://[a-z0-9.-]+(:\d{1,5})?(/[\w.~-]+)*/?", re.ASCII)
 
@@ -29,8 +30,8 @@ def check_url(value: object, where: str) -> None:
     """Raises :class:`ConfigError` for an address that is not plain HTTPS."""
     if value and not _URL.fullmatch(str(value)):
         raise ConfigError(
-            f'{where}: "{str(value)[:200]}" is no HTTPS address with a host in lower case. A login must not cross a '
-            'network in the clear. Write it like "https://ops.example.org/dep2p/".'
+            f'{where}: "{SecretText(value).shown[:200]}" is no HTTPS address with a host in lower case. '
+            'A login must not cross a network in the clear. Write it like "https://ops.example.org/dep2p/".'
         )
 
 

@@ -5,7 +5,6 @@ them are the documentation that `dep2p config example` and docs/reference/config
 process's environment: it comes in as a mapping.
 """
 
-import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -24,6 +23,7 @@ from dep2p.config.values import ConfigKey, as_toml, from_text, from_toml, keys_o
 from dep2p.encoding.shapes import is_sequence, is_text_map
 from dep2p.errors import ConfigError
 from dep2p.limits import Limits
+from dep2p.secret_text import SecretText
 
 SOCKET_PATH_BYTES_MAX: Final = 107
 """The longest path of a Unix socket on Linux (sun_path less its end mark)."""
@@ -367,7 +367,7 @@ def _read_flags(flags: Mapping[str, object], warnings: list[str]) -> dict[str, o
         key = _find_key(path, where, warnings)
         if key is None:
             known = [key.path for keys in KEYS.values() for key in keys.values()]
-            raise ConfigError(f"{path}: there is no such setting; {nearest(path, known)}", "D1002")
+            raise ConfigError(f"{SecretText(path).shown}: there is no such setting; {nearest(path, known)}", "D1002")
         if key.path == path or key.path not in flags:  # the successor comes before its old name
             values[key.path] = from_text(key, value, where) if isinstance(value, str) else from_toml(key, value, where)
     return values
@@ -516,7 +516,7 @@ def _check_relations(config: Config) -> None:
 
 
 def _shown(value: object) -> object:
-    return re.sub(r"^(\w+://[^:@/]*):.*@", r"\1:***@", value) if isinstance(value, str) else value
+    return value.shown if isinstance(value, SecretText) else value
 
 
 def _plain(value: object) -> object:

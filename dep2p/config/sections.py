@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from dep2p.errors import ConfigError
+from dep2p.secret_text import SecretText
 from dep2p.types import parse_peer_id
 
 
@@ -49,14 +50,19 @@ class QueuesConfig:
     """Whether consumers still get the messages that a member has put into this node's queues before its removal.
     "drop" also holds for earlier removals (docs/howto/realms.md)."""
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "store", SecretText(self.store))
+
 
 def check_store(value: object, where: str) -> None:
     """Raises :class:`ConfigError` for a store that no backend knows."""
-    text = str(value)
+    text = SecretText(value)
     scheme, separator, _ = text.partition("://")
-    if not text or (separator and scheme not in ("postgresql", "postgres", "redis", "rediss")):
+    # Taken for a path, a mistyped address would put its password into the name of a file.
+    is_mistyped = not separator and text.has_password and not text.startswith(("/", ".", "~"))
+    if not text or is_mistyped or (separator and scheme not in ("postgresql", "postgres", "redis", "rediss")):
         raise ConfigError(
-            f'{where}: "{text[:80]}" is no store. Write "auto", "memory", the path of a file, or an address that '
+            f'{where}: "{text.shown[:80]}" is no store. Write "auto", "memory", the path of a file, or an address that '
             "starts with postgresql:// or redis://."
         )
 

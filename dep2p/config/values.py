@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from dep2p.encoding.shapes import is_sequence
 from dep2p.errors import ConfigError
+from dep2p.secret_text import SecretText
 
 _TRUE: Final = {"true": True, "yes": True, "on": True, "1": True}
 _FALSE: Final = {"false": False, "no": False, "off": False, "0": False}
@@ -180,4 +181,5 @@ def example(key: ConfigKey) -> str:
 
 def _shown(value: object) -> str:
     shown = as_toml(value) if isinstance(value, str | bool | int | float) else f"a {type(value).__name__}"
+    shown = SecretText(shown).shown
     return shown if len(shown) <= 80 else shown[:77] + "..."

@@ -9,6 +9,7 @@ from dep2p.concurrency.imports import raise_gc_threshold
 from dep2p.config.loader import load_config
 from dep2p.error_codes import ERRORS
 from dep2p.errors import ConfigError
+from dep2p.secret_text import SecretText
 from dep2p.standard_streams import fill_standard_streams
 
 
@@ -31,7 +32,7 @@ def main(arguments: list[str] | None = None) -> int:
     for text in chosen.set:
         key, equals, value = str(text).partition("=")
         if not equals:
-            parser.error(f"--set {text}: write it as section.key=value")
+            parser.error(f"--set {SecretText(text).shown}: write it as section.key=value")
         flags[key.strip()] = value
     try:
         config = load_config(flags=flags, environ=os.environ, config_file=chosen.config)

@@ -6,6 +6,7 @@ from typing import Literal
 
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.queues.access import Access, Who
+from dep2p.secret_text import SecretText
 from dep2p.storage.factory import open_shared, open_url
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
@@ -42,6 +43,7 @@ class QueueSettings:
     queues wait (docs/howto/replicated-stores.md)."""
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "store", SecretText(self.store))
         if self.removed_members_messages not in ("keep", "drop"):
             raise ValueError('[queues] removed_members_messages is "keep" or "drop"')
         if not 1 <= self.standby_lease_s <= 300:
@@ -53,7 +55,7 @@ class QueueSettings:
 
     def shared_stores(self, peer: str) -> SharedStores:
         """The store of a failover group, as this one sees it. Raises ``ValueError`` unless it is in PostgreSQL."""
-        return open_shared(self.store, self.sync, peer, replicas=self.replicas, lease_s=self.standby_lease_s)
+        return open_shared(str(self.store), self.sync, peer, replicas=self.replicas, lease_s=self.standby_lease_s)
 
     def make_store(self, data_dir: Path | None) -> QueueStore:
         """Make the store, which is not opened yet. Raises ``ValueError`` for an address that no backend knows,
@@ -64,4 +66,4 @@ class QueueSettings:
             return SqliteStore(data_dir / "queues.sqlite", sync=self.sync)
         if "://" not in self.store:
             return SqliteStore(Path(self.store).expanduser(), sync=self.sync)
-        return open_url(self.store, self.sync, self.replicas)
+        return open_url(str(self.store), self.sync, self.replicas)

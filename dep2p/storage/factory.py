@@ -5,6 +5,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dep2p.errors import StoreError
+from dep2p.secret_text import SecretText
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.replication import HOSTS_MAX, address_of_each_host
 from dep2p.storage.shared_store import LEASE_S, SharedStores
@@ -12,6 +13,8 @@ from dep2p.storage.sqlite.store import Sync
 
 _RAW: Final = re.compile(r"[/?#\[\]\s@]|:.*:|%(?![0-9a-fA-F]{2})")
 """Characters that must be encoded in a user's name or password."""
+_PARAMETERS: Final = re.compile(r"(?:[\w-]+=(?:[^\s&%]|%(?!00)[0-9a-fA-F]{2})*(?:&|\Z))+")
+"""Well-formed parameters. A driver quotes a malformed one, which may be a part of a password."""
 
 
 def open_url(url: str, sync: Sync, replicas: int = 0) -> QueueStore:
@@ -70,11 +73,11 @@ def _check_address(scheme: str, url: str) -> None:
         is_right = not (at and _RAW.search(who)) and all(urlsplit(each).port != 0 for each in hosts)
     except ValueError:  # reading the port checks it
         is_right = False
-    if not is_right:
+    if not is_right or (SecretText(where).has_password and not _PARAMETERS.fullmatch(where.partition("?")[2])):
         raise ValueError(
             f"the address of the store, {scheme}://…, is malformed (it is not shown: it may hold a password). Write "
-            f"{scheme}://USER:PASSWORD@HOST:PORT/NAME, and @ : / ? # % and spaces in a password as %40 %3A %2F %3F %23 "
-            "%25 %20"
+            f"{scheme}://USER:PASSWORD@HOST:PORT/NAME, and @ : / ? # % & and spaces in a password as %40 %3A %2F %3F "
+            "%23 %25 %26 %20"
         )
 
 
