@@ -302,8 +302,8 @@ _WARNINGS: Final = {
 async def _role_of(client: "Client", realm: str, line: str) -> str:
     """Return the role that an invite gives, as the daemon has signed it."""
     from dep2p.identity import Identity
+    from dep2p.protocols.realm.ledger.entries import invite_id
     from dep2p.realm.credentials import Realm
-    from dep2p.realm.ledger.report import invite_id
 
     ticket = Realm.from_invite(line).realm.ticket
     if ticket is None:

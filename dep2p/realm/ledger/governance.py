@@ -10,13 +10,13 @@ from dep2p.errors import GovernanceError, PeerNotFoundError
 from dep2p.host.interface import Host
 from dep2p.identity import Identity, public_key_from_peer_id
 from dep2p.protocols.addresses.dialable import addrs_for_others
-from dep2p.protocols.realm.ledger.entries import decode_entry
+from dep2p.protocols.realm.ledger.entries import decode_entry, invite_id
 from dep2p.protocols.realm.ledger.proposal import AuthorityProposal, proposal_of
 from dep2p.protocols.realm.ledger.signer import InviteTicket, LedgerSigner
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms, is_member_name
 from dep2p.protocols.realm.member_table import RealmMember
 from dep2p.realm.credentials import Realm
-from dep2p.realm.ledger.report import invite_id, ledger_report
+from dep2p.realm.ledger.report import ledger_report
 from dep2p.realm.ledger.service import AdmissionService
 from dep2p.types import PeerId, parse_peer_id
 

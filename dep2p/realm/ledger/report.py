@@ -6,15 +6,10 @@ from typing import Final
 from dep2p.control_api.governance import AuthoritySummary, CertifiedMember, InviteSummary, LedgerReport, RemovedMember
 from dep2p.outside_text import one_line
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
-from dep2p.protocols.realm.ledger.entries import NEVER_MS, key_bytes
+from dep2p.protocols.realm.ledger.entries import NEVER_MS, invite_id
 from dep2p.types import PeerId
 
 _FILL_WARNED: Final = 0.8
-
-
-def invite_id(key: PeerId) -> str:
-    """Return the short id of an invite."""
-    return key_bytes(key)[:6].hex()
 
 
 def ledger_report(

@@ -208,6 +208,11 @@ def key_bytes(key: PeerId) -> bytes:
     return public
 
 
+def invite_id(key: PeerId) -> str:
+    """Return the short id of an invite."""
+    return key_bytes(key)[:6].hex()
+
+
 class FieldReader:
     """Reads the items of a CBOR array in order. Each method raises :class:`ProtocolError`."""
 
