@@ -16,7 +16,7 @@ _Translation = Callable[[Invocation, str | None, dict[str, Any]], int | None]
 
 
 def _with_option(command: _Command, names: tuple[str, ...], translated: _Translation) -> _Command:
-    annotation = Annotated[str | None, typer.Option(*names, hidden=True)]
+    annotation = Annotated[str | None, typer.Option(*names, hidden=True, help="Deprecated.")]
     option = inspect.Parameter("deprecated", inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=None)
     parameters = [*inspect.signature(command).parameters.values(), option]
 
