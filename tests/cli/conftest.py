@@ -19,6 +19,7 @@ import anyio.lowlevel
 import msgspec
 import pytest
 
+from dep2p import __version__
 from dep2p.cli import tree
 from dep2p.cli.framework.blocking_call import run_blocking
 from dep2p.cli.framework.command import Invocation
@@ -357,7 +358,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeClient:
         "status": {
             **_STATUS,
             "peer_id": OWN,
-            "version": "0.1.0",
+            "version": __version__,
             "uptime_s": 8_040.0,
             "listen": [f"/ip4/127.0.0.1/tcp/4001/p2p/{OWN}"],
             "peers": 1,

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from dep2p import __version__
 from dep2p.errors import HandlerError, RequestTimeoutError
 from dep2p.realm.credentials import Realm
 
@@ -16,7 +17,7 @@ def test_status_text(cli: Callable[..., Any], fake: Any) -> None:
     done = cli("status")
     assert (done.code, done.err) == (0, "")
     assert done.out == (
-        "Node      12D3KooW…Hown   up 2h 14m   dep2p 0.1.0\n"
+        f"Node      12D3KooW…Hown   up 2h 14m   dep2p {__version__}\n"
         "Listen    /ip4/127.0.0.1/tcp/4001\n"
         "Peers     1 (1 out, 0 in)      Realms  1      Streams  0\n"
         "Reach     unknown\n"

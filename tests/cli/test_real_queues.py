@@ -174,7 +174,7 @@ def test_partitions_on_two_members_by_the_command_line(people: Two) -> None:
     shard = found[1]["shard"]
     assert ann.json("queue", "info", shard, "--realm", "team", "--peer", bob.peer_id)["name"] == shard
     ann.run("queue", "locks", "spread", "bill", "--realm", "team")
-    ann.run("queue", "rm", "spread", "--yes", "--channel", "bill", "--realm", "team", expect=2)
+    ann.run("queue", "rm", "spread", "--yes", "--chanel", "bill", "--realm", "team", expect=2)
     ann.run("queue", "rm", "spread", "--yes", "--force", "--realm", "team")
     assert "D5201" in ann.run("queue", "info", shard, "--realm", "team", "--peer", bob.peer_id, expect=4).stderr
 
