@@ -122,6 +122,7 @@ def unchecked(function: F) -> F:
 def _checked(function: Callable[..., Any], name: str) -> Callable[..., Any]:
     checks: tuple[list[tuple[str, Check | None]], dict[str, Check | None], Check | None] | None = None
     usual: dict[int, tuple[tuple[type, ...], list[int]]] = {}
+    old_keywords: dict[str, Callable[[dict[str, object]], dict[str, object]]] = {}  # `dep2p.deprecated` fills it
 
     @wraps(function)
     def check_and_call(owner: object, /, *args: object, **kwargs: object) -> Any:
@@ -149,10 +150,13 @@ def _checked(function: Callable[..., Any], name: str) -> Callable[..., Any]:
                 check = by_name.get(parameter)
                 if check is not None:
                     kwargs[parameter] = check(value)
+                elif parameter in old_keywords:
+                    return check_and_call(owner, *args, **old_keywords[parameter](kwargs))
         except _WrongArgument as error:
             raise error.kind(f"{name}(): {parameter} {error}") from None
         return function(owner, *given, **kwargs)
 
+    vars(check_and_call)["old_keywords"] = old_keywords
     return check_and_call
 
 

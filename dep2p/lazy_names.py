@@ -10,7 +10,7 @@ def lazy_names(package: str, homes: Mapping[str, str]) -> Callable[[str], object
 
     def load(name: str) -> object:
         if name not in homes:
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+            return import_module("dep2p.deprecated.hooks").old_name(package, name)  # or AttributeError
         return vars(sys.modules[package]).setdefault(name, getattr(import_module(homes[name], package), name))
 
     return load

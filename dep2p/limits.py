@@ -3,6 +3,8 @@
 from dataclasses import dataclass, fields
 from typing import Final
 
+from dep2p.deprecated.hooks import has_old_names
+
 NOTIFY_CONCURRENCY: Final = 64
 """Notifies of one name that a handler works on at a time unless its registration says another number."""
 HANDLER_CONCURRENCY: Final = 80
@@ -10,6 +12,7 @@ HANDLER_CONCURRENCY: Final = 80
 member may have seven eighths of them: with 80 a member that keeps 64 in flight never waits for a place."""
 
 
+@has_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Bounds of one node. Each default is given with its unit; docs/reference/config.md lists them."""

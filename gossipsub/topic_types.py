@@ -6,6 +6,7 @@ from typing import Literal, TypedDict
 
 from msgspec import Struct
 
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted
 from dep2p.types import AnswerOutcome, PeerId
 
@@ -70,6 +71,7 @@ BUFFER_BYTES = 33_554_432
 """The same in bytes of their bodies."""
 
 
+@has_old_names
 @dataclass(slots=True)
 class TopicMessage:
     """A message of a topic."""

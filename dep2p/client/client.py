@@ -78,6 +78,7 @@ from dep2p.control_api.replies import (
     TopicPeers,
     TopicSummary,
 )
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import Dep2pError, NotInRealmError, RequestTimeoutError
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
@@ -105,6 +106,7 @@ _EVERYONE: Final = "*"
 _NOT_CONNECTED: Final = "D4005"
 
 
+@has_old_names
 @checks_arguments
 class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientApi, ServiceClientApi, GatherClientApi):
     """Calls to one daemon. Made by :meth:`open`; any number of tasks may use it at once.
@@ -518,7 +520,8 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         **options: Unpack[SendOptions],
     ) -> ClientReceipt | None:
         """Send to the handler of notifies ``name``. With ``reliable`` the peer handles it once, or the receipt says why
-        not; ``ttl_s`` are the seconds until it expires.
+        not; ``ttl_s`` are the seconds until it expires. Always give ``reliable``: a call without it is deprecated, and
+        sends reliably.
 
         A reliable message is in the daemon's outbox, on disk by default, when this returns. Raises
         DeliveryQueueFullError (only with ``wait`` False), MessageTooLargeError, NotInRealmError, StoreError; what is
@@ -592,12 +595,12 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         self,
         topic: str,
         body: bytes,
-        *,
         critical_peers: Sequence[str] | None = None,
         wait_for: WaitFor = "all",
+        realm: "RealmChoice" = None,
+        *,
         ttl_s: float | None = None,
         headers: Headers | None = None,
-        realm: "RealmChoice" = None,
     ) -> ClientTopicPublish:
         """Publish without joining the topic; see :meth:`ClientTopic.publish` with ``reliable``."""
         place = TopicPlace(topic=topic, realm=realm_text(realm), public=False)

@@ -20,6 +20,7 @@ from dep2p.control_api.replies import (
     OutboxList,
     OutboxReplayed,
 )
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import DeliveryFailedError
 from dep2p.gossipsub.topic_types import Lagged, PublishResult, WaitFor
 from dep2p.protocols.delivery.states import (
@@ -108,6 +109,7 @@ class ClientReceipt:
         raise_unless_acknowledged(state, self.peer, self.reason, may_have_been_taken=self.may_have_been_taken)
 
 
+@has_old_names
 class ClientTopicPublish:
     """A reliable publish: the result of pub/sub, and the receipt of each critical peer."""
 
@@ -162,6 +164,7 @@ class ClientTopicPublish:
             )
 
 
+@has_old_names
 @checks_arguments
 class ClientOutbox:
     """The reliable messages that wait in the daemon, and those that were lost: ``client.outbox``."""

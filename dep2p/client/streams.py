@@ -16,6 +16,7 @@ from dep2p.client.transport import Body, Transport
 from dep2p.control_api.encoding import ItemSplitter, decode_headers, encode_item
 from dep2p.control_api.errors import DaemonUnreachableError, code_of, error_from_problem
 from dep2p.control_api.replies import StreamClosed, StreamLine, StreamOpenedReply
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import Dep2pError, StreamClosedError
 from dep2p.types import Headers, PeerId, RealmId
 
@@ -25,6 +26,7 @@ _ITEM_BYTES_MAX: Final = 2**31  # larger than the daemon's own bound, which coun
 _ABORT_TIMEOUT_S: Final = 2.0
 
 
+@has_old_names
 @checks_arguments
 class ClientStream:
     """A stream of items to and from a peer. Send in one task, iterate in one (the same or another).

@@ -12,6 +12,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from dep2p.control_api.network import NetworkSummary
 from dep2p.control_api.reply import Reply
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.types import PeerId, RealmId
 
 Fields = dict[str, object]
@@ -48,6 +49,7 @@ class Readiness(Reply, frozen=True, kw_only=True):
     reasons: tuple[str, ...]
 
 
+@has_old_names
 class RealmSummary(Reply, frozen=True, kw_only=True):
     """A joined realm."""
 
@@ -141,6 +143,7 @@ class LimitedPeer(Reply, frozen=True, kw_only=True):
     """The circuit of the connection in use."""
 
 
+@has_old_names
 class DaemonStatus(Reply, frozen=True, kw_only=True):
     """GET /v1/status: the node at a glance."""
 
@@ -188,6 +191,7 @@ class ConfigurationPaths(Reply, frozen=True, kw_only=True):
     token_file: str
 
 
+@has_old_names
 class Configuration(Reply, frozen=True, kw_only=True):
     """GET /v1/config: the configuration in effect, without secrets."""
 
@@ -234,6 +238,7 @@ class ConnectionSummary(Reply, frozen=True, kw_only=True):
     """``tcp``, ``ws`` or ``quic``; of a relayed connection that to the relay."""
 
 
+@has_old_names
 class PeerSummary(Reply, frozen=True, kw_only=True):
     """A connected peer."""
 
@@ -250,6 +255,7 @@ class PeerList(Reply, frozen=True, kw_only=True):
     peers: tuple[PeerSummary, ...]
 
 
+@has_old_names
 class ConnectedPeer(Reply, frozen=True, kw_only=True):
     """POST /v1/peers: the connection that there is now."""
 
@@ -258,6 +264,8 @@ class ConnectedPeer(Reply, frozen=True, kw_only=True):
     direction: str
     realms: tuple[str, ...]
     """Names of the realms in which it is a verified member."""
+    id: int = 0
+    """The number of the connection, as in `ConnectionSummary`."""
 
 
 class PeerDisconnection(Reply, frozen=True, kw_only=True):
@@ -474,6 +482,7 @@ class StreamClosed(Reply, frozen=True, kw_only=True):
     closed: bool = True
 
 
+@has_old_names
 class TopicSummary(Reply, frozen=True, kw_only=True):
     """A joined topic, in counts."""
 

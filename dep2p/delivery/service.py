@@ -18,6 +18,7 @@ from dep2p.delivery.receiver import DeliveryInbound, TopicReceiver
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.delivery.types import DeliveryStats, OutboxItem
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import MessageTooLargeError, StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
@@ -77,6 +78,7 @@ class DeliveryOfTopics(TopicReceiver, Protocol):
         ...
 
 
+@has_old_names
 class ReliableDelivery:
     """The reliable messages of one realm, both ways. The handler of a direct one is that of notifies of its name."""
 

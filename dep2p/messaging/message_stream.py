@@ -11,6 +11,7 @@ import trio
 
 from dep2p.arguments import as_bytes
 from dep2p.concurrency.wait_queue import Sleeper
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError, WireError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.messaging.context import MessagingContext
@@ -48,6 +49,7 @@ def _keep_freed_items() -> None:
     bytes(2 * _IN_BYTES_MAX)
 
 
+@has_old_names
 class MessageStream:
     """Items both ways between two members. One task may read at a time; any number may send.
 

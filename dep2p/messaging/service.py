@@ -15,6 +15,7 @@ from dep2p.arguments import checks_arguments, unchecked
 from dep2p.concurrency.contained import run_contained
 from dep2p.concurrency.deadlines import DeadlineTimer
 from dep2p.concurrency.shared_nursery import shared_nursery
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import Dep2pError, RequestTimeoutError
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import HANDLER_CONCURRENCY, Limits
@@ -84,6 +85,7 @@ class MessagingPeerStats:
     queued_in_bytes: int
 
 
+@has_old_names
 @checks_arguments
 class Messaging:
     """The app messages of one realm. Everything but `run` may be called while `run` runs in another task."""

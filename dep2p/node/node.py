@@ -26,6 +26,7 @@ from dep2p.control_api.replies import (
 )
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.service import ReliableDelivery
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import (
     Dep2pError,
     NotInRealmError,
@@ -98,6 +99,7 @@ _NODE = "node"
 H = TypeVar("H")
 
 
+@has_old_names
 @checks_arguments
 class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
     """A running node. Made by :meth:`open`; every method is for the trio thread that opened it.

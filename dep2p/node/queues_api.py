@@ -5,6 +5,7 @@ from typing import Protocol
 
 from dep2p.arguments import checks_arguments
 from dep2p.control_api.queues import BackupSummary
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.node.services import NodeServices, RealmServices
 from dep2p.queues.api.queues import Queues
 from dep2p.queues.broker.backup import write_backup
@@ -27,6 +28,7 @@ class HasRealms(Protocol):
     def services(self, realm: RealmChoice = None) -> RealmServices: ...
 
 
+@has_old_names
 @checks_arguments
 class NodeQueues(LocalQueues):
     """The queues that only programs of this node reach: ``node.queues.create("jobs")``.

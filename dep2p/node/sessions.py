@@ -8,6 +8,7 @@ from typing import Protocol
 import trio
 
 from dep2p.arguments import checks_arguments
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import SessionClosedError, SessionFullError, SessionNotFoundError
 from dep2p.limits import Limits
 from dep2p.node.services import RealmServices
@@ -38,6 +39,7 @@ class HasServices(Protocol):
     def all_services(self) -> list[RealmServices]: ...
 
 
+@has_old_names
 @checks_arguments
 class Sessions:
     """The session API of a node. ``realm`` may be left out as for every method."""

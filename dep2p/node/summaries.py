@@ -179,7 +179,11 @@ def circuit_summary(use: CircuitUse) -> CircuitSummary:
 def connected_peer(connection: Connection, realms: Sequence[str]) -> ConnectedPeer:
     """Summarize a connection that was made."""
     return ConnectedPeer(
-        peer=connection.peer, addr=connection.remote_addr, direction=connection.direction, realms=tuple(realms)
+        peer=connection.peer,
+        addr=connection.remote_addr,
+        direction=connection.direction,
+        realms=tuple(realms),
+        id=connection.id,
     )
 
 

@@ -114,12 +114,12 @@ class NodeTopics:
         self: HasTopics,
         topic: str,
         body: bytes,
-        *,
         critical_peers: Sequence[str] | None = None,
         wait_for: WaitFor = "all",
+        realm: RealmChoice = None,
+        *,
         ttl_s: float | None = None,
         headers: Headers | None = None,
-        realm: RealmChoice = None,
     ) -> TopicPublish:
         """Publish without joining the topic; see :meth:`Topic.publish` with ``reliable``."""
         topics = self.delivery(realm).topics

@@ -14,6 +14,7 @@ from trio.lowlevel import checkpoint_if_cancelled
 
 from dep2p.arguments import as_bytes, check_text
 from dep2p.concurrency.deadlines import DeadlineTimer
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import (
     ProtocolError,
     SealedContentError,
@@ -111,6 +112,7 @@ def params_from(limits: Limits) -> GossipParams:
     )
 
 
+@has_old_names
 class PubSub:
     """Pub/sub of one realm, or of the public network. Everything but `run` may be called while `run` runs."""
 

@@ -7,6 +7,7 @@ from typing import Final, Literal, Protocol, Self, Unpack, overload
 import trio
 
 from dep2p.arguments import checks_arguments, unchecked
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import NotInRealmError, TopicNotFoundError
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.topic_types import (
@@ -197,6 +198,7 @@ class SharedTopic:
         self._pubsub.count_lagged(policy)
 
 
+@has_old_names
 @checks_arguments
 class Topic:
     """A handle of a joined topic, from ``await node.join(name)``. The last handle that leaves leaves the topic.

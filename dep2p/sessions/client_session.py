@@ -16,6 +16,7 @@ from outcome import Error, Value
 from dep2p.arguments import as_bytes
 from dep2p.concurrency.deadline_heap import DueTimes
 from dep2p.concurrency.wait_queue import Sleeper, suspend
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
@@ -135,6 +136,7 @@ class SessionContext(Struct, frozen=True):
     rng: Rng
 
 
+@has_old_names
 class OpenSession:
     """A session with a server. Iterating gives its pushes (`seq`, `body`) in strict order, each once.
 

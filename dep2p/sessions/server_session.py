@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from dep2p.arguments import as_bytes
 from dep2p.concurrency.deadline_heap import DueTimes
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import (
     Dep2pError,
     ErrorCode,
@@ -50,6 +51,7 @@ class SessionEntry(Struct, frozen=True, eq=False):
     options: SessionOptions
 
 
+@has_old_names
 class SessionRequest:
     """A request of the client. Answer it once: by `respond` or `fail`."""
 
@@ -97,6 +99,7 @@ class Reserved:
         self._session.fill(self.seq, SKIP, cut_text(reason))
 
 
+@has_old_names
 class Session:
     """One client's session: it outlives connections and, on the client's side, processes.
 

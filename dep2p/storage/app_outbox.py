@@ -27,6 +27,7 @@ from typing import Final, NamedTuple, Protocol, Unpack, cast
 from msgspec import Struct, convert
 
 from dep2p.arguments import as_bytes
+from dep2p.deprecated.hooks import has_old_keywords
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
@@ -148,6 +149,7 @@ def _check_format(connection: SqlConnection, table: str) -> None:
         APP_OUTBOX.check(f"the outbox table {table!r}", *convert(tuple(values), tuple[int, str]))
 
 
+@has_old_keywords
 def publish_in(
     connection: SqlConnection,
     queue: str,

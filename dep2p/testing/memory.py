@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import (
     PeerNotFoundError,
     ProtocolError,
@@ -470,6 +471,7 @@ class MemoryStream:
             self._connection.streams.pop(self, None)
 
 
+@has_old_names
 class MemoryHost:
     """Implements ``dep2p.host.interface.Host`` on a :class:`MemoryNetwork`."""
 

@@ -6,6 +6,7 @@ from typing import TypedDict
 
 import msgspec
 
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.types import Headers, PeerId, RealmId
 
 
@@ -31,6 +32,7 @@ class SendOptions(TypedDict, total=False):
     """Seconds until a reliable message expires, at most 30 days; ``Limits.delivery_age_max_s`` by default."""
 
 
+@has_old_names
 class Request(msgspec.Struct, frozen=True):
     """A request to answer."""
 
@@ -47,6 +49,7 @@ class Request(msgspec.Struct, frozen=True):
     realm: RealmId
 
 
+@has_old_names
 class Notification(msgspec.Struct):
     """A notify that came in."""
 
@@ -67,6 +70,7 @@ Answer = Callable[[bytes, str | None], Awaitable[None]]
 """Takes the answer of a request, or the text of an error."""
 
 
+@has_old_names
 class IncomingRequest:
     """A request that waits for an answer: :meth:`respond` or :meth:`fail`, once."""
 

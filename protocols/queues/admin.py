@@ -14,6 +14,7 @@ from typing import Annotated, Final, Generic, Literal, TypeVar
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from dep2p.control_api.encoding import decode_headers
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.protocols.queues.flow.limits import NO_CHANNEL_LIMITS, NO_QUEUE_LIMITS, ChannelLimits, QueueLimits
 from dep2p.protocols.queues.names import LOGICAL_PARTITIONS
 from dep2p.protocols.queues.options import QueueOptions
@@ -60,6 +61,7 @@ class Done(AdminReply, frozen=True, kw_only=True):
     """The request was carried out."""
 
 
+@has_old_names
 class QueueSummary(AdminReply, frozen=True, kw_only=True):
     """A queue in numbers."""
 
@@ -154,6 +156,7 @@ class QueueInfo(QueueSummary, frozen=True, kw_only=True):
         raise KeyError(name)
 
 
+@has_old_names
 class PendingDeletion(Struct, frozen=True, kw_only=True):
     """A shard of a deleted queue at a node that was away: it is deleted when the node is back."""
 
@@ -204,6 +207,7 @@ class BrowsedMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return decode_headers(self.headers_json)
 
 
+@has_old_names
 class MessageInfo(BrowsedMessage, frozen=True, kw_only=True, omit_defaults=True):
     """A message of a queue's log."""
 
@@ -248,6 +252,7 @@ class DeadLetterPage(AdminReply, frozen=True, kw_only=True):
     """Whether there may be others behind them."""
 
 
+@has_old_names
 class ReceivedMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A message that belongs to its receiver for ``invisible_s``: other consumers do not get it meanwhile."""
 
@@ -333,6 +338,7 @@ class KeyRange(Struct, frozen=True, kw_only=True):
     after: tuple[RangeBarrier, ...]
 
 
+@has_old_names
 class QueueRoute(AdminReply, frozen=True, kw_only=True):
     """The route table of a queue: which partition has which keys."""
 
@@ -344,6 +350,7 @@ class QueueRoute(AdminReply, frozen=True, kw_only=True):
     """The table that publishers and consumers use (docs/spec/queue.md). Only queues on several nodes have one."""
 
 
+@has_old_names
 class QueueExpanded(QueueRoute, frozen=True, kw_only=True):
     """The route table after an expansion."""
 
@@ -384,6 +391,7 @@ class LockInfo(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The node that stores the partition; empty for a local queue."""
 
 
+@has_old_names
 class ChannelLocks(AdminReply, frozen=True, kw_only=True):
     """The holders of a channel's partitions; a channel that is not exclusive has no locks."""
 
@@ -393,6 +401,7 @@ class ChannelLocks(AdminReply, frozen=True, kw_only=True):
     """Partitions whose nodes have not answered. Only queues on several nodes have this field."""
 
 
+@has_old_names
 class ChannelConsumers(ChannelLocks, frozen=True, kw_only=True):
     """The consumers of a channel."""
 

@@ -3,6 +3,7 @@
 import struct
 from typing import Final, Literal, NamedTuple
 
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import ProtocolError
 from dep2p.protocols.wire.frame import FrameType, encode_frame, encode_header
 
@@ -59,6 +60,7 @@ _RESUME_TYPE = int(FrameType.RESUME)
 _REQUEST_TYPE = int(FrameType.REQUEST)
 
 
+@has_old_names
 class Push(NamedTuple):
     """One numbered item of a session. ``kind`` is one of the numbers above, ``request_id`` 0 when bound to none."""
 

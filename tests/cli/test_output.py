@@ -203,7 +203,13 @@ def test_a_relayed_address_is_not_shown_as_an_address_of_the_node(cli: Callable[
 
 def test_peer_connect_ping_disconnect(cli: Callable[..., Any], fake: Any) -> None:
     fake.answers |= {
-        "connect": {"peer": ANN, "addr": "/ip4/127.0.0.1/tcp/4002", "direction": "outbound", "realms": ["team"]},
+        "connect": {
+            "peer": ANN,
+            "addr": "/ip4/127.0.0.1/tcp/4002",
+            "direction": "outbound",
+            "realms": ["team"],
+            "id": 0,
+        },
         "ping": 0.0015,
         "disconnect": True,
     }

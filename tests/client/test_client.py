@@ -179,7 +179,7 @@ def test_failures_are_the_librarys_own(run: Run, peer: PeerId, name: str, expect
 def test_a_payload_that_is_too_large_is_measured_as_its_own_bytes(run: Run, size: int) -> None:
     async def body(client: Client) -> None:
         for call in (
-            client.send(ANN, "x", bytes(size)),
+            client.send(ANN, "x", bytes(size), reliable=False),
             client.request(ANN, "x", bytes(size)),
             client.publish("t", bytes(size)),
             client.publish("t", b"a" * size),

@@ -32,6 +32,7 @@ from dep2p.control_api.replies import (
     SessionTokenReply,
     TakenPushes,
 )
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import Dep2pError, SessionGapError, SessionNotFoundError, SessionResetError
 from dep2p.protocols.sessions.resume_token import decode_token, encode_token
 from dep2p.protocols.sessions.wire import AFTER, BEFORE, PUSH, Push
@@ -259,6 +260,7 @@ def _push(line: PushLine) -> Push:
     return Push(line.seq, line.data, kind, 0 if line.request_id is UNSET else line.request_id)
 
 
+@has_old_names
 @checks_arguments
 class ClientSessions:
     """The session API of a client: ``client.sessions``. ``realm`` may be left out as for every method."""

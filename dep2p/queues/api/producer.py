@@ -12,6 +12,7 @@ from typing import Final, Unpack
 import trio
 
 from dep2p.arguments import checks_arguments
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import (
     Dep2pError,
     RequestTimeoutError,
@@ -49,6 +50,7 @@ _FOR_EVER_S: Final = 1e9
 twice."""
 
 
+@has_old_names
 class PendingSend:
     """A message on its way. Made by `Producer.send`."""
 
@@ -98,6 +100,7 @@ def _sending(send: PendingMessage) -> PendingSend:
     return send.item
 
 
+@has_old_names
 @checks_arguments
 class Producer:
     """Made by ``queue.producer(…)``; works as long as its ``async with`` block."""

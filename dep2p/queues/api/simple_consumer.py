@@ -1,11 +1,13 @@
 """The simple consumer: receive, ack and change_invisible, as thin calls without retries."""
 
 from dep2p.arguments import checks_arguments
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import NotInFlightError
 from dep2p.protocols.queues.admin import AckMessages, ChangeInvisible, ReceivedMessage, ReceiveMessages
 from dep2p.queues.api.broker import QueueBroker
 
 
+@has_old_names
 @checks_arguments
 class SimpleConsumer:
     """Made by ``queue.simple_consumer(group)``. It has no state: any of its calls may come from any task, and a message

@@ -7,6 +7,7 @@ from typing import Protocol, cast
 
 from msgspec.structs import replace
 
+from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import QueueIsDistributedError, QueueNotFoundError
 from dep2p.protocols.queues.admin import (
     AdminReply,
@@ -262,6 +263,7 @@ class RemoteQueues(RealmQueues):
         return await self._service.consume(self.peer, name, channel, options)
 
 
+@has_old_names
 class LocalQueues(RealmQueues):
     """The queues that this node stores: for its own programs, or for a realm (with its ``service``)."""
 

@@ -21,7 +21,7 @@ async def main() -> None:
         me = await client.peer_id()
         await client.notify(me, "log", b"started")
         await logged.wait()
-        await client.send(me, "news", b"lunch is ready")  # the same as notify, unless it is reliable
+        await client.send(me, "news", b"lunch is ready", reliable=False)  # the same as notify
         print(await client.broadcast_notify("news", b"coffee, too", peers=[me]) == {me: None})  # True
         async for news in notifications:
             if isinstance(news, Notification):
