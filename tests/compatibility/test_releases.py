@@ -26,7 +26,7 @@ def accepted_breaks(release: Path) -> dict[str, str]:
 
 
 @allow_deprecated
-@pytest.mark.parametrize("release", RELEASES[1:], ids=lambda path: path.name)
+@each_release
 def test_all_that_a_release_offered_is_still_offered(release: Path) -> None:
     found, accepted = breaks(json.loads((release / "surface.json").read_text())), accepted_breaks(release)
     assert not {where: what for where, what in found.items() if not accepted.get(where)}, "add an alias"
@@ -61,7 +61,7 @@ def test_each_kind_of_break_is_found() -> None:
 
 @pytest.mark.real
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", RELEASES[1:], ids=lambda path: path.name)
+@each_release
 def test_the_program_of_a_release_runs_unchanged(release: Path) -> None:
     done = subprocess.run([sys.executable, release / "program.py"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
