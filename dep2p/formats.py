@@ -63,8 +63,8 @@ def _numbers_of(release: str) -> tuple[int, ...]:
 
 
 QUEUES_SQLITE: Final = StoredFormat("queues.sqlite", {"0.1.0": 4, "0.2.0": 5}, "0.2.0")
-QUEUES_POSTGRES: Final = StoredFormat("queues in PostgreSQL", {"0.1.0": 2}, "0.1.0")
-QUEUES_REDIS: Final = StoredFormat("queues in Redis", {"0.1.0": 0}, "0.1.0")
+QUEUES_POSTGRES: Final = StoredFormat("queues in PostgreSQL", {"0.1.0": 2, "0.3.0": 3}, "0.3.0")
+QUEUES_REDIS: Final = StoredFormat("queues in Redis", {"0.1.0": 0, "0.3.0": 1}, "0.3.0")
 
 DELIVERY: Final = StoredFormat("delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 6}, "0.3.0")
 APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.1.0": 0, "0.3.0": 1}, "0.2.0")

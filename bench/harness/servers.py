@@ -50,7 +50,7 @@ class Server:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log, start_new_session=True)
         for _ in range(600):
             if re.search(
-                rb"eady to accept (read-only )?connections|Server is ready",
+                rb"eady to accept (read-only )?connections|Server is ready|process up: PgBouncer",
                 (self._folder / "log").read_bytes()[before:],
             ):
                 return
@@ -109,6 +109,26 @@ def postgres(port: int = 0, *, follows: Server | None = None) -> Server:
     command += ["-c", "listen_addresses=127.0.0.1", "-k", str(folder)]
     command += ["-c", "dynamic_shared_memory_type=mmap"]  # a killed server leaves no files in /dev/shm
     return Server(f"postgresql://dep2p@127.0.0.1:{port}/postgres", command, port, folder)
+
+
+def pgbouncer(server: Server) -> Server:
+    """A new pooler in transaction mode in front of ``server``, not started. Transactions take its server connections
+    in turn, so that state left in one of them shows."""
+    program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+    if program is None:
+        raise missing("PgBouncer")
+    folder, port = Path(tempfile.mkdtemp(prefix="dep2p-pgbouncer-", dir="/tmp")), free_port()
+    (folder / "conf").write_text(
+        f"[databases]\npostgres = host=127.0.0.1 port={server.port} user=dep2p\n"
+        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
+        "pool_mode = transaction\nserver_round_robin = 1\nmin_pool_size = 3\ndefault_pool_size = 3\n"
+    )
+    as_user = ["--user", "postgres"] if os.geteuid() == 0 else []  # pgbouncer refuses root
+    if as_user:
+        shutil.chown(folder, "postgres")
+    return Server(
+        f"postgresql://dep2p@127.0.0.1:{port}/postgres", [program, *as_user, str(folder / "conf")], port, folder
+    )
 
 
 def redis(port: int = 0, *, follows: Server | None = None) -> Server:

@@ -66,4 +66,4 @@ class QueueSettings:
             return SqliteStore(data_dir / "queues.sqlite", sync=self.sync)
         if "://" not in self.store:
             return SqliteStore(Path(self.store).expanduser(), sync=self.sync)
-        return open_url(str(self.store), self.sync, self.replicas)
+        return open_url(str(self.store), self.sync, self.replicas, lease_s=self.standby_lease_s)

@@ -17,7 +17,7 @@ _PARAMETERS: Final = re.compile(r"(?:[\w-]+=(?:[^\s&%]|%(?!00)[0-9a-fA-F]{2})*(?
 """Well-formed parameters. A driver quotes a malformed one, which may be a part of a password."""
 
 
-def open_url(url: str, sync: Sync, replicas: int = 0) -> QueueStore:
+def open_url(url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_S) -> QueueStore:
     """Make a store on a server, which is not opened. ``replicas``: further servers that must have each commit.
 
     Raises ``ValueError`` for an unknown scheme or a malformed address (whose text may hold a password and is never
@@ -33,13 +33,13 @@ def open_url(url: str, sync: Sync, replicas: int = 0) -> QueueStore:
             from dep2p.storage.postgres.store import PostgresStore
         except ImportError:
             raise _no_driver("PostgreSQL", "postgres") from None
-        return PostgresStore(PostgresServers(url, replicas), is_synced=is_synced)
+        return PostgresStore(PostgresServers(url, replicas), is_synced=is_synced, lease_s=lease_s)
     if scheme in ("redis", "rediss"):
         try:
             from dep2p.storage.redis.store import RedisStore
         except ImportError:
             raise _no_driver("Redis", "redis") from None
-        return RedisStore(url, is_synced=is_synced, replicas=replicas)
+        return RedisStore(url, is_synced=is_synced, replicas=replicas, lease_s=lease_s)
     raise ValueError(f"{scheme}:// is no store: use memory, a path, postgresql://… or redis://…")
 
 

@@ -16,7 +16,7 @@ def no_wait() -> None:
 class QueueStore(Protocol):
     """Keeps queues. Every method blocks and is called by one worker thread at a time; errors are `StoreError`s.
 
-    A store is owned by one process: `open` takes a lock and raises when another has it.
+    A store is owned by one process: `open` takes a lock or a lease, and raises when another has it.
     """
 
     on_wait: Callable[[], None]

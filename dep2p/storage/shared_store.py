@@ -3,7 +3,7 @@
 import sys
 import time
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from dep2p.storage.queue_store import QueueStore
 
@@ -22,9 +22,11 @@ class StoreOwner:
     term: int = 0
     """The number of the term; each has a higher one."""
     peer: str = ""
-    """The owner's peer id. Empty: none, since the last one closed in good order, or was of no failover group."""
+    """The owner's peer id, or its process outside a failover group. Empty: the last one closed in good order."""
     silent_s: float = 0.0
     """Seconds since it renewed, by the store's clock."""
+    renewed_unix_s: float = 0.0
+    """When it renewed, by the store's clock."""
     lease_s: float = LEASE_S
     """The lease that it got."""
     since_unix_s: float = 0.0
@@ -37,12 +39,17 @@ class StoreOwner:
         """Whether another node may take the store."""
         return not self.peer or self.silent_s > self.lease_s
 
+    def is_same_renewal(self, other: "StoreOwner") -> bool:
+        """Whether the store was neither taken nor renewed between two readings."""
+        return (self.term, self.renewed_unix_s) == (other.term, other.renewed_unix_s)
 
+
+@runtime_checkable
 class OwnedStore(QueueStore, Protocol):
     """A store of which one node at a time is the owner. `open` takes it, and raises NotOwnerError when another did.
 
     Every commit renews, and fails with NotOwnerError when another node has it; `tidy` renews when nothing is written.
-    `close` lets others take it at once.
+    `close` lets others take it at once. Outside a failover group, both errors are plain StoreLockedErrors.
     """
 
     @property

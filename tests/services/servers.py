@@ -9,7 +9,7 @@ import pytest
 from bench.harness import servers
 from bench.harness.servers import NotInstalledError, Server, free_port
 
-__all__ = ["Server", "free_port", "missing", "postgres", "redis"]
+__all__ = ["Server", "free_port", "missing", "pgbouncer", "postgres", "redis"]
 
 
 def missing(reason: str) -> NoReturn:
@@ -22,6 +22,11 @@ def missing(reason: str) -> NoReturn:
 def postgres() -> Server:
     """A new server, not started."""
     return _made(servers.postgres)
+
+
+def pgbouncer(server: Server) -> Server:
+    """A new pooler in transaction mode in front of a PostgreSQL server, not started."""
+    return _made(lambda: servers.pgbouncer(server))
 
 
 def redis() -> Server:

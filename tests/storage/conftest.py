@@ -13,6 +13,7 @@ from tests.services import servers
 ON_SERVERS = [pytest.param(name, marks=pytest.mark.real) for name in ("postgres", "redis")]
 DURABLE = ["sqlite", *ON_SERVERS]
 ALL = ["memory", *DURABLE]
+POOLED = pytest.param("pgbouncer", marks=pytest.mark.real)
 
 
 class Stores:
@@ -46,13 +47,16 @@ def running_servers() -> Iterator[Callable[[str], servers.Server]]:
 
     def get(kind: str) -> servers.Server:
         if kind not in started:
-            server = servers.postgres() if kind == "postgres" else servers.redis()
+            if kind == "pgbouncer":
+                server = servers.pgbouncer(get("postgres"))
+            else:
+                server = servers.postgres() if kind == "postgres" else servers.redis()
             server.start()
             started[kind] = server
         return started[kind]
 
     yield get
-    for server in started.values():
+    for server in reversed(started.values()):
         server.remove()
 
 

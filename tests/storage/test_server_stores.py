@@ -211,7 +211,7 @@ def test_a_server_that_is_still_starting_is_waited_for(
     if server.url.startswith("redis"):
         starting: Exception = redis.BusyLoadingError("Redis is loading the dataset in memory")
         monkeypatch.setattr(
-            redis.Redis, "info", refuse_first(cast("Callable[..., object]", redis.Redis.info), starting)
+            redis.Redis, "hmget", refuse_first(cast("Callable[..., object]", redis.Redis.hmget), starting)
         )  # pyright: ignore
     else:
         starting = psycopg.OperationalError("FATAL:  the database system is starting up")

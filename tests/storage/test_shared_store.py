@@ -148,9 +148,8 @@ def test_an_owner_that_stopped_inside_a_transaction_is_cut_off(nodes: Nodes) -> 
     first.commit(_batch(1))
     db = first._db
     assert db is not None
-    db.execute("select set_config('idle_in_transaction_session_timeout', '0', false)")  # the claim alone must do
     db.execute("begin")
-    db.execute("update owner set batch = batch + 1")  # as a commit begins; it holds the row's lock now
+    db.execute(first._sql("update {s}.owner set batch = batch + 1"))  # as a commit begins; it holds the row's lock now
     _wait_until_free(b)
     second = _take(b)
     second.commit(_batch(2))
@@ -165,7 +164,7 @@ def test_an_owner_that_stopped_inside_a_transaction_is_ended_by_the_server_too(n
     db = first._db
     assert db is not None
     db.execute("begin")
-    db.execute("update owner set batch = batch + 1")
+    first._row.lock(db)
     time.sleep(1.0)
     with pytest.raises(psycopg.Error):
         db.execute("select 1")
@@ -246,30 +245,19 @@ def test_the_clocks_of_the_nodes_do_not_matter(nodes: Nodes, monkeypatch: pytest
     first.close()
 
 
-def test_a_node_of_no_set_and_a_set_keep_each_other_out(
-    nodes: Nodes, server: servers.Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(postgres, "_LOCK_WAIT_S", 0.2)
-    a, b = nodes("a"), nodes("b")
-    lone = PostgresStore(server.url, schema=a._schema)
+def test_a_node_of_no_set_and_a_set_keep_each_other_out(nodes: Nodes, server: servers.Server) -> None:
+    a = nodes("a", lease_s=3_600.0)
+    lone = PostgresStore(server.url, schema=a._schema.name, lease_s=3_600.0)
     lone.open()
     with pytest.raises(StoreLockedError, match="without \\[queues\\] standby: stop it first"):
         a.look()
     lone.commit(_batch(1))
     lone.close()
-    seen = a.look()
-    assert seen.is_free  # there was no lease to wait for
+    first = _take(a)
     with pytest.raises(StoreLockedError, match="in use by another process"):
-        PostgresStore(server.url, schema=a._schema).open()  # while one of the set only is on standby, too
-    first = a.store(seen)
-    first.open()
-    b.look()
+        PostgresStore(server.url, schema=a._schema.name).open()
     first.close()
-    a.close()
-    with pytest.raises(StoreLockedError):
-        PostgresStore(server.url, schema=a._schema).open()
-    b.close()
-    lone = PostgresStore(server.url, schema=a._schema)
+    lone = PostgresStore(server.url, schema=a._schema.name)
     lone.open()
     assert [row.seq for row in lone.scan(1, 1, items_max=9, bytes_max=999)] == [1]
     lone.close()
@@ -277,12 +265,12 @@ def test_a_node_of_no_set_and_a_set_keep_each_other_out(
 
 def test_a_store_of_before_is_brought_over_with_all_that_is_in_it(nodes: Nodes, server: servers.Server) -> None:
     a = nodes("a")
-    old = PostgresStore(server.url, schema=a._schema)
+    old = PostgresStore(server.url, schema=a._schema.name)
     old.open()
     old.commit(_batch(1))
     old.close()
     with psycopg.connect(server.url, autocommit=True) as db:
-        db.execute(f"set search_path = {a._schema}".encode())
+        db.execute(f"set search_path = {a._schema.name}".encode())
         db.execute("alter table owner drop column holder, drop column renewed_at, drop column lease_s")
         db.execute("drop table terms, nodes")
         db.execute("update owner set version = 1")
@@ -291,9 +279,9 @@ def test_a_store_of_before_is_brought_over_with_all_that_is_in_it(nodes: Nodes, 
     first.commit(_batch(2))
     first.close()
     with psycopg.connect(server.url, autocommit=True) as db:
-        db.execute(f"update {a._schema}.owner set version = 99".encode())
+        db.execute(f"update {a._schema.name}.owner set version = 99, oldest_reader = '99.0.0'".encode())
     a.close()
-    with pytest.raises(StoreError, match="of another dep2p"):
+    with pytest.raises(StoreError, match="by a newer dep2p"):
         a.look()
 
 

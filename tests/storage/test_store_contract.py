@@ -13,10 +13,10 @@ from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, 
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
 from tests.services.servers import Server
-from tests.storage.conftest import ALL, DURABLE, Stores, fresh_place
+from tests.storage.conftest import ALL, DURABLE, POOLED, Stores, fresh_place
 
-in_all = pytest.mark.parametrize("stores", ALL, indirect=True)
-in_durable = pytest.mark.parametrize("stores", DURABLE, indirect=True)
+in_all = pytest.mark.parametrize("stores", [*ALL, POOLED], indirect=True)
+in_durable = pytest.mark.parametrize("stores", [*DURABLE, POOLED], indirect=True)
 
 
 @pytest.fixture

@@ -51,6 +51,8 @@ class StoreOwnership:
         self.realms: dict[str, RealmReach] = engine.realms
         """The joined realms, for the engine of each term."""
         self._own = engine
+        if isinstance(engine.store, OwnedStore):  # a replacement node may take a server's store over
+            engine.is_held = engine.store.is_held
 
     @property
     def engine(self) -> QueueEngine:

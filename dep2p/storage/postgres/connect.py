@@ -31,7 +31,9 @@ def connect(
 
     Raises ``psycopg.Error``.
     """
-    return psycopg.connect(with_patience(address, application_name, patience or ServerPatience()), autocommit=True)
+    db = psycopg.connect(with_patience(address, application_name, patience or ServerPatience()), autocommit=True)
+    db.prepare_threshold = None  # a prepared statement stays in a server connection, which a pooler hands to others
+    return db
 
 
 def with_patience(address: str, application_name: str, asked: ServerPatience) -> str:
@@ -44,6 +46,7 @@ def with_patience(address: str, application_name: str, asked: ServerPatience) ->
         "keepalives_count": asked.keepalives_count,
         "tcp_user_timeout": asked.tcp_user_timeout,
         "application_name": application_name,
+        "client_encoding": "UTF8",  # the driver returns bytes for the text of an SQL_ASCII database otherwise
     }
     missing = {name: value for name, value in values.items() if name not in named}
     return make_conninfo(address, **missing)

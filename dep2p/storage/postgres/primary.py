@@ -93,7 +93,9 @@ class PostgresServers:
             raise psycopg.OperationalError(f"no host is the primary ({reasons})")
         url = max(found, key=lambda each: found[each])
         self._timeline = max(self._timeline, found[url])
-        db = _WatchedConnection.connect(with_patience(url, _APPLICATION, _PATIENCE), autocommit=True)
+        db = _WatchedConnection.connect(
+            with_patience(url, _APPLICATION, _PATIENCE), autocommit=True, prepare_threshold=None
+        )
         db.timeline = found[url]
         db.gives_up = partial(self._gives_up, url, found[url], db.info.backend_pid)
         before, self._primary = self._primary, url

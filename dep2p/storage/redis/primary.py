@@ -83,7 +83,7 @@ class RedisServers:
 def client_of(url: str, timeout_s: float = _TIMEOUT_S) -> Any:
     """Return a client that connects once, at its first command, and sends nothing twice.
 
-    The driver would replace a lost connection in silence. Ownership and WAIT hold for one connection only.
+    The driver would replace a lost connection in silence. WAIT holds for one connection only.
     """
     is_used = False
 

@@ -1,14 +1,32 @@
-"""Scripts that run in Redis: one writes a batch as one step, the others take the ownership.
+"""Scripts that run in Redis: one writes a batch as one step, the others keep the lease and the format.
 
 Redis does not undo a script: each script makes all checks before it writes anything.
 """
 
 from typing import Final
 
-STEP: Final = """
-local p, n = KEYS[1], #ARGV
-local owner = p .. 'owner'
+_PRELUDE: Final = """
+local p = KEYS[1]
+local owner = p .. 'lease'
+local function now_us()
+  local time = redis.call('TIME')
+  return time[1] .. string.format('%06d', tonumber(time[2]))
+end
+-- A full Redis refuses a script only at its first write, and never at a deletion: all but new messages pass.
+local function pass_when_full() redis.call('HDEL', owner, 'nothing') end
+local function renew() redis.call('HSET', owner, 'renewed_us', now_us()) end
+"""
+STEP: Final = (
+    _PRELUDE
+    + """
+local n = #ARGV
 if redis.call('HGET', owner, 'epoch') ~= ARGV[1] then return 'taken over' end
+-- A batch can come twice, in either order: over a connection that was given up, and over the next one.
+if ARGV[3] == 'commit' and tonumber(ARGV[2]) <= tonumber(redis.call('HGET', owner, 'batch') or '0') then
+  pass_when_full()
+  renew()
+  return 'written'
+end
 local i, last, unfinished = 5, {}, {}
 while i <= n do
   if ARGV[i] == 'append' then
@@ -20,9 +38,8 @@ while i <= n do
   else i = i + 2 + tonumber(ARGV[i+1]) end
 end
 if ARGV[3] == 'check' then return 'trims' end
--- A full Redis refuses a script only at its first write, and never at a deletion: all but new messages pass.
-if next(last) == nil then redis.call('HDEL', owner, 'batch') end
-redis.call('HSET', owner, 'batch', ARGV[2])
+if next(last) == nil then pass_when_full() end
+redis.call('HSET', owner, 'batch', ARGV[2], 'renewed_us', now_us())
 local function forget(place, floor)
   redis.call('ZREMRANGEBYSCORE', p .. 'done:' .. place, '-inf', floor)
   for _, seq in ipairs(redis.call('ZRANGEBYSCORE', p .. 'due:' .. place, '-inf', floor)) do
@@ -119,13 +136,50 @@ while i <= n do
 end
 return 'trims ' .. table.concat(unfinished, ' ')
 """
-TAKE: Final = """
-local before = redis.call('HGET', KEYS[1] .. 'owner', 'client') or ''
-if before ~= ARGV[1] then return 0 end
-redis.call('HDEL', KEYS[1] .. 'owner', 'client') -- first, so that a full Redis runs the rest
-redis.call('HSET', KEYS[1] .. 'owner', 'client', ARGV[2])
-if ARGV[3] ~= '' then
-  if redis.call('HGET', KEYS[1] .. 'owner', 'epoch') == ARGV[3] then return tonumber(ARGV[3]) else return 0 end
-end
-return redis.call('HINCRBY', KEYS[1] .. 'owner', 'epoch', 1)
+)
+TAKE: Final = (
+    _PRELUDE
+    + """
+local epoch, renewed_us, batch = unpack(redis.call('HMGET', owner, 'epoch', 'renewed_us', 'batch'))
+if tonumber(epoch or '0') ~= tonumber(ARGV[1]) or tonumber(renewed_us or '0') ~= tonumber(ARGV[2]) then return {} end
+pass_when_full()
+redis.call('HSET', owner, 'holder', ARGV[3], 'lease_s', ARGV[4], 'renewed_us', now_us())
+return {redis.call('HINCRBY', owner, 'epoch', 1), tonumber(batch or '0')}
 """
+)
+"""Takes the lease if its epoch and renewal are as the caller saw them. Returns the new epoch and the last batch."""
+RENEW: Final = (
+    _PRELUDE
+    + """
+if redis.call('HGET', owner, 'epoch') ~= ARGV[1] then return 0 end
+pass_when_full()
+renew()
+return 1
+"""
+)
+RELEASE: Final = (
+    _PRELUDE
+    + """
+if redis.call('HGET', owner, 'epoch') == ARGV[1] then redis.call('HDEL', owner, 'holder') end
+"""
+)
+MARK: Final = (
+    _PRELUDE
+    + """
+if redis.call('HEXISTS', owner, 'format') == 1 then return 'marked' end
+local old = p .. 'owner'
+local is_old = redis.call('TYPE', old).ok == 'hash'
+if is_old and (redis.call('HGET', old, 'client') or '') ~= ARGV[1] then return 'in use' end
+pass_when_full()
+if is_old then
+  local epoch, batch = unpack(redis.call('HMGET', old, 'epoch', 'batch'))
+  redis.call('HSET', owner, 'epoch', epoch or '0', 'batch', batch or '0')
+  redis.call('RENAME', old, p .. 'owner_before')
+end
+redis.call('HSET', owner, 'format', ARGV[2], 'oldest_reader', ARGV[3])
+redis.call('SET', old, 'these queues need dep2p ' .. ARGV[3] .. ' or later')
+return is_old and 'converted' or 'marked'
+"""
+)
+"""Writes the format. dep2p 0.1 and 0.2 check no format, but read the hash ``owner`` before each write: a string in its
+place makes them fail."""

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 import redis
 from redis.exceptions import OutOfMemoryError
 
-from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
+from dep2p.errors import StoreError, StoreFullError, StoreUnknownError
 from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import (
     Cursor,
@@ -28,10 +28,13 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
     StoreStatistics,
 )
+from dep2p.storage.lease import Lease, taken_over
 from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
+from dep2p.storage.redis.lease_key import LeaseKey
 from dep2p.storage.redis.primary import RedisServers, client_of
-from dep2p.storage.redis.scripts import STEP, TAKE
+from dep2p.storage.redis.scripts import STEP
 from dep2p.storage.replication import address_of_each_host, behind, without_password
+from dep2p.storage.shared_store import LEASE_S, boot_s
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 
@@ -52,12 +55,14 @@ class RedisStore:
 
     is_durable = True
 
-    def __init__(self, url: str, *, prefix: str = "dep2p:", is_synced: bool = True, replicas: int = 0) -> None:
+    def __init__(
+        self, url: str, *, prefix: str = "dep2p:", is_synced: bool = True, replicas: int = 0, lease_s: float = LEASE_S
+    ) -> None:
         self._prefix = prefix
         self._is_synced = is_synced
         self._is_open = False
         self._is_connected = False
-        self._term = self._batch = 0
+        self._batch = 0
         self._trimmed: dict[int, int] = {}
         """The last number that has left the log, by partition, as far as this store knows it."""
         self._trims: dict[int, int] = {}
@@ -71,36 +76,48 @@ class RedisStore:
         self.on_wait = no_wait
         self._acknowledged = (0, 0)
         """The term and the number of the last batch that is known to be written."""
-        self._servers = RedisServers(url, prefix + "owner", replicas)
+        self._lease = Lease(lease_s)
+        self._lease_key = LeaseKey(prefix, without_password(url), self._lease)
+        self._servers = RedisServers(url, self._lease_key.name, replicas)
         self._db: Any = client_of(address_of_each_host(url)[0])
         self.location: str = without_password(url)
         """The place of the store, human-readable, without its password."""
 
     # Life
 
+    @property
+    def term(self) -> int:
+        """The number of this term; 0 before `open`."""
+        return self._lease_key.term
+
+    def is_held(self) -> bool:
+        """See `OwnedStore`."""
+        return self._lease.is_held()
+
     def open(self) -> None:
-        """Connect and become the owner. Raises StoreError, StoreLockedError."""
+        """Connect and take the lease. Raises StoreError, StoreLockedError."""
         try:
-            self._own_first()
-            self._batch = int(self._db.hget(self._prefix + "owner", "batch") or 0)
+            self._connect_first()
+            self._lease_key.prepare(self._db)
+            self._batch = self._lease_key.take(self._db)
             self._is_open = True
-            self._call(lambda: self._servers.confirm(self._db))
-            self._acknowledged = (self._term, self._batch)
+            self._call(self._renew)
+            self._acknowledged = (self.term, self._batch)
             self._report_durability()
             self._look_at_size()
         except redis.RedisError as error:
-            self._db.connection_pool.disconnect()
+            self.close()
             raise self._explain(error) from None
-        except StoreError:
-            self._db.connection_pool.disconnect()
+        except BaseException:
+            self.close()
             raise
 
-    def _own_first(self) -> None:
-        """Become the owner. Waits for a server that is there and still reads its files."""
+    def _connect_first(self) -> None:
+        """Connect. Waits for a server that is there and still reads its files."""
         until_s = time.monotonic() + RECONNECT_S
         while True:
             try:
-                self._own()
+                self._connect()
             except redis.BusyLoadingError:
                 if time.monotonic() >= until_s:
                     raise
@@ -112,31 +129,23 @@ class RedisStore:
         self._db.connection_pool.disconnect()
         self._db = self._servers.connect()
         self._step: Any = self._db.register_script(STEP)
-        self._take: Any = self._db.register_script(TAKE)
         if self._servers.written(self._db) < self._acknowledged:
             if self._is_synced:
                 raise behind(self.location)
             logger.warning("the queues in %s have lost their last commits, as [queues] sync allows", self.location)
-
-    def _own(self) -> None:
-        self._connect()
-        run_id = self._db.info("server")["run_id"]
-        me = f"{run_id}:{self._db.client_id()}"
-        before = (self._db.hget(self._prefix + "owner", "client") or b"").decode()
-        if before and before != me:
-            its_run, _, its_id = before.partition(":")
-            if its_run == run_id and its_id and self._db.execute_command("CLIENT", "LIST", "ID", its_id):
-                raise StoreLockedError(
-                    f"the queues in {self.location}, prefix {self._prefix}, are in use by another process: "
-                    "stop it first"
-                )
-        term = self._take(keys=[self._prefix], args=[before, me, self._term or ""])
-        if not term:
-            raise StoreLockedError(
-                f"the queues in {self.location}, prefix {self._prefix}, were taken by another process"
-            )
-        self._term = int(term)
         self._is_connected = True
+
+    def _renew(self) -> None:
+        """Renew without a batch's number: a replica that lacks only renewals has lost nothing."""
+        asked_s = boot_s()
+        if not self._lease_key.renew(self._db):
+            raise self._lost()
+        self._servers.confirm(self._db)
+        self._lease.renewed(asked_s)
+
+    def _lost(self) -> StoreError:
+        self._lease.end()
+        return taken_over(self._lease_key.place)
 
     def _report_durability(self) -> None:
         try:
@@ -161,12 +170,13 @@ class RedisStore:
             )
 
     def close(self) -> None:
-        """Give up the ownership and disconnect. Idempotent."""
-        if self._is_open:
-            self._is_open = False
+        """Release the lease and disconnect. Idempotent."""
+        was_open, self._is_open = self._is_open, False
+        self._lease.end()
+        if was_open and self._is_connected:
             with contextlib.suppress(redis.RedisError):
-                self._db.close()
-            self._db.connection_pool.disconnect()
+                self._lease_key.release(self._db)
+        self._db.connection_pool.disconnect()
 
     def _call(self, step: Callable[[], T]) -> T:
         """Do a step again on a new connection for as long as the server is away."""
@@ -176,15 +186,12 @@ class RedisStore:
         while True:
             try:
                 if not self._is_connected:
-                    self._own()
+                    self._connect()
                 return step()
-            except (redis.ConnectionError, redis.TimeoutError, redis.ReadOnlyError, StoreLockedError) as error:
-                # The server may not have noticed yet that the old connection, which owns it, has gone.
-                if isinstance(error, StoreLockedError) and self._is_connected:
-                    raise
+            except (redis.ConnectionError, redis.TimeoutError, redis.ReadOnlyError) as error:
                 self._is_connected = False
                 if time.monotonic() >= until_s:
-                    explained = error if isinstance(error, StoreError) else self._explain(error)
+                    explained = self._explain(error)
                     explained.is_away = True
                     raise explained from None
                 time.sleep(0.1)
@@ -306,7 +313,7 @@ class RedisStore:
         """Raises what `commit` would raise."""
         self._answer(
             self._call(
-                lambda: self._step(keys=[self._prefix], args=[self._term, 0, "check", 0, *_steps(batch, batch.trims)])
+                lambda: self._step(keys=[self._prefix], args=[self.term, 0, "check", 0, *_steps(batch, batch.trims)])
             )
         )
 
@@ -319,14 +326,16 @@ class RedisStore:
 
     def tidy_in_s(self) -> float | None:
         """Return when `tidy` has work to do."""
-        return 0.0 if self._trims else max(0.0, self._size_s - time.monotonic())
+        return 0.0 if self._trims else max(0.0, min(self._lease.renewal_in_s, self._size_s - time.monotonic()))
 
     def tidy(self) -> None:
-        """Remove some trimmed messages, or look at the memory."""
+        """Remove some trimmed messages, renew the lease, or look at the memory."""
         if self._trims:
             self._commit(StoreBatch())
-        else:
+        elif self._lease.renewal_in_s:
             self._look_at_size()
+        else:
+            self._call(self._renew)
 
     def _commit(self, batch: StoreBatch) -> None:
         is_again = self._doubt is batch
@@ -334,22 +343,22 @@ class RedisStore:
             self._batch += 1  # each number is used once, even for a failed batch
         number, self._doubt = self._batch, None
         trims = {**self._trims, **batch.trims}
-        steps = [self._term, number, "commit", _TRIM_ROWS, *_steps(batch, trims)]
+        steps = [self.term, number, "commit", _TRIM_ROWS, *_steps(batch, trims)]
 
         def step() -> bytes:
-            answer = write()
-            self._servers.confirm(self._db)  # of a batch that was found, too: `_own` has written behind it
-            return answer
-
-        def write() -> bytes:
             nonlocal is_again
-            if is_again:
-                term, last = self._db.hmget(self._key("owner"), "epoch", "batch")
-                if (int(term or 0), int(last or 0)) == (self._term, number):
-                    # The batch was written; only the answer was lost, and with it the open trims.
-                    return " ".join(["trims", *map(str, trims)]).encode()
-            is_again = True
-            return bytes(self._step(keys=[self._prefix], args=steps))
+            was_tried, is_again, asked_s = is_again, True, boot_s()
+            answer = bytes(self._step(keys=[self._prefix], args=steps))
+            if answer == b"taken over":
+                lost = self._lost()
+                lost.is_away = was_tried  # the earlier try may have come before the new owner
+                raise lost
+            self._servers.confirm(self._db)
+            if answer == b"written":  # only the answer was lost, and with it the open trims
+                answer = " ".join(["trims", *map(str, trims)]).encode()
+            if answer.startswith(b"trims"):
+                self._lease.renewed(asked_s)
+            return answer
 
         try:
             unfinished = self._answer(self._call(step))
@@ -358,7 +367,7 @@ class RedisStore:
                 self._doubt = batch
                 raise StoreUnknownError(f"whether this was written is not known: {error}") from None
             raise
-        self._acknowledged = (self._term, number)
+        self._acknowledged = (self.term, number)
         self._trims = {each: trims[each] for each in unfinished if each not in batch.partitions_removed}
         for partition, up_to in batch.trims.items():
             self._trimmed[partition] = max(self._trimmed.get(partition, 0), up_to)
@@ -368,7 +377,7 @@ class RedisStore:
     def _answer(self, answer: bytes) -> list[int]:
         """Return the partitions whose trims are not complete."""
         if answer == b"taken over":
-            raise StoreLockedError(f"the queues in {self.location} were taken over by another process")
+            raise self._lost()
         what, *partitions = answer.split()
         if what == b"trims":
             return [int(each) for each in partitions]

@@ -112,9 +112,9 @@ def test_the_unit_has_what_the_daemon_counts_on() -> None:
     assert service["Restart"] == "on-failure"
     assert float(service["TimeoutStopSec"]) > 2 * Limits().drain_timeout_s + 10
     assert int(service["LimitNOFILE"]) == 65_536
-    # What a second daemon and a wrong configuration exit with: no restart would help.
-    codes = {ERRORS["D3002"].exit_code, ERRORS["D1003"].exit_code}
-    assert set(map(int, service["RestartPreventExitStatus"].split())) == codes
+    # No restart fixes a wrong configuration. A store that is in use is tried again until it is free.
+    assert service["RestartPreventExitStatus"] == str(ERRORS["D1003"].exit_code) != str(ERRORS["D5303"].exit_code)
+    assert unit()["Unit"]["StartLimitIntervalSec"] == "0"
     assert service["SuccessExitStatus"] == "143"
     for key in (
         "NoNewPrivileges",
