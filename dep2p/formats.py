@@ -1,7 +1,8 @@
 """Every format that dep2p stores, and the check that refuses data of a later release.
 
 To change a format, add the new release and version to its ``written_by``. Raise ``oldest_reader`` too, unless earlier
-releases can read and write the new version without harm.
+releases can read and write the new version without harm. The queue stores keep unknown columns, keys, and fields of a
+queue, its options and its channels; a new field in limits, moves or schedules needs a new oldest reader.
 """
 
 import re

@@ -31,7 +31,7 @@ from dep2p.protocols.queues.ordering.placement import Served, ShardLocation, rea
 from dep2p.protocols.queues.ordering.route_table import RouteTable
 from dep2p.protocols.queues.partition_log import LogCache, PartitionLog, Read
 from dep2p.protocols.queues.range_set import joined
-from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, PartitionRecord, Run
+from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, PartitionRecord, Run, UnknownFields
 
 _CHANNELS_MAX: Final = 1_000
 _SWEEP_ITEMS: Final = 1_024
@@ -144,6 +144,7 @@ class Queue:
         self.moves: QueueMoves = NO_MOVES
         self.pace: PublishPace = PublishPace()
         self.schedules: dict[str, StoredSchedule] = {}
+        self.unknown_fields: UnknownFields | None = None
 
     @property
     def routes(self) -> RouteTable:

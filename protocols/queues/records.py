@@ -175,3 +175,12 @@ class StoreStatistics:
     bodies_compressed: int = 0
     compressed_from_bytes: int = 0
     compressed_to_bytes: int = 0
+
+
+class UnknownFields(NamedTuple):
+    """What a later release has stored in a queue's definition. This release writes it back as it was."""
+
+    queue: dict[str, object]
+    options: dict[str, bool | int | str]
+    channels: dict[int, list[object]]
+    """The further items of each channel's list, by the channel's id."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -23,7 +23,7 @@ from dep2p.protocols.queues.options import QueueOptions, options_as_dict, option
 from dep2p.protocols.queues.ordering.placement import Served, ShardLocation, locations_from
 from dep2p.protocols.queues.ordering.route_table import RouteTable
 from dep2p.protocols.queues.queue import Queue
-from dep2p.protocols.queues.records import Run
+from dep2p.protocols.queues.records import Run, UnknownFields
 from dep2p.protocols.wire.cbor import decode_bounded, encode_canonical
 
 _OPTIONS_KEY: Final = encode_canonical("options")
@@ -73,6 +73,7 @@ class QueueDefinition(NamedTuple):
     serves: Served | None
     channels: list[ChannelDefinition]
     flow: FlowDefinition | None
+    unknown_fields: UnknownFields | None
 
 
 class _StoredChannel(msgspec.Struct, array_like=True):
@@ -85,7 +86,7 @@ class _StoredChannel(msgspec.Struct, array_like=True):
 
 
 class _StoredQueue(msgspec.Struct, kw_only=True):
-    """The map of a queue's definition. It ignores unknown fields, which a later version may have written."""
+    """The map of a queue's definition. Other fields, of a later release, go to `UnknownFields`."""
 
     options: dict[str, bool | int | str]
     """Numbers with a fraction are texts: our CBOR has none."""
@@ -98,6 +99,11 @@ class _StoredQueue(msgspec.Struct, kw_only=True):
     made_by: str = ""
     serves: tuple[int, int, int, int] | None = None
     flow: bytes = b""
+
+
+_QUEUE_FIELDS: Final = frozenset(_StoredQueue.__struct_fields__)
+_CHANNEL_ITEMS: Final = len(_StoredChannel.__struct_fields__)
+_ALL_KNOWN: Final = UnknownFields({}, {}, {})
 
 
 def decode_value(raw: bytes, key: str) -> object:
@@ -121,11 +127,12 @@ def decode_queue(raw: bytes, key: str, known_options: dict[bytes, QueueOptions])
     that thousands of queues do not slow the start. Raises ProtocolError and ``ValueError``."""
     # Options are most of a definition. No text holds these bytes: the head of a map after a letter is not UTF-8.
     as_written = next((each for each in islice(known_options, _OPTIONS_TRIED) if _OPTIONS_KEY + each in raw), b"")
-    if as_written:
-        stored = _convert(raw.replace(_OPTIONS_KEY + as_written, _OPTIONS_KEY + _EMPTY_MAP, 1), key, _StoredQueue)
-    else:
-        stored = _convert(raw, key, _StoredQueue)
-        as_written = encode_canonical(stored.options)
+    value = decode_value(
+        raw.replace(_OPTIONS_KEY + as_written, _OPTIONS_KEY + _EMPTY_MAP, 1) if as_written else raw, key
+    )
+    stored = _as_type(value, key, _StoredQueue)
+    unknown = _unknown_fields(cast("dict[str, object]", value), stored)
+    as_written = as_written or encode_canonical(stored.options)
     options = known_options.get(as_written)
     if options is None:
         known = {
@@ -133,7 +140,9 @@ def decode_queue(raw: bytes, key: str, known_options: dict[bytes, QueueOptions])
             for name, value in stored.options.items()
             if name in _OPTIONS
         }
-        options = known_options[as_written] = options_from(known)
+        options = options_from(known)
+        if not unknown.options:  # the next queue with these options must see the unknown ones, too
+            known_options[as_written] = options
     return QueueDefinition(
         options,
         stored.partitions,
@@ -148,11 +157,22 @@ def decode_queue(raw: bytes, key: str, known_options: dict[bytes, QueueOptions])
             for name, each in stored.channels.items()
         ],
         _from_json(stored.flow, key, FlowDefinition) if stored.flow else None,
+        unknown if any(unknown) else None,
+    )
+
+
+def _unknown_fields(value: dict[str, object], stored: _StoredQueue) -> UnknownFields:
+    channels = cast("dict[str, list[object]]", value["channels"])
+    return UnknownFields(
+        {name: each for name, each in value.items() if name not in _QUEUE_FIELDS},
+        {name: each for name, each in stored.options.items() if name not in _OPTIONS},
+        {stored.channels[name].id: each[_CHANNEL_ITEMS:] for name, each in channels.items() if each[_CHANNEL_ITEMS:]},
     )
 
 
 def queue_value(queue: Queue) -> dict[str, object]:
     """Return the stored form of a queue; the counterpart of `decode_queue`."""
+    unknown = queue.unknown_fields or _ALL_KNOWN
     options = {
         key: repr(value) if isinstance(value, float) else value for key, value in options_as_dict(queue.options).items()
     }
@@ -161,7 +181,8 @@ def queue_value(queue: Queue) -> dict[str, object]:
             channel.id,
             "" if channel.filter is None else channel.filter.text,
             channel.is_paused,
-            *((True,) if channel.is_exclusive else ()),
+            *((channel.is_exclusive,) if channel.is_exclusive or channel.id in unknown.channels else ()),
+            *unknown.channels.get(channel.id, ()),
         ]
         for name, channel in queue.channels.items()
         if not is_ephemeral(name)
@@ -170,8 +191,9 @@ def queue_value(queue: Queue) -> dict[str, object]:
     limits = {name: each for name, each in limits.items() if each != NO_CHANNEL_LIMITS}
     flow = FlowDefinition(limits=queue.pace.limits, channels=limits, move=queue.move, moves=queue.moves)
     return {
+        **unknown.queue,
         **({} if flow == FlowDefinition() else {"flow": msgspec.json.encode(flow)}),
-        "options": options,
+        "options": {**unknown.options, **options},
         "partitions": list(queue.partition_ids),
         "channels": channels,
         "paused": queue.is_paused,
@@ -201,7 +223,11 @@ def _from_json(raw: bytes, key: str, kind: type[_T]) -> _T:
 
 
 def _convert(raw: bytes, key: str, kind: type[_T]) -> _T:
+    return _as_type(decode_value(raw, key), key, kind)
+
+
+def _as_type(value: object, key: str, kind: type[_T]) -> _T:
     try:
-        return msgspec.convert(decode_value(raw, key), kind)
+        return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         raise ProtocolError(f"the definition {key} is malformed: {error}") from None

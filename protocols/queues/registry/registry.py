@@ -186,6 +186,7 @@ class QueueRegistry:
         queue.made_by = known.made_by
         self.makers.add(queue)
         queue.serves = known.serves
+        queue.unknown_fields = known.unknown_fields
         for each in known.channels:
             kind = ExclusiveChannel if each.is_exclusive else Channel
             channel = queue.channels[each.name] = kind(queue, each.id, each.name, each.filter, is_paused=each.is_paused)
