@@ -25,7 +25,7 @@ _held_here: Final[set[str]] = set()
 """The holders of the stores that this process has open."""
 
 
-class Lease:
+class StoreLease:
     """The holder's side of a lease. Without a ``peer``, the holder's name identifies this process."""
 
     def __init__(self, lease_s: float, peer: str = "") -> None:

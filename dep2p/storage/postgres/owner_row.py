@@ -8,7 +8,7 @@ from typing import Final, LiteralString
 
 from psycopg.rows import TupleRow
 
-from dep2p.storage.lease import Lease
+from dep2p.storage.lease import StoreLease
 from dep2p.storage.postgres.schema import Db, Schema
 from dep2p.storage.shared_store import NODES_MAX, StoreOwner
 
@@ -65,7 +65,7 @@ def end_stalled(db: Db, schema: Schema) -> None:
 class OwnerRow:
     """One holder's writes to the row. They raise ``LockNotAvailable`` when another session keeps it for a second."""
 
-    def __init__(self, schema: Schema, lease: Lease, *, is_synced: bool) -> None:
+    def __init__(self, schema: Schema, lease: StoreLease, *, is_synced: bool) -> None:
         self.term = 0
         """The epoch of this holder; 0 before `begin_term`."""
         self._schema = schema

@@ -27,7 +27,7 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
     StoreStatistics,
 )
-from dep2p.storage.lease import Lease, in_use, taken_over, wait_until_free
+from dep2p.storage.lease import StoreLease, in_use, taken_over, wait_until_free
 from dep2p.storage.postgres.owner_row import OwnerRow, end_stalled, read_owner
 from dep2p.storage.postgres.primary import PostgresServers, synchronous_standbys
 from dep2p.storage.postgres.schema import Db, Schema
@@ -69,7 +69,7 @@ class PostgresStore:
         self._servers = PostgresServers(servers) if isinstance(servers, str) else servers
         self._schema = Schema(schema, self._servers.location)
         self._sql = self._schema.qualify
-        self._lease = Lease(lease_s, peer)
+        self._lease = StoreLease(lease_s, peer)
         self._row = OwnerRow(self._schema, self._lease, is_synced=is_synced)
         self._is_synced = is_synced
         self._db: Db | None = None

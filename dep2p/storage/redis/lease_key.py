@@ -5,7 +5,7 @@ from typing import Any
 
 from dep2p.errors import StoreLockedError
 from dep2p.formats import QUEUES_REDIS
-from dep2p.storage.lease import Lease, in_use, wait_until_free
+from dep2p.storage.lease import StoreLease, in_use, wait_until_free
 from dep2p.storage.redis.scripts import MARK, RELEASE, RENEW, TAKE
 from dep2p.storage.shared_store import StoreOwner, boot_s
 
@@ -15,7 +15,7 @@ logger: logging.Logger = logging.getLogger("dep2p.storage")
 class LeaseKey:
     """One holder's use of the hash. Every method blocks, and raises ``redis.RedisError``."""
 
-    def __init__(self, prefix: str, location: str, lease: Lease) -> None:
+    def __init__(self, prefix: str, location: str, lease: StoreLease) -> None:
         self.name: str = prefix + "lease"
         self.place: str = f"{location} (prefix {prefix})"
         self.term = 0

@@ -28,7 +28,7 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
     StoreStatistics,
 )
-from dep2p.storage.lease import Lease, taken_over
+from dep2p.storage.lease import StoreLease, taken_over
 from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
 from dep2p.storage.redis.lease_key import LeaseKey
 from dep2p.storage.redis.primary import RedisServers, client_of
@@ -76,7 +76,7 @@ class RedisStore:
         self.on_wait = no_wait
         self._acknowledged = (0, 0)
         """The term and the number of the last batch that is known to be written."""
-        self._lease = Lease(lease_s)
+        self._lease = StoreLease(lease_s)
         self._lease_key = LeaseKey(prefix, without_password(url), self._lease)
         self._servers = RedisServers(url, self._lease_key.name, replicas)
         self._db: Any = client_of(address_of_each_host(url)[0])
