@@ -1,5 +1,6 @@
 """Daemons of the previous release and of this tree work in one realm, driven by the previous release's client."""
 
+import json
 import subprocess
 import tempfile
 from contextlib import ExitStack
@@ -24,3 +25,27 @@ def test_every_pattern_removal_and_rotation_work_between_two_releases(previous_r
         done = subprocess.run(command, env=plain_environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.splitlines()[-1] == f"client {previous_release}/dep2p/__init__.py"
+
+
+ADMIN_FIELDS = """
+import json, msgspec
+from dep2p.protocols.queues.operations.catalog import ALL_REQUESTS
+print(json.dumps({
+    each.__struct_config__.tag: {field.encode_name: field.required for field in msgspec.structs.fields(each)}
+    for each in ALL_REQUESTS
+}))
+"""
+
+
+@pytest.mark.real
+def test_each_queue_operation_of_the_previous_release_keeps_its_fields_and_requires_no_more(
+    previous_release: Path,
+) -> None:
+    before, now = (
+        json.loads(subprocess.check_output([*python_of(tree), "-c", ADMIN_FIELDS], env=plain_environment()))
+        for tree in (previous_release, THIS_TREE)
+    )
+    assert "create" in before
+    for operation, fields in before.items():
+        assert fields.items() <= now[operation].items(), operation
+        assert not any(now[operation][name] for name in now[operation].keys() - fields.keys()), operation
