@@ -50,12 +50,15 @@ class JsonListFile(Generic[S]):
         self._unknown: dict[str, dict[str, object]] = {}
 
     def read(self) -> list[S]:
-        """Return the rows. Raises ``OSError``, ``ValueError``, ``RecursionError``, LaterReleaseError."""
-        document = msgspec.json.decode(self.path.read_bytes(), type=list[object] | dict[str, object])
-        items: object = document
-        if isinstance(document, dict):
-            check_version(document, self.path, self._stored)
-            self._outer, items = document, document.get(_ITEMS)
+        """Return the rows. Raises ``OSError``, ``ValueError``, LaterReleaseError."""
+        try:
+            items: object = msgspec.json.decode(self.path.read_bytes())
+        except RecursionError:
+            raise ValueError("it is nested too deeply") from None
+        if isinstance(items, dict):
+            outer = msgspec.convert(items, dict[str, object])
+            check_version(outer, self.path, self._stored)
+            self._outer, items = outer, outer.get(_ITEMS)
         rows: list[S] = []
         for fields in msgspec.convert(items, list[dict[str, object]]):
             rows.append(msgspec.convert(fields, self._kind))

@@ -83,7 +83,7 @@ class TokenTable:
                 )
         except FileNotFoundError:
             return
-        except (OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
+        except (OSError, ValueError) as error:
             raise Problem("D4043", f"cannot read the tokens in {path}: {error}") from None
 
     def find(self, secret: bytes) -> IssuedToken | None:

@@ -263,7 +263,7 @@ class Realm:
             if Realm.from_psk_file(path) != self:
                 return None
             present: dict[str, object] = json.loads(path.read_bytes())
-        except (RealmFileError, OSError, ValueError):
+        except (RealmFileError, OSError, ValueError, RecursionError):
             return None
         if present["format"] not in (_FILE_FORMAT, _FILE_FORMAT_2):
             return present | self._file_fields() | {"format": present["format"]}

@@ -84,7 +84,7 @@ class BlockList:
                 self._apply(entry.peer, blocked=True)
         except FileNotFoundError:
             return
-        except (OSError, ValueError, RecursionError) as error:
+        except (OSError, ValueError) as error:
             raise StoreError(
                 f"cannot read the blocked peers in {self._file.path}: {error}. "
                 "Mend the file, or delete it to block none"
