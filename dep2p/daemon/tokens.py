@@ -83,7 +83,7 @@ class TokenTable:
                 )
         except FileNotFoundError:
             return
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError, msgspec.DecodeError) as error:
             raise Problem("D4043", f"cannot read the tokens in {path}: {error}") from None
 
     def find(self, secret: bytes) -> IssuedToken | None:

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import trio
 
 from dep2p.arguments import checks_arguments, unchecked
@@ -84,7 +85,7 @@ class BlockList:
                 self._apply(entry.peer, blocked=True)
         except FileNotFoundError:
             return
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError, msgspec.DecodeError) as error:
             raise StoreError(
                 f"cannot read the blocked peers in {self._file.path}: {error}. "
                 "Mend the file, or delete it to block none"
