@@ -4,7 +4,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup services run test check quick demo fuzz interop-peer spark bench simulator-compiled lock linters tour docs release release-check clean
+.PHONY: help setup services run test test-dependencies check quick demo fuzz interop-peer spark bench simulator-compiled lock linters tour docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -19,6 +19,9 @@ test: setup services interop-peer linters check spark  ## set up, then everythin
 	$(PY) -m pytest -q -n 2 --dist loadgroup -m "not real and not interop and not fuzz and not spark"
 	$(PY) -m pytest -q -n 3 --dist loadgroup -m "(real or interop or fuzz) and not spark"
 	$(PY) -m pytest -q -m spark
+
+test-dependencies: setup services  ## a smoke test on the lowest and on the newest versions that pyproject.toml allows
+	for end in lowest newest; do packaging/range_venv.sh $$end && packaging/smoke.sh build/dependencies/$$end || exit; done
 
 check: setup  ## ruff, mypy --strict, pyright, import-linter
 	.venv/bin/ruff check .

@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# A smoke test of dep2p in the environment VENV: the demo, then a few tests for each dependency.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+python=${1:?usage: $0 VENV}/bin/python
+
+"$python" packaging/demo.py | tail -n 1
+tests=(
+    tests/host/transports/quic                                                 # aioquic, libp2p
+    tests/host/transports/test_transports.py                                   # also wsproto, noiseprotocol, protobuf
+    tests/host/discovery/test_discovery.py                                     # zeroconf, multiaddr, ifaddr
+    tests/protocols/wire                                                       # cbor2, zstandard
+    tests/protocols/nsq/test_stream_compression.py                             # cramjam
+    tests/queues/operations/test_schedules.py                                  # cronsim, tzdata
+    tests/cli/test_real_monitor.py::test_top_without_a_terminal_prints_one_view  # textual, rich
+    tests/cli/test_errors_and_exit_codes.py                                    # typer
+    tests/daemon/api/test_routes.py                                            # h11, prometheus-client
+    tests/storage/test_store_contract.py                                       # psycopg, redis
+    tests/test_otel.py                                                         # opentelemetry-api
+)
+# A library at one end of its range may warn of its own deprecations.
+"$python" -m pytest -q -W ignore::DeprecationWarning "${tests[@]}"
