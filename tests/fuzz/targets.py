@@ -31,7 +31,7 @@ from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import IHave, PeerInfo, Prune, Rpc, SubscriptionChange
 from dep2p.host.addresses import parse_address
 from dep2p.host.connections.signed_records import open_signed_record
-from dep2p.host.transports.quic_certificate import verify_certificate
+from dep2p.host.transports.quic.certificate import verify_certificate
 from dep2p.identity import Identity
 from dep2p.protocols.nsq.commands import CommandParser
 from dep2p.protocols.nsq.errors import NsqError
@@ -419,7 +419,7 @@ TARGETS: dict[str, Target] = {
         ],
         ["protocols/nsq/commands.py", "protocols/nsq/session.py", "protocols/nsq/identify.py"],
     ),
-    "quic-certificates": Target(_certificate, _certificate_seeds(), ["dep2p/host/transports/quic_certificate.py"]),
+    "quic-certificates": Target(_certificate, _certificate_seeds(), ["dep2p/host/transports/quic/certificate.py"]),
     "yamux-frames": Target(
         _yamux,
         [

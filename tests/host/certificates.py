@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
-from dep2p.host.transports.quic_certificate import LIBP2P_EXTENSION, SIGNED_PREFIX
+from dep2p.host.transports.quic.certificate import LIBP2P_EXTENSION, SIGNED_PREFIX
 from dep2p.identity import Identity
 
 NOW = datetime.now(UTC)

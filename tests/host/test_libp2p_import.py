@@ -97,11 +97,11 @@ def test_quic_that_found_no_descriptor_to_load_with_loads_at_the_next_try() -> N
         "    before = resource.getrlimit(resource.RLIMIT_NOFILE)\n"
         "    resource.setrlimit(resource.RLIMIT_NOFILE, (0, before[1]))\n"
         "    try:\n"
-        "        await import_in_thread('dep2p.host.transports.quic')\n"
+        "        await import_in_thread('dep2p.host.transports.quic.endpoint')\n"
         "    except OSError:\n"
         "        resource.setrlimit(resource.RLIMIT_NOFILE, before)\n"
         "    assert 'aioquic' not in sys.modules\n"
-        "    await import_in_thread('dep2p.host.transports.quic')\n"
+        "    await import_in_thread('dep2p.host.transports.quic.endpoint')\n"
         "    assert 'aioquic' in sys.modules\n"
         "trio.run(main)\n"
     )

@@ -26,7 +26,7 @@ from dep2p.limits import Limits
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
-    from dep2p.host.transports.quic import QuicEndpoint
+    from dep2p.host.transports.quic.endpoint import QuicEndpoint
     from dep2p.host.transports.websocket import WebSocketStream
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
@@ -124,8 +124,8 @@ class Transports:
     async def _quic_endpoint(self) -> "QuicEndpoint":
         async with self._quic_starting:
             if self._quic is None:
-                await import_in_thread("dep2p.host.transports.quic")  # only hosts that speak QUIC load aioquic
-                from dep2p.host.transports.quic import QuicEndpoint
+                await import_in_thread("dep2p.host.transports.quic.endpoint")  # only hosts that speak QUIC load aioquic
+                from dep2p.host.transports.quic.endpoint import QuicEndpoint
 
                 endpoint = QuicEndpoint(self._key_pair, self._limits, self._counters, self._take_inbound)
                 ready = trio.Event()

@@ -26,8 +26,8 @@ from libp2p.transport.quic.connection import QUICConnection
 from libp2p.transport.quic.stream import QUICStream
 
 from dep2p.host.scopes import new_scope
-from dep2p.host.upstream.quic_congestion import tolerate_loss
-from dep2p.host.upstream.quic_mtu import PathMtu, forbid_fragments
+from dep2p.host.transports.quic.congestion import tolerate_loss
+from dep2p.host.transports.quic.mtu import PathMtu, forbid_fragments
 
 _UDP_SEGMENT = 103
 """Linux: the kernel cuts one buffer into datagrams of this size (udp(7))."""

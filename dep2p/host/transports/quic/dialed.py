@@ -4,7 +4,7 @@ A dial from the listener's own socket has the listener's public port at a NAT ro
 answer. Both kinds of connection share the socket; the connection id in a datagram says whose it is.
 """
 
-from dep2p.host.upstream.quic_internals import SharedSocketConnection
+from dep2p.host.transports.quic.internals import SharedSocketConnection
 
 _LONG_HEADER = 0x80
 _ID_BYTES = 8

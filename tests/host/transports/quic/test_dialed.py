@@ -8,7 +8,7 @@ import trio
 
 from dep2p.errors import PeerNotFoundError, StreamClosedError
 from dep2p.host.addresses import parse_address
-from dep2p.host.transports.quic_dialed import DialedConnections, destination_id
+from dep2p.host.transports.quic.dialed import DialedConnections, destination_id
 from dep2p.identity import Identity
 
 QUIC = "/ip4/127.0.0.1/udp/0/quic-v1"

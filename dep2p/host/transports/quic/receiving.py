@@ -16,8 +16,8 @@ import trio
 from libp2p.transport.quic.connection import QUICConnection
 from libp2p.transport.quic.listener import QUICListener
 
-from dep2p.host.upstream.quic_internals import SharedSocketConnection
-from dep2p.host.upstream.quic_sending import take_events
+from dep2p.host.transports.quic.internals import SharedSocketConnection
+from dep2p.host.transports.quic.sending import take_events
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 

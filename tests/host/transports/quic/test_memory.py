@@ -19,7 +19,7 @@ from aioquic.quic.stream import QuicStreamSender
 from dep2p.errors import StreamClosedError
 from dep2p.host.interface import ByteStream
 from dep2p.host.resources.receiving import CRYPTO_BYTES_MAX, STREAM_WINDOW_UNPROVEN_BYTES, WINDOW_UNPROVEN_BYTES
-from dep2p.host.upstream.quic_internals import aioquic_of, transmit
+from dep2p.host.transports.quic.internals import aioquic_of, transmit
 from dep2p.identity import Identity
 from tests.host.certificates import Recipe
 

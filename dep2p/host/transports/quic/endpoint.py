@@ -47,13 +47,10 @@ from dep2p.host.resources.receiving import (
 )
 from dep2p.host.scopes import shielded
 from dep2p.host.transports.listening_ports import source_towards
-from dep2p.host.transports.quic_admission import DATAGRAM_BYTES_MIN, QuicAdmission, Start
-from dep2p.host.transports.quic_certificate import certificate_key, channel_binding, verify_certificate
-from dep2p.host.transports.quic_dialed import DialedConnections
-from dep2p.host.transports.tcp import bind
-from dep2p.host.upstream.byte_stream import MuxedByteStream
-from dep2p.host.upstream.muxer import UpstreamMuxer
-from dep2p.host.upstream.quic_internals import (
+from dep2p.host.transports.quic.admission import DATAGRAM_BYTES_MIN, QuicAdmission, Start
+from dep2p.host.transports.quic.certificate import certificate_key, channel_binding, verify_certificate
+from dep2p.host.transports.quic.dialed import DialedConnections
+from dep2p.host.transports.quic.internals import (
     acknowledged_of,
     aioquic_of,
     bound_connection_ids,
@@ -83,8 +80,11 @@ from dep2p.host.upstream.quic_internals import (
     transmit,
     unread_of,
 )
-from dep2p.host.upstream.quic_receiving import receive_datagrams
-from dep2p.host.upstream.quic_sending import OneSender
+from dep2p.host.transports.quic.receiving import receive_datagrams
+from dep2p.host.transports.quic.sending import OneSender
+from dep2p.host.transports.tcp import bind
+from dep2p.host.upstream.byte_stream import MuxedByteStream
+from dep2p.host.upstream.muxer import UpstreamMuxer
 from dep2p.limits import Limits
 from dep2p.types import PeerId, peer_id_from_bytes
 

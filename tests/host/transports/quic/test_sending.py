@@ -14,8 +14,8 @@ from aioquic.quic.connection import QuicConnection
 from aioquic.tls import Epoch
 from trio.testing import MockClock
 
-from dep2p.host.upstream import quic_sending
-from dep2p.host.upstream.quic_sending import Datagram, OneSender, batches
+from dep2p.host.transports.quic import sending
+from dep2p.host.transports.quic.sending import Datagram, OneSender, batches
 
 ADDR = ("192.0.2.1", 4003)
 OTHER = ("192.0.2.2", 4003)
@@ -170,7 +170,7 @@ async def test_another_error_of_the_socket_ends_the_connection(monkeypatch: pyte
 @pytest.fixture
 async def running(autojump_clock: MockClock, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> FakeConnection:
     """A connection whose loop sleeps; aioquic's clock is the virtual one."""
-    monkeypatch.setattr(quic_sending, "time", SimpleNamespace(time=trio.current_time))
+    monkeypatch.setattr(sending, "time", SimpleNamespace(time=trio.current_time))
     connection = FakeConnection()
     sender(connection)
     nursery.start_soon(connection._handle_timer_events)

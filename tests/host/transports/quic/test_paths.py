@@ -18,12 +18,12 @@ from aioquic.quic.events import StreamDataReceived
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from dep2p.host.upstream import quic_congestion, quic_sending
-from dep2p.host.upstream.quic_congestion import SLOW_START_BYTES
-from dep2p.host.upstream.quic_mtu import PROBES_BYTES
-from dep2p.host.upstream.quic_receiving import LIGHT_DATAGRAMS_MAX, LIGHT_PERIOD_S, Load
-from dep2p.host.upstream.quic_sending import OneSender
-from tests.host.upstream.test_quic_sending import ADDR, OTHER, FakeSocket
+from dep2p.host.transports.quic import congestion, sending
+from dep2p.host.transports.quic.congestion import SLOW_START_BYTES
+from dep2p.host.transports.quic.mtu import PROBES_BYTES
+from dep2p.host.transports.quic.receiving import LIGHT_DATAGRAMS_MAX, LIGHT_PERIOD_S, Load
+from dep2p.host.transports.quic.sending import OneSender
+from tests.host.transports.quic.test_sending import ADDR, OTHER, FakeSocket
 
 STEP_S = 0.002
 
@@ -95,7 +95,7 @@ MakePath = Callable[[float], Path]
 def make_path(monkeypatch: pytest.MonkeyPatch) -> MakePath:
     def make(delay_s: float) -> Path:
         path = Path(delay_s)
-        monkeypatch.setattr(quic_sending, "time", SimpleNamespace(time=lambda: path.now_s))
+        monkeypatch.setattr(sending, "time", SimpleNamespace(time=lambda: path.now_s))
         monkeypatch.setattr(OneSender, "segments", True)
         for _ in range(5):
             path.send(100)
@@ -111,7 +111,7 @@ async def test_few_messages_wait_for_a_retransmission(make_path: MakePath, monke
         return sum(path.send(4_000) > 0.06 for _ in range(200))
 
     with_copies = late()
-    monkeypatch.setattr(quic_congestion, "COPIES_MAX", 0)
+    monkeypatch.setattr(congestion, "COPIES_MAX", 0)
     assert with_copies < late() / 3
 
 
@@ -125,7 +125,7 @@ async def test_a_clean_or_a_short_path_gets_no_copies(make_path: MakePath, delay
 
 
 async def test_copies_end_after_the_last_loss(make_path: MakePath, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quic_congestion, "COPIES_MAX", 10)
+    monkeypatch.setattr(congestion, "COPIES_MAX", 10)
     path = make_path(0.025)
     path.sender.write_now(path.stream, b"lost")
     path.socket.sent.clear()

@@ -14,14 +14,14 @@ import trio.lowlevel
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnection
 
-from dep2p.host.transports import quic
-from dep2p.host.transports.quic_admission import (
+from dep2p.host.transports.quic import endpoint
+from dep2p.host.transports.quic.admission import (
     PENDING_MAX,
     PENDING_WITHOUT_TOKEN_MAX,
     QuicAdmission,
     Start,
 )
-from dep2p.host.upstream.quic_internals import registry_sizes
+from dep2p.host.transports.quic.internals import registry_sizes
 from dep2p.limits import Limits
 
 QUIC = "/ip4/127.0.0.1/udp/0/quic-v1"
@@ -103,13 +103,13 @@ async def test_a_flood_leaves_nothing_and_the_next_peer_is_served(
     open_host: Any, eventually: Any, packet: Callable[[], bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listeners: list[Any] = []
-    made = quic.ExclusiveListener.__init__
+    made = endpoint.ExclusiveListener.__init__
 
     def note(self: Any, *args: Any) -> None:
         made(self, *args)
         listeners.append(self)
 
-    monkeypatch.setattr(quic.ExclusiveListener, "__init__", note)
+    monkeypatch.setattr(endpoint.ExclusiveListener, "__init__", note)
     limits = Limits(handshake_timeout_s=3.0)
     async with open_host(listen=[QUIC], limits=limits) as host, open_host(listen=[QUIC], limits=limits) as other:
         port = int(host.listen_addrs()[0].split("/")[4])

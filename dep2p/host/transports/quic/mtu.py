@@ -16,7 +16,7 @@ from aioquic.quic.packet import QuicFrameType, QuicPacketType
 from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
 from aioquic.tls import Epoch
 
-from dep2p.host.upstream.quic_congestion import LossTolerantControl
+from dep2p.host.transports.quic.congestion import LossTolerantControl
 
 PROBES_BYTES: Final = (1_452, 1_452, 1_372, 1_372)
 """The probes of a search, until one arrives: what Ethernet and WireGuard leave over IPv6."""
