@@ -25,14 +25,12 @@ from dep2p.host.connections.dialer import Dialer
 from dep2p.host.connections.identify import (
     IDENTIFY,
     IDENTIFY_PUSH,
-    PING,
     IdentifyService,
     OwnDescription,
-    PingServer,
-    ping,
 )
 from dep2p.host.connections.lossy_paths import LOSSY_PATH, LossyPaths, PathHost
 from dep2p.host.connections.peerstore import PeerStore
+from dep2p.host.connections.ping import PING, PingServer
 from dep2p.host.connections.reconnect import Reconnector
 from dep2p.host.connections.signed_records import open_signed_record
 from dep2p.host.connections.swarm import Swarm
@@ -578,7 +576,7 @@ class LibP2PHost:
 
     async def ping(self, peer: PeerId, *, timeout_s: float = 5.0) -> float:
         connection = await self.dial(peer, timeout_s=timeout_s)
-        return await ping(connection, timeout_s=timeout_s)
+        return await self._swarm.pings.ping(connection, timeout_s)
 
     def avoid_relays(self, is_removed: Callable[[PeerId], bool]) -> None:
         if self._relay_client is not None:

@@ -15,7 +15,8 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, StopMessage
 from dep2p.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
 from dep2p.errors import StreamClosedError
 from dep2p.host.connections.connection import NEGOTIATING_UNPROVEN_MAX
-from dep2p.host.connections.identify import IDENTIFY_PUSH, PING, PingServer
+from dep2p.host.connections.identify import IDENTIFY_PUSH
+from dep2p.host.connections.ping import PING, PingServer
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream
 from dep2p.host.transports.relay.messages import HOP, STOP

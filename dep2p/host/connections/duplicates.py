@@ -114,7 +114,7 @@ class Duplicates(Generic[C]):
     def __init__(
         self,
         own: PeerId,
-        probe: Callable[[C, float], Awaitable[None]],
+        probe: Callable[[C, float], Awaitable[object]],
         emit: Callable[[HostEvent], None],
         count: Callable[[str], None],
     ) -> None:

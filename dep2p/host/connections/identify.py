@@ -1,10 +1,9 @@
-"""/ipfs/id/1.0.0, /ipfs/id/push/1.0.0 and /ipfs/ping/1.0.0 on our own streams, with py-libp2p's messages.
+"""/ipfs/id/1.0.0 and /ipfs/id/push/1.0.0 on our own streams, with py-libp2p's messages.
 
-Rules: https://github.com/libp2p/specs/tree/master/identify and /ping.
+Rules: https://github.com/libp2p/specs/tree/master/identify.
 """
 
 import logging
-import secrets
 import time
 from collections.abc import Callable, Sequence
 from weakref import WeakKeyDictionary
@@ -25,25 +24,14 @@ from dep2p.host.connections.signed_records import open_signed_record, seal_signe
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.protocols.addresses.dialable import AddressScope, addrs_over, link_scope
-from dep2p.token_bucket import TokenBucket
 from dep2p.types import PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
 IDENTIFY = "/ipfs/id/1.0.0"
 IDENTIFY_PUSH = "/ipfs/id/push/1.0.0"
-PING = "/ipfs/ping/1.0.0"
 
 MESSAGE_BYTES_MAX = 65_536
-PING_BYTES = 32
-_PING_IDLE_S = 120.0
-_PING_UNREAD_S = 10.0
-"""The time that a peer has to read the answers to its pings: meanwhile a whole window of pings waits in memory."""
-_PING_STREAMS_MAX = 8
-"""Ping streams of one connection at most."""
-_PINGS_BURST = 32.0
-_PINGS_PER_S = 8.0
-"""Pings of one connection that are answered; further ones wait. libp2p nodes send one in some seconds."""
 _PUSHES_BURST = 16.0
 _PUSHES_PER_S = 1.0
 """Identify messages that one connection may push: each costs milliseconds of parsing."""
@@ -209,86 +197,3 @@ class IdentifyService:
             peer, addrs[:ADDRS_PER_PEER_MAX], _ADDR_TTL_S, link_scope(connection.remote_addr)
         )
         self._on_identified(peer)
-
-
-class _Pings:
-    """The pings of one connection."""
-
-    __slots__ = ("bucket", "streams")
-
-    def __init__(self) -> None:
-        self.streams = 0
-        self.bucket = TokenBucket(_PINGS_PER_S, _PINGS_BURST)
-
-
-class PingServer:
-    """Echoes pings; what a peer can make it hold and do is bounded in streams, time and pings a second."""
-
-    def __init__(self, counters: Counters) -> None:
-        self._counters = counters
-        self._pings: WeakKeyDictionary[Connection, _Pings] = WeakKeyDictionary()
-
-    async def serve(self, stream: ByteStream) -> None:
-        """Echo 32 bytes at a time until the peer closes, says nothing for two minutes, or does not read.
-
-        Above the rate of its connection an answer waits, and with it all that the peer sends behind it.
-        """
-        pings = self._pings.setdefault(stream.connection, _Pings())
-        if pings.streams >= _PING_STREAMS_MAX:
-            self._counters.add("ping_stream_refused")
-            stream.reset()
-            return
-        pings.streams += 1
-        try:
-            await self._echo(stream, pings.bucket)
-        except (trio.TooSlowError, StreamClosedError):
-            stream.reset()
-        finally:
-            pings.streams -= 1
-
-    async def _echo(self, stream: ByteStream, bucket: TokenBucket) -> None:
-        buffer = b""
-        while True:
-            with trio.fail_after(_PING_IDLE_S):
-                data = await stream.read(PING_BYTES - len(buffer))
-            if not data:
-                await stream.close()
-                return
-            buffer += data
-            if len(buffer) == PING_BYTES:
-                wait_s = bucket.wait_s(trio.current_time())
-                bucket.spend()
-                if wait_s:
-                    self._counters.add("pings_delayed")
-                    await trio.sleep(wait_s)
-                stream.write_nowait(buffer, urgent=True)
-                with trio.fail_after(_PING_UNREAD_S):
-                    await stream.drain(PING_BYTES)
-                buffer = b""
-
-
-async def ping(connection: Connection, *, timeout_s: float) -> float:
-    """Round-trip seconds. Raises RequestTimeoutError, StreamClosedError."""
-    stream: ByteStream | None = None
-    try:
-        with trio.fail_after(timeout_s):
-            stream = await connection.open_stream(PING, timeout_s=timeout_s)
-            payload = secrets.token_bytes(PING_BYTES)
-            sent_s = trio.current_time()
-            stream.write_nowait(payload, urgent=True)
-            answer = b""
-            while len(answer) < PING_BYTES:
-                data = await stream.read(PING_BYTES - len(answer))
-                if not data:
-                    raise StreamClosedError(f"{connection.peer} closed the ping stream without an answer")
-                answer += data
-            rtt_s = trio.current_time() - sent_s
-            if answer != payload:
-                raise StreamClosedError(f"{connection.peer} answered a ping with other bytes")
-            await stream.close()
-            return rtt_s
-    except trio.TooSlowError:
-        raise RequestTimeoutError(f"{connection.peer} did not answer a ping within {timeout_s:g} s") from None
-    finally:
-        if stream is not None and not stream.is_write_closed:
-            stream.reset()

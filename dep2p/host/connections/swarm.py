@@ -5,6 +5,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import trio
@@ -17,7 +18,7 @@ from dep2p.host.connections import liveness
 from dep2p.host.connections.circuit_limit import meter_of
 from dep2p.host.connections.connection import ConnectionContext, PeerConnection, Upgraded
 from dep2p.host.connections.duplicates import Duplicates
-from dep2p.host.connections.identify import ping
+from dep2p.host.connections.ping import PingClient
 from dep2p.host.connections.protocol_gates import ProtocolGates
 from dep2p.host.connections.upgrade import UpgradeError, upgrade_inbound
 from dep2p.host.counters import Counters
@@ -69,13 +70,14 @@ class Swarm:
         self.handlers: dict[str, StreamHandler] = {}
         self.gates: ProtocolGates = ProtocolGates(self.handlers)
         self.ledger: Ledger = Ledger(limits, self._on_resource_event)
+        self.pings: PingClient = PingClient()
         self._context = ConnectionContext(
             limits=limits,
             counters=counters,
             handlers=self.handlers,
             gates=self.gates,
             on_end=self._ended,
-            watch=liveness.watch,
+            watch=partial(liveness.watch, self.pings),
             check_port=check_port,
             ledger=self.ledger,
             turns=Turns(UNPROVEN_WEIGHT_MAX),
@@ -92,7 +94,7 @@ class Swarm:
         self._idle = trio.Event()
         self.closing: bool = False
         self.blocked: set[PeerId] = set()
-        self._duplicates: Duplicates[PeerConnection] = Duplicates(own_peer, _probe, self.emit, counters.add)
+        self._duplicates: Duplicates[PeerConnection] = Duplicates(own_peer, self.pings.ping, self.emit, counters.add)
 
     # Look-ups
 
@@ -294,7 +296,7 @@ class Swarm:
         async with slots:
             before = connection.received_bytes
             try:
-                await _probe(connection, PROBE_AGAIN_S)
+                await self.pings.ping(connection, PROBE_AGAIN_S)
             except (RequestTimeoutError, StreamClosedError):
                 # Bytes may go before the answer on a slow way; a peer that answers no pings is left to its liveness.
                 if not connection.is_closed and connection.received_bytes == before:
@@ -315,10 +317,6 @@ class Swarm:
                 for connection in self.connections():
                     connection.end(reason)
                     nursery.start_soon(connection.close)
-
-
-async def _probe(connection: PeerConnection, within_s: float) -> None:
-    await ping(connection, timeout_s=within_s)
 
 
 def void(_value: object) -> None:
