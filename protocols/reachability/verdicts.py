@@ -50,6 +50,9 @@ class AddressVerdicts:
     """The latest tests of each candidate, one of each server, the oldest first."""
     _sure: dict[str, bool] = field(default_factory=dict[str, bool])
     """The last sure verdict of each candidate: it stands until tests are sure of the contrary."""
+    _private: dict[ObservedTransport | None, None] = field(default_factory=dict[ObservedTransport | None, None])
+    """Transports whose candidates all failed their tests. That verdict stands until an address is reached: behind a
+    symmetric NAT each new connection adds a candidate."""
     tested_at_s: float | None = None
     """The time of the last test that said something."""
 
@@ -62,6 +65,7 @@ class AddressVerdicts:
         """Test these addresses from now on; what is known of those that stay remains."""
         self._tests = {addr: self._tests.get(addr, []) for addr in addrs}
         self._sure = {addr: is_reached for addr, is_reached in self._sure.items() if addr in self._tests}
+        self._update_private()
 
     def forget(self, addr: str) -> None:
         """Drop the tests of one address: what made it reachable is gone. If it stays a candidate it is tested anew."""
@@ -73,6 +77,7 @@ class AddressVerdicts:
         """Drop all tests: the network of this node has changed."""
         self._tests.clear()
         self._sure.clear()
+        self._private.clear()
 
     def due(self, servers: Sequence[PeerId], now_s: float) -> list[tuple[str, PeerId]]:
         """Return the tests to make now. ``servers``: all that can be asked, the most useful first.
@@ -110,6 +115,18 @@ class AddressVerdicts:
         net = sum(1 if test.is_reached else -1 for test in said)
         if said and abs(net) >= min(SURE_NET, max(1, servers)):
             self._sure[addr] = net > 0
+            self._update_private()
+
+    def _update_private(self) -> None:
+        for transport in dict.fromkeys(map(transport_of, self._tests)):
+            verdicts = self._verdicts_of(transport)
+            if True in verdicts:
+                self._private.pop(transport, None)
+            elif None not in verdicts:
+                self._private[transport] = None
+
+    def _verdicts_of(self, transport: ObservedTransport | None) -> list[bool | None]:
+        return [self._sure.get(addr) for addr in self._tests if transport_of(addr) == transport]
 
     def verdict(self, addr: str) -> bool | None:
         """Return whether others reach the address; None while that is not sure."""
@@ -125,10 +142,10 @@ class AddressVerdicts:
         Without a candidate it is private: members outside see no address of it. ``has_untested``: it announces an
         address that no server can test, such as a DNS name.
         """
-        verdicts = [self._sure.get(addr) for addr in self._tests if transport_of(addr) == transport]
+        verdicts = self._verdicts_of(transport)
         if True in verdicts:
             return Reachability.PUBLIC
-        if has_untested or None in verdicts:
+        if has_untested or (None in verdicts and transport not in self._private):
             return Reachability.UNKNOWN
         return Reachability.PRIVATE
 

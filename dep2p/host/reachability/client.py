@@ -317,6 +317,8 @@ class ReachabilityClient:
     def _conclude(self) -> None:
         if not self._over_internet():
             return  # what was concluded stands
+        if not self._has_met_member and not self._verdicts.candidates:
+            return  # one stranger's observation makes no candidate, so the lack of candidates proves nothing
         own = dict.fromkeys(map(transport_of, self._listened()))
         has_untested = any(not is_testable(addr, TESTED_TRANSPORTS) for addr in self._advertised)
         self._transports = tuple(

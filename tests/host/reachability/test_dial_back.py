@@ -271,3 +271,16 @@ async def test_the_connection_of_a_nonce_ends_with_it(open_host: OpenHost, event
 
 def has_no_connection(host: LibP2PHost) -> bool:
     return not host.connections()
+
+
+@pytest.mark.usefixtures("public_loopback")
+async def test_a_node_is_not_called_private_before_its_first_member_is_verified(
+    open_host: OpenHost, eventually: Eventually, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client_module, "candidate_addrs", lambda _sources, _transports: ())
+    async with two(open_host) as (asker, server, connection):
+        await eventually(lambda: DIAL_REQUEST in asker.peer_protocols(server.peer_id))
+        await asker._reachability.look()
+        assert state(asker) is Reachability.UNKNOWN
+        asker.protect(connection, "member")
+        await eventually(lambda: state(asker) is Reachability.PRIVATE)

@@ -119,7 +119,9 @@ def test_a_transport_is_public_by_one_address_and_private_by_all() -> None:
     assert verdicts.reachability("tcp", has_untested=False) is Reachability.PRIVATE
     assert verdicts.reachability("tcp", has_untested=True) is Reachability.UNKNOWN
     assert verdicts.reachability("quic", has_untested=False) is Reachability.PRIVATE  # no address at all
+    verdicts.clear()
     verdicts.set_candidates([TCP, QUIC, "/ip4/198.51.100.8/tcp/1"])
+    verdicts.note(TCP, SERVERS[0], False, 8.0, servers=1)
     assert verdicts.reachability("tcp", has_untested=False) is Reachability.UNKNOWN
     verdicts.note("/ip4/198.51.100.8/tcp/1", SERVERS[0], True, 9.0, servers=1)
     assert verdicts.reachability("tcp", has_untested=False) is Reachability.PUBLIC
@@ -151,3 +153,23 @@ def test_an_address_whose_mapping_is_gone_is_tested_anew_if_it_stays() -> None:
     assert verdicts.verified() == (addrs[1],)
     assert (addrs[0], PeerId("one")) in verdicts.due([PeerId("one")], 1.0)
     assert verdicts.candidates == addrs
+
+
+def test_a_private_verdict_stands_while_a_new_address_is_tested() -> None:
+    """Behind a symmetric NAT each new connection shows another port."""
+    other_port = "/ip4/198.51.100.7/tcp/2"
+    verdicts = after_tests("-", servers=1)
+    for candidates in ([TCP, other_port], [other_port]):
+        verdicts.set_candidates(candidates)
+        assert verdicts.reachability("tcp", has_untested=False) is Reachability.PRIVATE
+    verdicts.note(other_port, SERVERS[0], True, 9.0, servers=1)
+    assert verdicts.reachability("tcp", has_untested=False) is Reachability.PUBLIC
+    verdicts.set_candidates([TCP])
+    assert verdicts.reachability("tcp", has_untested=False) is Reachability.UNKNOWN
+
+
+def test_a_private_verdict_ends_in_another_network() -> None:
+    verdicts = after_tests("-", servers=1)
+    verdicts.clear()
+    verdicts.set_candidates([TCP])
+    assert verdicts.reachability("tcp", has_untested=False) is Reachability.UNKNOWN
