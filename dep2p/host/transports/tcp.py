@@ -35,8 +35,8 @@ Accept = Callable[[TrioTCPStream, str, Prepare | None], Awaitable[None]]
 
 def tcp_stream(stream: trio.SocketStream, host: str, port: int) -> TrioTCPStream:
     """Make py-libp2p's TCP stream with its remote address, which it does not find by itself for IPv6."""
-    wrapped = TrioTCPStream(stream)
-    wrapped._cached_remote_address = (host, port)  # pyright: ignore[reportPrivateUsage]
+    wrapped = TrioTCPStream(stream)  # no subclass: Noise reads the socket directly only for this very type
+    wrapped.get_remote_address = lambda: (host, port)  # type: ignore[method-assign]
     return wrapped
 
 

@@ -1,6 +1,6 @@
 """The certificate of a peer on QUIC, checked by libp2p's TLS specification.
 
-dep2p does the whole check itself, and relies on no other verdict.
+dep2p checks QUIC certificates itself.
 Rules: https://github.com/libp2p/specs/blob/master/tls/tls.md.
 """
 

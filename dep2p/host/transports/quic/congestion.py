@@ -3,8 +3,6 @@
 See docs/design/nat-traversal.md.
 """
 
-# pyright: reportPrivateUsage=false
-
 import math
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -12,6 +10,8 @@ from typing import Final
 from aioquic.quic.congestion.reno import RenoCongestionControl
 from aioquic.quic.connection import QuicConnection
 from aioquic.quic.packet_builder import QuicSentPacket
+
+from dep2p.host.transports.quic.internals import datagram_size, replace_congestion_control
 
 SLOW_START_BYTES: Final = 1_048_576
 """Below this window only a loss ends slow start, as in RFC 9002. aioquic also ends it when the round trip has risen for
@@ -35,6 +35,7 @@ class LossTolerantControl(RenoCongestionControl):
 
     def __init__(self, *, max_datagram_size: int) -> None:
         super().__init__(max_datagram_size=max_datagram_size)
+        self._datagram_bytes = max_datagram_size
         self.large_losses: int = 0
         """Packets over ``max_datagram_size`` that were lost since one of their size arrived."""
         self._lost_bytes = 0
@@ -60,7 +61,7 @@ class LossTolerantControl(RenoCongestionControl):
 
     def _counted(self, lost: Iterable[QuicSentPacket]) -> Iterator[QuicSentPacket]:
         for packet in lost:
-            if packet.sent_bytes > self._max_datagram_size:
+            if packet.sent_bytes > self._datagram_bytes:
                 self.large_losses += 1
                 self._lost_bytes = packet.sent_bytes
             yield packet
@@ -96,12 +97,12 @@ class LossTolerantControl(RenoCongestionControl):
             return True
         queued_bytes = self.bytes_in_flight * (1 - self._rtt_min_s / self._rtt_s)
         # A narrow link is full with fewer packets; its round trip shows that.
-        return queued_bytes >= QUEUED_PACKETS_MAX * self._max_datagram_size or self._rtt_s >= 2 * self._rtt_min_s
+        return queued_bytes >= QUEUED_PACKETS_MAX * self._datagram_bytes or self._rtt_s >= 2 * self._rtt_min_s
 
 
 def tolerate_loss(quic: QuicConnection) -> LossTolerantControl:
     """Replace the congestion control of a connection. The new one goes on with the window of the handshake."""
-    old, new = quic._loss._cc, LossTolerantControl(max_datagram_size=quic._max_datagram_size)
+    new = LossTolerantControl(max_datagram_size=datagram_size(quic))
+    old = replace_congestion_control(quic, new)
     new.bytes_in_flight, new.congestion_window = old.bytes_in_flight, old.congestion_window
-    quic._loss._cc = new
     return new

@@ -26,7 +26,7 @@ from libp2p.custom_types import TProtocol
 from libp2p.peer.id import ID
 from libp2p.transport.quic.config import QUICTransportConfig
 from libp2p.transport.quic.connection import QUICConnection
-from libp2p.transport.quic.listener import QUICListener, QUICPacketInfo
+from libp2p.transport.quic.listener import QUICPacketInfo
 from libp2p.transport.quic.security import PeerAuthenticator
 from libp2p.transport.quic.stream import QUICStream
 from libp2p.transport.quic.transport import QUICTransport
@@ -51,12 +51,14 @@ from dep2p.host.transports.quic.admission import DATAGRAM_BYTES_MIN, QuicAdmissi
 from dep2p.host.transports.quic.certificate import certificate_key, channel_binding, verify_certificate
 from dep2p.host.transports.quic.dialed import DialedConnections
 from dep2p.host.transports.quic.internals import (
+    HookedListener,
     acknowledged_of,
     aioquic_of,
     bound_connection_ids,
     bound_probe_wait,
     bound_receiving,
     completed_handshake,
+    continue_handshake,
     dial_from,
     drop_held,
     forget_ended,
@@ -74,7 +76,9 @@ from dep2p.host.transports.quic.internals import (
     replace_receivers,
     say_goodbye,
     send_datagrams,
+    send_version_negotiation,
     server_configurations,
+    speaks_version,
     stream_bytes,
     take_over_receiving,
     transmit,
@@ -161,7 +165,7 @@ class _ReceivedBytes:
         return held.waiting_bytes
 
 
-class ExclusiveListener(QUICListener):
+class ExclusiveListener(HookedListener):
     """A QUIC listener whose port belongs to it alone."""
 
     bound: Address | None = None
@@ -185,10 +189,7 @@ class ExclusiveListener(QUICListener):
         """Those under way, each with the client's first connection id."""
         bound_connection_ids(self, _CONNECTION_IDS_MAX)
 
-    async def _process_packet(self, data: bytes, addr: tuple[str, int]) -> None:
-        await super()._process_packet(data, addr[:2])  # an IPv6 sender has four parts, and upstream reads two
-
-    async def _handle_new_connection(
+    async def on_initial_packet(
         self, data: bytes, addr: tuple[str, int], packet_info: QUICPacketInfo
     ) -> QuicConnection | None:
         """Begin a handshake if its packet is whole, its address may be real and the limits allow it.
@@ -198,9 +199,9 @@ class ExclusiveListener(QUICListener):
         if len(data) < DATAGRAM_BYTES_MIN:
             self._on_event("inbound_quic_dropped_short")
             return None
-        if packet_info.version not in self._supported_versions:
+        if not speaks_version(self, packet_info.version):
             self._on_event("inbound_quic_other_version")
-            await self._send_version_negotiation(addr, packet_info.source_cid)
+            await send_version_negotiation(self, addr, packet_info.source_cid)
             return None
         now_s = time.time()
         initial_cid = packet_info.destination_cid
@@ -256,15 +257,12 @@ class ExclusiveListener(QUICListener):
             self._on_event(why)
             await forget_handshake(self, *found)
 
-    async def _periodic_cleanup_loop(self) -> None:
-        clean_up = super()._periodic_cleanup_loop
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(clean_up)
-            while True:
-                await trio.sleep(_HANDSHAKE_CHECK_S)
-                await self.end_handshakes(time.time())
-                await forget_ended(self)
-                self.dialed.forget_ended()
+    async def run_timers(self) -> None:
+        while True:
+            await trio.sleep(_HANDSHAKE_CHECK_S)
+            await self.end_handshakes(time.time())
+            await forget_ended(self)
+            self.dialed.forget_ended()
 
     async def end_handshakes(self, now_s: float) -> None:
         """Forget the handshakes that are complete, or late at ``now_s``, and repeat what the others have lost."""
@@ -288,14 +286,10 @@ class ExclusiveListener(QUICListener):
             logger.debug("a QUIC handshake cannot go on: %r", error)
             await self._forget(id(quic), "inbound_quic_malformed")
 
-    async def _handle_pending_connection_packet(
+    async def on_handshake_packet(
         self, quic_conn: QuicConnection, data: bytes, addr: tuple[str, int], destination_connection_id: bytes
     ) -> None:
-        """End a handshake that makes aioquic raise, with an alert.
-
-        An X.509 version that does not exist is one such case: py-libp2p logs a traceback for each packet, and keeps the
-        handshake for 15 s.
-        """
+        """End a handshake that makes aioquic raise, with an alert."""
         receive = quic_conn.receive_datagram
 
         def receive_or_end(data: bytes, addr: NetworkAddress, now: float) -> None:
@@ -308,14 +302,14 @@ class ExclusiveListener(QUICListener):
 
         quic_conn.receive_datagram = receive_or_end  # type: ignore[method-assign]
         try:
-            await super()._handle_pending_connection_packet(quic_conn, data, addr, destination_connection_id)
+            await continue_handshake(self, quic_conn, data, addr, destination_connection_id)
         finally:
             quic_conn.receive_datagram = receive  # type: ignore[method-assign]
 
-    async def _handle_incoming_packets(self) -> None:
+    async def receive_packets(self) -> None:
         await receive_datagrams(self, self.dialed.find)
 
-    async def _create_socket(self, host: str, port: int) -> trio.socket.SocketType:
+    async def open_socket(self, host: str, port: int) -> trio.socket.SocketType:
         address = parse_address(socket_address(host, port, "udp/quic-v1"))
         sock = await bind(address, socket.SOCK_DGRAM)
         bound_host, bound_port = sock.getsockname()[:2]
@@ -446,7 +440,7 @@ class _QuicMuxer(UpstreamMuxer):
 
 
 class _StrictAuthenticator(PeerAuthenticator):
-    """Checks a certificate by the specification before py-libp2p goes on with the handshake."""
+    """Checks a peer's certificate by libp2p's TLS specification."""
 
     def verify_peer_certificate(self, certificate: x509.Certificate, expected_peer_id: ID | None = None) -> ID:
         peer = ID(verify_certificate(certificate, (), datetime.now(UTC)).peer_id_bytes)
@@ -456,10 +450,7 @@ class _StrictAuthenticator(PeerAuthenticator):
 
 
 def _verified(connection: QUICConnection) -> tuple[PeerId, bytes]:
-    """The peer that the TLS handshake of a connection has proved, and its channel binding. Raises ProtocolError.
-
-    Nothing here relies on what py-libp2p says of the connection.
-    """
+    """The peer that the TLS handshake of a connection has proved, and its channel binding. Raises ProtocolError."""
     tls = completed_handshake(connection)
     if tls is None:
         raise ProtocolError("the TLS handshake is not complete")

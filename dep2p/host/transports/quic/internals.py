@@ -1,26 +1,34 @@
-"""The private members of py-libp2p's and aioquic's QUIC classes that this package uses: here and nowhere else."""
+"""Every use of a private name of aioquic and of py-libp2p's QUIC classes.
+
+Check this module, and run `make test-dependencies`, before you widen the range of either in pyproject.toml.
+"""
 
 # pyright: reportPrivateUsage=false
 
 import copy
+import socket
 import time
-from collections.abc import Callable, Iterable
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
+import trio
 from aioquic.quic.configuration import QuicConfiguration
-from aioquic.quic.connection import NetworkAddress, QuicConnection
+from aioquic.quic.congestion.base import QuicCongestionControl
+from aioquic.quic.connection import NetworkAddress, QuicConnection, QuicNetworkPath
 from aioquic.quic.events import StreamDataReceived
-from aioquic.quic.packet_builder import QuicPacketBuilder
+from aioquic.quic.packet import QuicFrameType, QuicPacketType
+from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
 from aioquic.quic.rangeset import RangeSet
 from aioquic.quic.recovery import QuicPacketSpace
 from aioquic.quic.stream import QuicStream
-from aioquic.tls import Context
+from aioquic.tls import Context, Epoch
 from cryptography import x509
 from libp2p.custom_types import TProtocol
 from libp2p.peer.id import ID
 from libp2p.transport.quic.connection import QUICConnection
-from libp2p.transport.quic.listener import QUICListener, ServerQuicConnection
+from libp2p.transport.quic.listener import QUICListener, QUICPacketInfo, ServerQuicConnection
 from libp2p.transport.quic.stream import QUICStream
 from libp2p.transport.quic.transport import QUICTransport
 from libp2p.transport.quic.utils import create_server_config_from_base, custom_quic_version_to_wire_format
@@ -404,3 +412,227 @@ async def dial_from(
 async def transmit(connection: QUICConnection) -> None:
     """Send what aioquic has to say, such as a wider window."""
     await connection._transmit()
+
+
+# The listener
+
+
+class HookedListener(QUICListener):
+    """py-libp2p's listener, with public names for the private methods that a subclass replaces."""
+
+    @abstractmethod
+    async def open_socket(self, host: str, port: int) -> trio.socket.SocketType:
+        """Bind the UDP socket."""
+
+    @abstractmethod
+    async def receive_packets(self) -> None:
+        """Read the socket until it is closed."""
+
+    @abstractmethod
+    async def on_initial_packet(
+        self, data: bytes, addr: tuple[str, int], packet_info: QUICPacketInfo
+    ) -> QuicConnection | None:
+        """Begin a handshake for a packet that belongs to none, or return None."""
+
+    @abstractmethod
+    async def on_handshake_packet(
+        self, quic_conn: QuicConnection, data: bytes, addr: tuple[str, int], destination_connection_id: bytes
+    ) -> None:
+        """Take a packet of a handshake under way; `continue_handshake` passes it to py-libp2p."""
+
+    @abstractmethod
+    async def run_timers(self) -> None:
+        """Run beside py-libp2p's own clean-up, until cancelled."""
+
+    async def _create_socket(self, host: str, port: int) -> trio.socket.SocketType:
+        return await self.open_socket(host, port)
+
+    async def _handle_incoming_packets(self) -> None:
+        await self.receive_packets()
+
+    async def _process_packet(self, data: bytes, addr: tuple[str, int]) -> None:
+        await super()._process_packet(data, addr[:2])  # an IPv6 sender has four parts, and upstream reads two
+
+    async def _handle_new_connection(
+        self, data: bytes, addr: tuple[str, int], packet_info: QUICPacketInfo
+    ) -> QuicConnection | None:
+        return await self.on_initial_packet(data, addr, packet_info)
+
+    async def _handle_pending_connection_packet(
+        self, quic_conn: QuicConnection, data: bytes, addr: tuple[str, int], destination_connection_id: bytes
+    ) -> None:
+        await self.on_handshake_packet(quic_conn, data, addr, destination_connection_id)
+
+    async def _periodic_cleanup_loop(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(super()._periodic_cleanup_loop)
+            await self.run_timers()
+
+
+async def continue_handshake(
+    listener: QUICListener, quic: QuicConnection, data: bytes, addr: tuple[str, int], cid: bytes
+) -> None:
+    """Let py-libp2p take a packet of a handshake under way."""
+    await QUICListener._handle_pending_connection_packet(listener, quic, data, addr, cid)
+
+
+async def process_packet(listener: QUICListener, data: bytes, addr: tuple[str, int]) -> None:
+    """Let py-libp2p route a datagram."""
+    await listener._process_packet(data, addr)
+
+
+def speaks_version(listener: QUICListener, version: int) -> bool:
+    """Whether the listener speaks a QUIC version, given as on the wire."""
+    return version in listener._supported_versions
+
+
+async def send_version_negotiation(listener: QUICListener, addr: tuple[str, int], source_cid: bytes) -> None:
+    """Tell a client which versions the listener speaks."""
+    await listener._send_version_negotiation(addr, source_cid)
+
+
+def is_listening(listener: QUICListener) -> bool:
+    """Whether the listener runs and has its socket."""
+    return listener._listening and listener._socket is not None
+
+
+def connection_by_id(listener: QUICListener, cid: bytes) -> QUICConnection | None:
+    """Return the established connection that has this id."""
+    return listener._registry._connections.get(cid)
+
+
+# Sockets and events
+
+
+def socket_of(owner: QUICListener | QUICConnection) -> trio.socket.SocketType | None:
+    """Return the UDP socket; None once it is closed."""
+    return owner._socket
+
+
+def system_socket_of(connection: QUICConnection) -> socket.socket | None:
+    """Return the non-blocking socket under trio's; None once it is closed."""
+    sock = connection._socket
+    return None if sock is None else vars(sock)["_sock"]
+
+
+def has_events(connection: QUICConnection) -> bool:
+    """Whether aioquic has events that py-libp2p has not taken."""
+    return bool(connection._quic._events)
+
+
+async def take_events(connection: QUICConnection) -> None:
+    """Let py-libp2p take all events of aioquic, unless another task is at it; by itself it takes ten."""
+    while connection._quic._events and await connection._process_quic_events_batched():
+        pass
+
+
+def signal_activity(connection: QUICConnection) -> None:
+    """Tell the connection's loop that datagrams have come."""
+    connection._signal_activity()
+
+
+async def fail_connection(connection: QUICConnection, error: Exception) -> None:
+    """End a connection for an error of its socket."""
+    await connection._handle_connection_error(error)
+
+
+# Sending
+
+
+def take_over_sending(
+    connection: QUICConnection,
+    *,
+    transmit: Callable[[], Awaitable[None]],
+    run: Callable[[], Awaitable[None]],
+    on_activity: Callable[[], None],
+) -> None:
+    """Replace how the connection sends, its loop of timers, and how that loop is woken."""
+    connection._signal_activity()  # py-libp2p's loop wakes, looks for timers, and so becomes `run`
+    vars(connection).update(_transmit=transmit, _handle_timer_events=run, _signal_activity=on_activity)
+
+
+def try_write(quic: QuicConnection, stream: QUICStream, data: bytes) -> bool:
+    """Give aioquic bytes of a stream. Return False, with nothing done, when the stream is full or has ended."""
+    if stream._write_closed or not stream._backpressure_event.is_set():
+        return False
+    try:
+        quic.send_stream_data(stream._stream_id, data)
+    except (ValueError, RuntimeError, AssertionError):  # the stream has ended, and its `write` says how
+        return False
+    stream._update_send_backpressure()
+    return True
+
+
+def refresh_backpressure(connection: QUICConnection) -> None:
+    """Wake the writers whose streams have room again."""
+    connection._refresh_send_backpressure()
+
+
+def has_unsent_data(quic: QuicConnection) -> bool:
+    """Whether any stream has bytes to send."""
+    return not all(stream.sender.buffer_is_empty for stream in quic._streams.values())
+
+
+def application_space(quic: QuicConnection) -> QuicPacketSpace:
+    """Return the packet number space that is in use after the handshake."""
+    return quic._spaces[Epoch.ONE_RTT]
+
+
+def current_path(quic: QuicConnection) -> QuicNetworkPath:
+    """Return the path on which the connection sends."""
+    return quic._network_paths[0]
+
+
+def probe_timeouts(quic: QuicConnection) -> int:
+    """Return the number of probe timeouts in a row without an acknowledgement."""
+    return quic._loss._pto_count
+
+
+def set_ack_delay(quic: QuicConnection, delay_s: float) -> None:
+    """Set how long a packet waits for its acknowledgement."""
+    quic._ack_delay = delay_s
+
+
+def replace_congestion_control(quic: QuicConnection, control: QuicCongestionControl) -> QuicCongestionControl:
+    """Install a congestion control, and return the previous one."""
+    previous, quic._loss._cc = quic._loss._cc, control
+    return previous
+
+
+# Path MTU
+
+
+def datagram_size(quic: QuicConnection) -> int:
+    """Return the size in bytes of the largest datagram that the connection builds."""
+    return quic._max_datagram_size
+
+
+def set_datagram_size(quic: QuicConnection, size_bytes: int) -> None:
+    """Set `datagram_size`."""
+    quic._max_datagram_size = size_bytes
+
+
+def is_handshake_confirmed(quic: QuicConnection) -> bool:
+    """Whether both ends know that the handshake is complete (RFC 9001, section 4.1.2)."""
+    return quic._handshake_confirmed
+
+
+def build_padded_ping(
+    quic: QuicConnection, size_bytes: int, on_delivery: Callable[[QuicDeliveryState, float], None], now_s: float
+) -> list[tuple[bytes, NetworkAddress]]:
+    """Return a PING datagram of this size. ``on_delivery`` gets its outcome, and ``now_s``."""
+    assert quic._version is not None
+    builder = QuicPacketBuilder(
+        host_cid=quic.host_cid,
+        is_client=quic._is_client,
+        max_datagram_size=size_bytes,
+        packet_number=quic._packet_number,
+        peer_cid=quic._peer_cid.cid,
+        version=quic._version,
+    )
+    builder.start_packet(QuicPacketType.ONE_RTT, quic._cryptos[Epoch.ONE_RTT])
+    frame = builder.start_frame(QuicFrameType.PING, handler=on_delivery, handler_args=(now_s,))
+    frame.push_bytes(bytes(builder.remaining_buffer_space))
+    assert builder._packet is not None
+    builder._packet.in_flight = False  # its loss is no sign of congestion (RFC 9000, section 14.4)
+    return quic._flush_builder(builder, quic._network_paths[0], quic._peer_cid.cid, now_s)

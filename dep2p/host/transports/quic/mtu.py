@@ -3,8 +3,6 @@
 Processor time goes by the packet. At 1,200 bytes a signed message of 1 KiB takes two, and is lost twice as often.
 """
 
-# pyright: reportPrivateUsage=false
-
 import socket
 import sys
 from typing import Final
@@ -12,11 +10,15 @@ from typing import Final
 import trio
 from aioquic.quic.configuration import SMALLEST_MAX_DATAGRAM_SIZE
 from aioquic.quic.connection import NetworkAddress, QuicConnection
-from aioquic.quic.packet import QuicFrameType, QuicPacketType
-from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
-from aioquic.tls import Epoch
+from aioquic.quic.packet_builder import QuicDeliveryState
 
 from dep2p.host.transports.quic.congestion import LossTolerantControl
+from dep2p.host.transports.quic.internals import (
+    build_padded_ping,
+    datagram_size,
+    is_handshake_confirmed,
+    set_datagram_size,
+)
 
 PROBES_BYTES: Final = (1_452, 1_452, 1_372, 1_372)
 """The probes of a search, until one arrives: what Ethernet and WireGuard leave over IPv6."""
@@ -53,35 +55,21 @@ class PathMtu:
     def detect_black_hole(self) -> None:
         """Go back to small datagrams when the large ones no longer arrive."""
         if self._control.large_losses >= BLACK_HOLE_LOSSES:
-            self._quic._max_datagram_size = SMALLEST_MAX_DATAGRAM_SIZE
+            set_datagram_size(self._quic, SMALLEST_MAX_DATAGRAM_SIZE)
 
     def probe(self, now_s: float) -> list[tuple[bytes, NetworkAddress]]:
         """Return the probe to send now, if one is due. ``now_s`` is of aioquic's clock; the path is validated."""
         quic = self._quic
-        is_found = quic._max_datagram_size > SMALLEST_MAX_DATAGRAM_SIZE
-        if is_found or self._is_probing or now_s < self._next_search_s or not quic._handshake_confirmed:
+        is_found = datagram_size(quic) > SMALLEST_MAX_DATAGRAM_SIZE
+        if is_found or self._is_probing or now_s < self._next_search_s or not is_handshake_confirmed(quic):
             return []
-        assert quic._version is not None
-        builder = QuicPacketBuilder(
-            host_cid=quic.host_cid,
-            is_client=quic._is_client,
-            max_datagram_size=PROBES_BYTES[self._failures],
-            packet_number=quic._packet_number,
-            peer_cid=quic._peer_cid.cid,
-            version=quic._version,
-        )
-        builder.start_packet(QuicPacketType.ONE_RTT, quic._cryptos[Epoch.ONE_RTT])
-        frame = builder.start_frame(QuicFrameType.PING, handler=self._on_delivery, handler_args=(now_s,))
-        frame.push_bytes(bytes(builder.remaining_buffer_space))
-        assert builder._packet is not None
-        builder._packet.in_flight = False  # its loss is no sign of congestion (RFC 9000, section 14.4)
         self._is_probing = True
-        return quic._flush_builder(builder, quic._network_paths[0], quic._peer_cid.cid, now_s)
+        return build_padded_ping(quic, PROBES_BYTES[self._failures], self._on_delivery, now_s)
 
     def _on_delivery(self, delivery: QuicDeliveryState, sent_s: float) -> None:
         self._is_probing = False
         if delivery is QuicDeliveryState.ACKED:
-            self._quic._max_datagram_size = PROBES_BYTES[self._failures]
+            set_datagram_size(self._quic, PROBES_BYTES[self._failures])
             self._failures = self._control.large_losses = 0
         elif self._failures + 1 < len(PROBES_BYTES):
             self._failures += 1

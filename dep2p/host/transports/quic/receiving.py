@@ -4,8 +4,6 @@ py-libp2p takes one datagram at a time, with four locks and a turn of the event 
 wakes its event loop, which looks for the same work again.
 """
 
-# pyright: reportPrivateUsage=false
-
 import logging
 import os
 import socket
@@ -16,8 +14,17 @@ import trio
 from libp2p.transport.quic.connection import QUICConnection
 from libp2p.transport.quic.listener import QUICListener
 
-from dep2p.host.transports.quic.internals import SharedSocketConnection
-from dep2p.host.transports.quic.sending import take_events
+from dep2p.host.transports.quic.internals import (
+    SharedSocketConnection,
+    aioquic_of,
+    connection_by_id,
+    has_events,
+    is_listening,
+    process_packet,
+    signal_activity,
+    socket_of,
+    take_events,
+)
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -63,14 +70,14 @@ class Load:
 
 async def receive_datagrams(listener: QUICListener, find_dialed: FindDialed) -> None:
     """Take what comes to the listener's socket until it is closed or this task is cancelled."""
-    sock = listener._socket
+    sock = socket_of(listener)
     if sock is None:
         return
     reader = socket.socket(fileno=os.dup(sock.fileno()))
     load = Load()
     try:
         reader.setblocking(False)
-        while listener._listening and listener._socket is not None:
+        while is_listening(listener):
             await trio.lowlevel.wait_readable(reader)
             for connection in await _take(listener, reader, find_dialed, load):
                 await _answer(connection)
@@ -109,14 +116,14 @@ async def _take(
             addr = dialed.target  # without the two further parts of an IPv6 sender, which aioquic does not know
         connection = dialed or _established(listener, data)
         if connection is None:
-            await listener._process_packet(data, addr)
+            await process_packet(listener, data, addr)
             continue
         try:
-            connection._quic.receive_datagram(data, addr, now=time.time())
+            aioquic_of(connection).receive_datagram(data, addr, now=time.time())
         except Exception as error:  # a library's fault with one datagram ends no other connection
             logger.debug("a datagram from %s is dropped: %r", addr, error)
         touched[connection] = None
-        if connection._quic._events:  # no acknowledgement, and no copy
+        if has_events(connection):  # no acknowledgement, and no copy
             load.add(time.monotonic())
             if load.is_light:
                 break
@@ -127,12 +134,12 @@ def _established(listener: QUICListener, data: bytes) -> QUICConnection | None:
     """The connection of a datagram with a short header; None for all else, which takes the long way."""
     if len(data) <= _CONNECTION_ID_BYTES or data[0] & _LONG_HEADER:
         return None
-    return listener._registry._connections.get(data[1 : 1 + _CONNECTION_ID_BYTES])
+    return connection_by_id(listener, data[1 : 1 + _CONNECTION_ID_BYTES])
 
 
 async def _answer(connection: QUICConnection) -> None:
     try:
         await take_events(connection)
-        connection._signal_activity()
+        signal_activity(connection)
     except Exception as error:
         logger.debug("a QUIC connection cannot take what has come: %r", error)

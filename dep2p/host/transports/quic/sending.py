@@ -6,8 +6,6 @@ was eight times slower than with one sender. Its event loop also learns of a new
 seconds later, and it runs five times for one small message. The loop here sleeps until a deadline that others move.
 """
 
-# pyright: reportPrivateUsage=false
-
 import errno
 import math
 import socket
@@ -21,11 +19,11 @@ from itertools import groupby
 
 import trio
 from aioquic.quic.connection import NetworkAddress, QuicConnection
-from aioquic.tls import Epoch
 from libp2p.transport.quic.connection import QUICConnection
 from libp2p.transport.quic.stream import QUICStream
 
 from dep2p.host.scopes import new_scope
+from dep2p.host.transports.quic import internals
 from dep2p.host.transports.quic.congestion import tolerate_loss
 from dep2p.host.transports.quic.mtu import PathMtu, forbid_fragments
 
@@ -100,7 +98,7 @@ class OneSender:
         self.datagrams_copied: int = 0
         self.datagrams_too_large: int = 0
         self._connection = connection
-        self._quic: QuicConnection = connection._quic
+        self._quic: QuicConnection = internals.aioquic_of(connection)
         self._control = tolerate_loss(self._quic)
         self._unsent: deque[tuple[list[bytes], NetworkAddress]] = deque()
         """The rest of one turn, while the socket is full; all turns of `QUIET_S`."""
@@ -109,30 +107,23 @@ class OneSender:
         self._began_s = -math.inf
         self._due_s = math.inf
         """When to send because of what has come, or was written, since the last turn of sending began."""
-        self._space = self._quic._spaces[Epoch.ONE_RTT]
+        self._space = internals.application_space(self._quic)
         self._acknowledged = -1
         """The highest number of a packet that had come by then."""
-        self._quic._ack_delay = _ACK_DELAY_S
+        internals.set_ack_delay(self._quic, _ACK_DELAY_S)
         self._sleep = new_scope()
-        connection._signal_activity()  # py-libp2p's loop wakes, looks for timers, and so becomes `run`
-        connection._transmit = self.transmit  # type: ignore[method-assign]
-        connection._handle_timer_events = self.run  # type: ignore[method-assign]
-        connection._signal_activity = self.transmit_soon  # type: ignore[method-assign]
-        if connection._socket is not None:
-            widen(connection._socket)
+        internals.take_over_sending(connection, transmit=self.transmit, run=self.run, on_activity=self.transmit_soon)
+        sock = internals.socket_of(connection)
+        if sock is not None:
+            widen(sock)
         self._mtu = PathMtu(self._quic, self._control)
-        self._can_probe = connection._socket is not None and forbid_fragments(connection._socket)
+        self._can_probe = sock is not None and forbid_fragments(sock)
 
     def write_now(self, stream: QUICStream, data: bytes) -> bool:
         """Send on a stream in this very step. Return False, with nothing done, when its own `write` must do it."""
         # A write from a callback of aioquic would build a second packet with the same number, and so the same nonce.
-        if self._is_building or stream._write_closed or not stream._backpressure_event.is_set():
+        if self._is_building or not internals.try_write(self._quic, stream, data):
             return False
-        try:
-            self._quic.send_stream_data(stream._stream_id, data)
-        except (ValueError, RuntimeError, AssertionError):  # the stream has ended, and `write` says how
-            return False
-        stream._update_send_backpressure()
         self._take_turn()
         return True
 
@@ -141,14 +132,14 @@ class OneSender:
         self._take_turn()
         error, self._error = self._error, None
         if error is not None:
-            await self._connection._handle_connection_error(error)
+            await internals.fail_connection(self._connection, error)
 
     def _take_turn(self) -> None:
         self._began_s = trio.current_time()
         self._due_s = math.inf
-        if self._connection._socket is None:
+        sock = internals.system_socket_of(self._connection)  # the calls of trio's socket would wait
+        if sock is None:
             return
-        sock: socket.socket = vars(self._connection._socket)["_sock"]  # the calls of trio's socket would wait
         try:
             if self._began_s < self._quiet_until_s and self._space.largest_received_packet == self._silent_number:
                 self._unsent += batches(self._build())  # the congestion window bounds them
@@ -163,7 +154,7 @@ class OneSender:
             self._unsent.clear()
             if error.errno not in _LOST_ON_THE_WAY:
                 self._error, self._due_s = error, self._began_s
-        self._connection._refresh_send_backpressure()
+        internals.refresh_backpressure(self._connection)
         self._arm()
 
     def _build(self) -> list[Datagram]:
@@ -177,7 +168,7 @@ class OneSender:
             datagrams = self._quic.datagrams_to_send(now=time.time())
         finally:
             self._is_building = False
-        path = self._quic._network_paths[0]
+        path = internals.current_path(self._quic)
         if self._control.bytes_in_flight == before_bytes or not path.is_validated:
             return datagrams  # mere acknowledgements, or an address that may be a victim's (RFC 9000, section 8)
         probes = self._mtu.probe(time.time()) if len(datagrams) > 1 and self._can_probe else []
@@ -223,21 +214,21 @@ class OneSender:
         is_urgent = (
             (space.ack_at is not None and space.largest_received_packet - self._acknowledged >= 2)
             or bool(self._unsent)
-            or not all(stream.sender.buffer_is_empty for stream in self._quic._streams.values())
+            or internals.has_unsent_data(self._quic)
         )
         self._due_s = min(self._due_s, trio.current_time() + (_PACE_S if is_urgent else _NEWS_S))
-        self._connection._refresh_send_backpressure()
+        internals.refresh_backpressure(self._connection)
         self._arm()
 
     async def run(self) -> None:
         """Keep the timers of the connection until it is closed."""
-        while not self._connection._closed:
+        while not self._connection.is_closed:
             timer_s = self._quic.get_timer()
             if timer_s is not None and timer_s <= time.time():
                 self._quic.handle_timer(now=time.time())
-                if self._quic._loss._pto_count:
+                if internals.probe_timeouts(self._quic):
                     self._note_silence()
-            await take_events(self._connection)
+            await internals.take_events(self._connection)
             await self.transmit()
             with new_scope() as self._sleep:
                 self._arm()
@@ -254,12 +245,6 @@ class OneSender:
     def _arm(self) -> None:
         timer_s = self._quic.get_timer()
         wait_s = _LOOK_S if timer_s is None else min(_LOOK_S, timer_s - time.time())
-        if self._quic._events or self._connection._closed:
+        if internals.has_events(self._connection) or self._connection.is_closed:
             wait_s = 0.0
         self._sleep.deadline = min(self._due_s, max(trio.current_time() + wait_s, self._began_s + _PACE_S))
-
-
-async def take_events(connection: QUICConnection) -> None:
-    """Let py-libp2p take all events of aioquic, unless another task is at it; by itself it takes ten."""
-    while connection._quic._events and await connection._process_quic_events_batched():
-        pass

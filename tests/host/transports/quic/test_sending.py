@@ -107,7 +107,7 @@ class FakeConnection:
     def __init__(self, *, refuses: int = 0) -> None:
         self._quic = FakeQuic()
         self._socket: FakeSocket | None = FakeSocket(refuses=refuses)
-        self._closed = False
+        self.is_closed = False
         self.errors: list[Exception] = []
 
     async def _transmit(self) -> None:
