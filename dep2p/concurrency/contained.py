@@ -3,7 +3,9 @@
 import logging
 from collections.abc import Awaitable, Callable
 
-logger: logging.Logger = logging.getLogger("dep2p.internal")
+from dep2p.loggers import RenamedLogger
+
+logger: logging.Logger = RenamedLogger("dep2p.concurrency", formerly="dep2p.internal")
 
 
 async def run_contained(

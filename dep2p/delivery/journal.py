@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from dep2p.concurrency.latch import Latch
 from dep2p.errors import StoreError
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.storage.delivery_store import (
     DeliveryBatch,
@@ -21,7 +22,7 @@ from dep2p.storage.delivery_store import (
 )
 from dep2p.storage.group_commit import GroupCommit
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 
 class _PendingCommit:

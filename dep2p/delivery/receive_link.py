@@ -15,6 +15,7 @@ from dep2p.errors import Dep2pError, HandlerError, ProtocolError, SealedContentE
 from dep2p.host.interface import ByteStream
 from dep2p.links.link import PAUSED_BY_INBOX
 from dep2p.links.pull_link import LinkCalls, SessionLink
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.wire import Ack, Hello, decode_batch, decode_hello, encode_ack, split_ack
@@ -26,7 +27,7 @@ from dep2p.protocols.wire.payload import PayloadReader, required_name
 from dep2p.storage.delivery_store import InboxRow
 from dep2p.types import Headers, PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 _ACK_REQUEST: Final = int(FrameType.ACK_REQUEST)
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)

@@ -9,6 +9,7 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import Receipt
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.links.pull_link import LinkCalls, SessionLink
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.delivery.sender import SendWindow
 from dep2p.protocols.delivery.wire import decode_ack, encode_batch, encode_hello, fits_batch
 from dep2p.protocols.timing.backoff import Backoff
@@ -18,7 +19,7 @@ from dep2p.protocols.wire.payload import compressed_body
 from dep2p.storage.delivery_store import SendWindowRow
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 _ACK: Final = int(FrameType.ACK)
 _ACK_REQUEST: Final = int(FrameType.ACK_REQUEST)

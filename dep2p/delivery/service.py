@@ -23,6 +23,7 @@ from dep2p.errors import MessageTooLargeError, StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
 from dep2p.limits import Limits
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.service import Messaging
 from dep2p.outside_text import one_line
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
@@ -37,7 +38,7 @@ from dep2p.token_bucket import TokenBucket
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 _IDLE_CHECK_S: Final = 60.0

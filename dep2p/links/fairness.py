@@ -6,11 +6,12 @@ from typing import Final, Protocol
 import trio
 
 from dep2p.concurrency.wait_queue import Sleeper, suspend
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.fairness.ledger import QuotaLedger
 from dep2p.protocols.fairness.turns import UNITS_ALONE, TurnOrder
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.links", formerly="dep2p.io")
 
 _PAUSE_OF_ROUND: Final = 1.2
 """Times that the others get of what a round took. More takes it from a member that asks much while one that asks little

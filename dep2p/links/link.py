@@ -26,12 +26,13 @@ from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
 from dep2p.links.opening import open_member_stream
 from dep2p.links.writer import LinkOutput
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.messaging.notify import NOTIFIES_BYTES_MAX, notifies_in
 from dep2p.protocols.wire.frame import Frame, FrameDecoder, FrameType, encode_error
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.links", formerly="dep2p.io")
 
 _PAUSED_BY_OUTPUT: Final = 1
 PAUSED_BY_INBOX: Final = 2

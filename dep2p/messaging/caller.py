@@ -14,6 +14,7 @@ from dep2p.errors import Dep2pError, NotMemberError, RequestTimeoutError, Stream
 from dep2p.host.interface import ByteStream
 from dep2p.links.link import Link, LinkPool
 from dep2p.links.writer import YIELD_BYTES
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.context import MessageCall, MessagingContext
 from dep2p.protocols.messaging.notify import (
     NOTIFIES_BODY_BYTES_MAX,
@@ -37,7 +38,7 @@ from dep2p.protocols.wire.payload import (
 )
 from dep2p.types import PeerId, Rng
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
 _REQUEST: Final = int(FrameType.REQUEST)
 _NOTIFY: Final = int(FrameType.NOTIFY)

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from dep2p.concurrency.wait_queue import WaitQueue
 from dep2p.errors import ErrorCode, HandlerError, StreamClosedError
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.trace_events import TracedCall, trace_request
 from dep2p.messaging.worker_pool import never_waits
 from dep2p.protocols.fairness.shares import MemberShares
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from dep2p.messaging.message_stream import MessageStream
 
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
 
 class HandlerAwayError(Exception):

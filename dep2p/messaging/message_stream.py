@@ -14,6 +14,7 @@ from dep2p.concurrency.wait_queue import Sleeper
 from dep2p.deprecated.hooks import has_old_names
 from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError, WireError
 from dep2p.host.interface import ByteStream, Connection
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.context import MessagingContext
 from dep2p.protocols.messaging.stream import (
     Aborted,
@@ -30,7 +31,7 @@ from dep2p.protocols.wire.headers import app_headers
 from dep2p.protocols.wire.payload import payload_bytes_max
 from dep2p.types import Headers, PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
 _OUT_HIGH_BYTES: Final = 524_288
 _OUT_LOW_BYTES: Final = 65_536

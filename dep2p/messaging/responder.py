@@ -14,6 +14,7 @@ from dep2p.concurrency.wait_queue import Sleeper
 from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError
 from dep2p.host.interface import ByteStream
 from dep2p.links.link import NOTIFY_TYPES, PAUSED_BY_INBOX, Link
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.context import MessagingContext
 from dep2p.messaging.handlers import Registry, RequestWork, start_waiting
 from dep2p.messaging.trace_events import TracedCall, trace_notify
@@ -36,7 +37,7 @@ from dep2p.protocols.wire.payload import (
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import Headers, RealmId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
 _RESPONSE: Final = int(FrameType.RESPONSE)
 _URGENT_BYTES: Final = 16_384

@@ -21,6 +21,7 @@ from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import HANDLER_CONCURRENCY, Limits
 from dep2p.links.fairness import Fairness
 from dep2p.links.link import LinkPool
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.broadcast import to_each
 from dep2p.messaging.caller import Caller, OutboundLink
 from dep2p.messaging.context import MessageCall, MessagingContext
@@ -56,7 +57,7 @@ __all__ = [
     "message_protocol",
 ]
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
 _INBOUND_LINKS_PER_PEER_MAX: Final = 4
 """A peer needs one; more appear for a moment when it reconnects."""

@@ -22,6 +22,7 @@ from dep2p.errors import (
 )
 from dep2p.host.interface import ByteStream
 from dep2p.links.opening import open_member_stream
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.context import MessagingContext
 from dep2p.messaging.handlers import Registry, StreamEntry
 from dep2p.messaging.message_stream import MessageStream
@@ -33,7 +34,7 @@ from dep2p.protocols.wire.payload import check_body, retry_after_headers
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
 
 def stream_protocol(realm_id: RealmId) -> str:

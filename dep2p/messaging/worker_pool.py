@@ -14,7 +14,9 @@ from typing import Final, Protocol
 import trio
 from outcome import Value
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+from dep2p.loggers import RenamedLogger
+
+logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
 _IDLE_MAX: Final = 128
 _AT_ONCE_SHARE: Final = 0.8

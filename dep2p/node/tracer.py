@@ -17,6 +17,7 @@ from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.errors import TraceError, TraceRunningError
 from dep2p.host.interface import Host
 from dep2p.limits import Limits
+from dep2p.loggers import RenamedLogger
 from dep2p.messaging.service import Messaging
 from dep2p.node.queue_store import NodeQueueStore
 from dep2p.node.services import RealmServices
@@ -31,7 +32,7 @@ from dep2p.tracing.file_writer import TraceFiles
 from dep2p.tracing.settings import TraceSettings
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.trace")
+logger: logging.Logger = RenamedLogger("dep2p.tracing", formerly="dep2p.trace")
 
 _FLUSH_S: Final = 1.0
 """The longest time of events that a kill loses, and the least time between two frames that are not full."""

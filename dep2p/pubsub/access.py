@@ -10,6 +10,7 @@ import trio
 from dep2p.arguments import as_bytes
 from dep2p.errors import SealedContentError
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
@@ -17,7 +18,7 @@ from dep2p.realm.interface import RealmGate
 from dep2p.token_bucket import TokenBucket
 from dep2p.types import PeerId, peer_id_from_bytes
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
 _KEPT_MAX: Final = 4_096
 _LINES_PER_S: Final = 1 / 60

@@ -10,12 +10,13 @@ import trio
 from dep2p.gossipsub.events import Event, JoinMatching, LeaveMatching
 from dep2p.gossipsub.patterns import PatternSet, pattern_tokens
 from dep2p.gossipsub.topic_types import OnFull, TopicMessage
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic, group_of
 from dep2p.types import RealmId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
 _SAY_INTERVAL_S: Final = 60.0
 

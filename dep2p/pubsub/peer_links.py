@@ -16,6 +16,7 @@ from dep2p.gossipsub.rpc import Rpc
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
+from dep2p.loggers import RenamedLogger
 from dep2p.pubsub.peer_link import (
     INBOUND_PER_PEER_MAX,
     QUICK_END_S,
@@ -30,7 +31,7 @@ from dep2p.pubsub.send_queue import PeerQueue
 from dep2p.pubsub.wire_formats import Wire
 from dep2p.types import PeerId, peer_id_bytes
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
 _SAY_INTERVAL_S: Final = 60.0
 _PROBLEMS_MAX: Final = 8

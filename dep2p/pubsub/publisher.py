@@ -16,12 +16,13 @@ from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import OnNoPeers, PublishResult
 from dep2p.limits import Limits
+from dep2p.loggers import RenamedLogger
 from dep2p.pubsub.peer_links import PubSubLinks
 from dep2p.pubsub.rpc_sender import RpcSender
 from dep2p.pubsub.trace_sink import RouterTrace
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
 _YIELD_BYTES: Final = 262_144
 _YIELD_MESSAGES: Final = 64

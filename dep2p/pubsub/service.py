@@ -70,6 +70,7 @@ from dep2p.gossipsub.tracing.libp2p_events import TRACE_TYPES, TraceBuffer
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
 from dep2p.limits import Limits
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
 from dep2p.pubsub.access import TopicAccess
@@ -88,7 +89,7 @@ from dep2p.traces.schema import Depth
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng, parse_peer_id, peer_id_bytes, peer_id_from_bytes
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
 _author_id: Final = lru_cache(maxsize=4_096)(peer_id_from_bytes)
 _NAMED_TTL_S: Final = 600.0

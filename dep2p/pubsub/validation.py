@@ -15,12 +15,13 @@ from dep2p.gossipsub.events import Verdict
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.fairness.lines import PeerLines
 from dep2p.pubsub.access import TopicAccess
 from dep2p.pubsub.types import TopicValidator, ValidatorVerdict
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
 _BATCH_COST: Final = 32
 """The work, counted in signatures, after which other tasks get a turn: some 2 ms."""

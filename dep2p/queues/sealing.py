@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.errors import QueueAccessError, SealedContentError
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.admin import (
     AdminReply,
     AdminRequest,
@@ -26,7 +27,7 @@ from dep2p.protocols.rights.sealing import MARK, MARK_BYTES, Sealer, is_sealed
 from dep2p.queues.types import MessageDelivery
 from dep2p.token_bucket import TokenBucket
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.queues", formerly="dep2p.io")
 
 _KEY_WAIT_MS: Final = 3_000
 """The delay of a message whose key this node lacks: the key may be on its way, or another consumer may have it."""

@@ -32,6 +32,7 @@ from dep2p.errors import (
 from dep2p.host.interface import ByteStream
 from dep2p.limits import Limits
 from dep2p.links.pull_link import LinkCalls, SessionLink
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.sessions.client import ClientSession
 from dep2p.protocols.sessions.resume_token import SessionToken, encode_token
 from dep2p.protocols.sessions.wire import (
@@ -116,7 +117,7 @@ class Answers:
             self.fail(request_id, error())
 
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.sessions", formerly="dep2p.io")
 
 _BACKOFF: Final = Backoff(first_s=0.1, max_s=3.0)
 _NEVER: Final = float("inf")

@@ -22,6 +22,7 @@ from dep2p.errors import (
     SessionFullError,
 )
 from dep2p.links.pull_link import SessionLink
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.sessions.options import SessionOptions
 from dep2p.protocols.sessions.server import Asked, ServerSession
 from dep2p.protocols.sessions.wire import AFTER, BEFORE, PUSH, RESPONSE, SKIP, Resume, cut_text, encode_failure
@@ -30,7 +31,7 @@ from dep2p.protocols.wire.frame import Frame
 from dep2p.sessions.trace_events import SessionTrace
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.sessions", formerly="dep2p.io")
 
 _YIELD_BYTES: Final = 65_536
 _PUSH_BYTES: Final = 128

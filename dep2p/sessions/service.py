@@ -28,6 +28,7 @@ from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
 from dep2p.links.pull_link import LinkCalls, SessionLink
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.sessions.client import ClientSession
 from dep2p.protocols.sessions.options import SessionOptions
@@ -43,7 +44,7 @@ from dep2p.sessions.trace_events import SessionTrace
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.sessions", formerly="dep2p.io")
 
 _RESUME: Final = int(FrameType.RESUME)
 _CLOSED_KEPT: Final = 64

@@ -42,13 +42,14 @@ from dep2p.errors import (
     StoreLockedError,
 )
 from dep2p.formats import APP_OUTBOX
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.names import check_name
 from dep2p.protocols.queues.options import MessageOptions
 from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES, WireMessage
 from dep2p.protocols.timing.backoff import Backoff
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.storage", formerly="dep2p.io")
 
 DEFAULT_TABLE: Final = "dep2p_outbox"
 _TABLE: Final = re.compile(r"[a-z_][a-z0-9_]{0,39}")

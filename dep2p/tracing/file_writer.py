@@ -11,12 +11,13 @@ from typing import Final
 
 import zstandard
 
+from dep2p.loggers import RenamedLogger
 from dep2p.traces.files import FRAME_EVENTS, SUFFIX, FileName, encode_frame, parse_file_name, partition_of
 from dep2p.traces.salvage import salvage
 from dep2p.traces.schema import SCHEMA_VERSION, DroppedEvent, TraceEvent
 from dep2p.tracing.settings import TraceSettings
 
-logger: logging.Logger = logging.getLogger("dep2p.trace")
+logger: logging.Logger = RenamedLogger("dep2p.tracing", formerly="dep2p.trace")
 
 _LEVEL: Final = 1
 """The level of zstd: takes three quarters of the time of level 3 on these lines, and no more bytes."""

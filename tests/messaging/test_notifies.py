@@ -86,7 +86,7 @@ async def test_a_handler_s_exception_is_logged_and_the_next_notify_is_handled(
             got.append(notification.body)
 
         b.messaging.on_notify("n", fussy)
-        with caplog.at_level(logging.ERROR, "dep2p.io"):
+        with caplog.at_level(logging.ERROR, "dep2p.messaging"):
             for data in (b"1", b"bad", b"2"):
                 await a.messaging.notify(b.peer, "n", data)
             await settled()

@@ -149,7 +149,7 @@ async def test_a_handler_s_exception_is_logged_and_stops_nothing(
         b.messaging.on_request("outspoken", outspoken)
         b.messaging.on_request("wrong", wrong)
         b.messaging.on_request("echo", echo)
-        with caplog.at_level(logging.ERROR, "dep2p.io"):
+        with caplog.at_level(logging.ERROR, "dep2p.messaging"):
             with pytest.raises(HandlerError) as failed:
                 await a.messaging.request(b.peer, "broken", b"")
             assert str(failed.value) == "the handler failed"

@@ -39,7 +39,7 @@ async def test_a_handler_that_fails_aborts_its_stream_only(
         b.messaging.on_stream("broken", broken)
         b.messaging.on_stream("outspoken", outspoken)
         b.messaging.on_stream("echo", echo)
-        with caplog.at_level(logging.ERROR, "dep2p.io"):
+        with caplog.at_level(logging.ERROR, "dep2p.messaging"):
             async with a.messaging.stream(b.peer, "broken") as stream:
                 assert await stream.receive() == b"one"
                 with pytest.raises(HandlerError) as failed:

@@ -203,7 +203,7 @@ async def test_each_limit_is_an_error_that_names_it_and_nothing_was_sent(autojum
 async def test_publishing_faster_than_the_rate_waits_and_loses_nothing(
     autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "dep2p.io")
+    caplog.set_level("INFO", "dep2p.pubsub")
     async with pubsub_nodes(2, limits=Limits(pubsub_publish_burst=10)) as nodes:
         a, b = await joined(nodes)
         async with b.subscribe() as messages:

@@ -76,7 +76,7 @@ async def test_a_stranger_s_control_flood_is_held_to_its_rate_then_ended(
     autojump_clock: Clock, make: Callable[[int], Rpc], caplog: pytest.LogCaptureFixture
 ) -> None:
     network = MemoryNetwork()
-    caplog.set_level(logging.INFO, "dep2p.io")
+    caplog.set_level(logging.INFO, "dep2p.pubsub")
     async with pubsub_nodes(2, network=network, public_pubsub=True) as nodes:
         topics = [await node.join("chat", public=True) for node in nodes]
         await until(lambda: all(topic.mesh() for topic in topics))

@@ -61,7 +61,7 @@ from dep2p.queues.broker.local_consumer import LocalConsumer
 from dep2p.queues.types import SubscribeOptions
 from dep2p.token_bucket import TokenBucket
 
-logger: logging.Logger = logging.getLogger("dep2p.nsq")
+logger: logging.Logger = logging.getLogger("dep2p.daemon.nsq")
 
 READ_BYTES: Final = 65_536
 OUT_BYTES_MAX: Final = 1_048_576

@@ -15,7 +15,7 @@ from dep2p.protocols.nsq.lookup import LISTING_NAME, NsqListing, decode_listing
 from dep2p.protocols.rights.right_set import NO_RIGHTS, RightKind, RightSet
 from dep2p.types import PeerId
 
-_logger = logging.getLogger("dep2p.nsq")
+_logger = logging.getLogger("dep2p.daemon.nsq")
 _FRESH_S: Final = 2.0
 """Seconds for which listings are used without asking: clients cannot make this node ask more often."""
 _KEPT_S: Final = 60.0

@@ -37,7 +37,7 @@ from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.names import check_name
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind
 
-_logger = logging.getLogger("dep2p.nsq")
+_logger = logging.getLogger("dep2p.daemon.nsq")
 _HEADERS: Final = {"X-NSQ-Content-Type": "nsq; version=1.0"}
 _FALSE: Final = ("0", "false")
 _BODY_TIMEOUT_S: Final = 30.0

@@ -14,7 +14,7 @@ from dep2p.errors import ProtocolError
 from dep2p.protocols.nsq.lookup import PING, NsqListing, PortNumber, Topics, encode_greeting, registration_commands
 from dep2p.protocols.timing.backoff import Backoff
 
-_logger = logging.getLogger("dep2p.nsq")
+_logger = logging.getLogger("dep2p.daemon.nsq")
 _PING_S: Final = 15.0
 """Seconds between two pings, as nsqd's."""
 _ANSWER_S: Final = 5.0

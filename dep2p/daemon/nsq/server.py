@@ -47,7 +47,7 @@ from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.token_bucket import TokenBucket
 
-_logger = logging.getLogger("dep2p.nsq")
+_logger = logging.getLogger("dep2p.daemon.nsq")
 _STOP_S: Final = 2.0
 """Seconds in which clients get their last answers when the daemon stops."""
 _KNOWN_CHANNELS_MAX: Final = 64

@@ -18,6 +18,7 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.admin import DescribeQueue, QueueInfo
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.clients.destinations import ALL_KINDS, Kind
@@ -41,7 +42,7 @@ from dep2p.protocols.queues.ordering.route_table import Route, RouteTable
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.api.broker import QueueBroker
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.queues", formerly="dep2p.io")
 
 _RETRY_AFTER_S: Final = 0.05
 """The wait for a busy broker that did not say how long: a broker's own wait (docs/spec/queue.md)."""

@@ -13,6 +13,7 @@ from typing import Final, NoReturn
 import trio
 
 from dep2p.errors import Dep2pError
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.attributes import readable_attributes
 from dep2p.protocols.queues.clients.process_queue import Phase, ProcessQueueEntry
@@ -33,7 +34,7 @@ from dep2p.queues.api.broker import QueueBroker
 from dep2p.queues.consumer import Consumer, QueueMessage
 from dep2p.queues.types import MessageDelivery, SubscribeOptions
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.queues", formerly="dep2p.io")
 
 _RECEIVE_ITEMS: Final = 256
 _CONFIRMERS: Final = 4

@@ -25,6 +25,7 @@ from dep2p.host.interface import ByteStream
 from dep2p.limits import Limits
 from dep2p.links.fairness import Fairness
 from dep2p.links.link import Link
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.admin import AdminRequest, R, ReceiveMessages, operation_of
 from dep2p.protocols.queues.names import message_id
 from dep2p.protocols.queues.ordering.consumer_group import Lease
@@ -41,7 +42,7 @@ from dep2p.queues.wire_errors import code_of, payload_bytes_max, text_of
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.queues", formerly="dep2p.io")
 
 _DELIVER_ITEMS: Final = 256
 _DELIVER_BYTES: Final = 262_144

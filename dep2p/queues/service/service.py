@@ -21,6 +21,7 @@ from dep2p.errors import (
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.limits import Limits
 from dep2p.links.link import LinkPool
+from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.admin import (
     AdminReply,
     AdminRequest,
@@ -69,7 +70,7 @@ from dep2p.queues.types import SubscribeOptions, new_messages
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId, RealmId, Rng, parse_peer_id
 
-logger: logging.Logger = logging.getLogger("dep2p.io")
+logger: logging.Logger = RenamedLogger("dep2p.queues", formerly="dep2p.io")
 
 _LINKS_PER_PEER: Final = 4
 """Streams of one peer. A peer has more than one only for a moment, when it reconnects."""
