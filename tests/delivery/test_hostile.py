@@ -269,7 +269,7 @@ async def test_a_peer_acknowledges_its_own_messages_only(autojump_clock: MockClo
         assert receipt.state is DeliveryState.SENDING
         with pytest.raises(DeliveryFailedError, match="tries are used up"):
             await receipt.wait()
-        assert own.reason != receipt.reason or not own.has_ended or own.state is DeliveryState.ACKNOWLEDGED
+        assert own.state is DeliveryState.ACKNOWLEDGED, "the same number counts for the message that went to that peer"
 
 
 async def test_a_receiver_that_acknowledges_nothing_costs_a_bounded_outbox_and_is_visible(

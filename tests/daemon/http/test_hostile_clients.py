@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -9,6 +10,7 @@ import time
 
 import pytest
 import trio
+import trio.testing
 
 from dep2p.daemon.bounds import ControlBounds
 from tests.daemon.api.fake_node import ANN
@@ -134,11 +136,21 @@ def test_what_is_no_http_ends_in_a_4xx_or_a_close(served: Served, data: bytes) -
 
 
 def test_pipelined_requests_are_answered_in_order(served: Served) -> None:
+    body = json.dumps({"peer": ANN, "name": "slow", **DATA}).encode()
+    slow = f"POST /v1/requests HTTP/1.1\r\nhost: x\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body
+    unknown = b"GET /nowhere HTTP/1.1\r\nhost: x\r\n\r\n"
+    wrong_method = b"DELETE /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
+
+    async def let_go() -> None:
+        await served.node.hanging.wait()
+        await trio.testing.wait_all_tasks_blocked()  # a server that ran the others first has answered them by now
+        served.node.let_go.set()
+
     with connected(served) as client:
-        client.sendall(GET * 3)
-        answer = b""
-        while answer.count(b"HTTP/1.1 200") < 3:
-            answer += client.recv(65_536)
+        client.sendall(slow + unknown + wrong_method)
+        served.call(let_go)
+        answers = b"".join(iter(lambda: client.recv(65_536), b""))
+    assert re.findall(rb"HTTP/1\.1 (\d+)", answers) == [b"200", b"404", b"405"]
 
 
 def test_a_client_that_hangs_up_cancels_its_request(served: Served) -> None:
