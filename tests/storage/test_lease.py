@@ -157,16 +157,17 @@ def test_a_batch_that_arrives_late_over_a_lost_connection_changes_nothing(place)
 
 
 @in_postgres
-def test_a_store_leaves_nothing_in_a_connection(place):
+def test_a_store_leaves_nothing_in_a_connection_and_prepares_statements_only_without_a_pooler(place, running_servers):
     state = (
         "select array(select name from pg_settings where source = 'session' and name not in "
-        "('application_name', 'client_encoding')), (select count(*) from pg_prepared_statements), "
+        "('application_name', 'client_encoding')), exists(select 1 from pg_prepared_statements), "
         "(select count(*) from pg_locks where locktype = 'advisory')"
     )
     store = place.opened()
     for seq in range(1, 30):  # the driver would prepare a statement at its sixth use
         store.commit(_batch(seq))
-    assert [store._db.execute(state).fetchone() for _ in range(3)] == [([], 0, 0)] * 3
+    is_direct = place.url == running_servers("postgres").url
+    assert [store._db.execute(state).fetchone() for _ in range(3)] == [([], is_direct, 0)] * 3
 
 
 @pytest.mark.parametrize("place", ["postgres"], indirect=True)
@@ -262,3 +263,13 @@ def test_a_later_store_is_left_untouched_unless_it_names_this_release_as_a_reade
     store.commit(_batch(2))
     assert [row.seq for row in store.get(1, [1, 2])] == [1, 2]
     assert (int(owner()[b"format"]) if place.is_redis else owner()[0][2]) == 99
+
+
+@pytest.mark.parametrize("place", ["pgbouncer"], indirect=True)
+def test_a_failover_group_takes_turns_behind_a_pooler(place):
+    for seq, peer in enumerate("ab", 1):
+        node = place.stack.enter_context(contextlib.closing(PostgresStores(place.url, peer, schema=place.name)))
+        with contextlib.closing(node.store(node.look())) as store:
+            store.open()
+            store.commit(_batch(seq))
+            assert (node.look().peer, _seqs(store)) == (peer, list(range(1, seq + 1)))
