@@ -30,14 +30,14 @@ def stage(pages: Path) -> None:
     """Copy the documents and the files that they link to. A link to a folder leads to its first page."""
     documents = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples/README.md"]
     for document in documents:
-        text = document.read_text()
+        text = document.read_text("utf-8")
         for link in set(re.findall(r"\]\(([\w./-]+)[)#]", text)):
             target = (document.parent / link).resolve()
             if target.is_dir() and (inside := sorted(target.glob("*.md"))):
                 text = text.replace(f"]({link})", f"]({link.rstrip('/')}/{inside[0].name})")
             elif target.is_file() and target not in documents:
                 shutil.copyfile(target, staged(pages, target))
-        staged(pages, document).write_text(text)
+        staged(pages, document).write_text(text, "utf-8")
 
 
 def staged(pages: Path, source: Path) -> Path:
@@ -50,7 +50,7 @@ def staged(pages: Path, source: Path) -> Path:
 def menu() -> str:
     """Return the setting ``nav`` as TOML."""
     sections = {
-        title: [str(path.relative_to(ROOT)) for pattern in patterns for path in sorted(ROOT.glob(pattern))]
+        title: [path.relative_to(ROOT).as_posix() for pattern in patterns for path in sorted(ROOT.glob(pattern))]
         for title, patterns in SECTIONS.items()
     }
     return "".join(f'\n[[project.nav]]\n"{title}" = {json.dumps(paths)}\n' for title, paths in sections.items())
@@ -67,9 +67,8 @@ def build(archive: Path, *, strict: bool) -> None:
         with zipfile.ZipFile(archive, "w") as site:
             for path in sorted((work / "site").rglob("*")):
                 if path.is_file():
-                    site.writestr(
-                        zipfile.ZipInfo(str(path.relative_to(work / "site"))), path.read_bytes(), zipfile.ZIP_DEFLATED
-                    )
+                    name = path.relative_to(work / "site").as_posix()
+                    site.writestr(zipfile.ZipInfo(name), path.read_bytes(), zipfile.ZIP_DEFLATED)
 
 
 if __name__ == "__main__":

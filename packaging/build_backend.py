@@ -1,0 +1,75 @@
+"""The build backend: setuptools, run on a copy of the sources that has real folders where the checkout has links.
+
+The links that make ``cli/`` the package ``dep2p.cli`` are plain files in a zip archive and in a checkout on Windows.
+The copy also gets the site of the documents, so that `dep2p docs` works however the package was installed.
+"""
+
+import contextlib
+import os
+import re
+import shutil
+import sys
+import tempfile
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+
+import docs_site
+import source_tree
+from setuptools import build_meta
+from source_tree import ROOT
+
+_PLAIN_BUILD = '[build-system]\nrequires = ["setuptools>=77"]\nbuild-backend = "setuptools.build_meta"\n\n'
+
+
+def stage(tree: Path, project: Path, files: dict[str, Path]) -> None:
+    """Make ``tree`` a plain setuptools project, of the pyproject.toml in ``project`` and the package's ``files``."""
+    for name, source in files.items():
+        (tree / "src" / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, tree / "src" / name)
+    for name in ("README.md", "LICENSE"):
+        shutil.copyfile(ROOT / name, tree / name)
+    settings = (project / "pyproject.toml").read_text("utf-8")
+    (tree / "pyproject.toml").write_text(re.sub(r"(?s)\[build-system\].*?\n\n", _PLAIN_BUILD, settings), "utf-8")
+
+
+class Backend:
+    """The hooks of PEP 517 for one distribution."""
+
+    def __init__(self, project: Path, files: Callable[[], dict[str, Path]]) -> None:
+        self._project = project
+        self._files = files
+
+    def get_requires_for_build_wheel(self, config_settings: object = None) -> list[str]:
+        """Return the generator of the site, in the version that development uses."""
+        development = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["dependency-groups"]["dev"]
+        return [each for each in development if each.startswith("zensical")]
+
+    get_requires_for_build_sdist = get_requires_for_build_editable = get_requires_for_build_wheel
+
+    def build_wheel(self, wheel_directory: str, config_settings: object = None, metadata_directory: object = None) -> str:
+        """Write the wheel, and return its name."""
+        return self._build(build_meta.build_wheel, wheel_directory)
+
+    def build_sdist(self, sdist_directory: str, config_settings: object = None) -> str:
+        """Write the source archive, which has the finished site and needs only setuptools."""
+        return self._build(build_meta.build_sdist, sdist_directory)
+
+    def _build(self, hook: Callable[[str], str], out: str) -> str:
+        out = os.path.abspath(out)
+        with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+            stage(Path(folder), self._project, self._files())
+            docs_site.build(Path(folder, "src/dep2p", docs_site.ARCHIVE), strict=False)
+            return hook(out)
+
+
+def build_editable(wheel_directory: str, config_settings: object = None, metadata_directory: object = None) -> str:
+    """Write a wheel that puts ``src/`` on the path: a plain path is one that type checkers follow."""
+    if not (ROOT / "src/dep2p/cli").is_dir():
+        sys.exit("error: an editable install needs the symbolic links of the checkout. Install without -e.")
+    docs_site.build(ROOT / docs_site.ARCHIVE, strict=False)
+    return build_meta.build_editable(wheel_directory)
+
+
+_node = Backend(ROOT, source_tree.package_files)
+__getattr__ = _node.__getattribute__
