@@ -4,6 +4,8 @@ import os
 import tempfile
 from pathlib import Path
 
+from dep2p.operating_system import sync_directory
+
 
 def replace_private_file(path: Path, content: bytes) -> None:
     """Write ``content`` with mode 0600, and return when it is on disk. Blocks. Raises ``OSError``."""
@@ -18,8 +20,4 @@ def replace_private_file(path: Path, content: bytes) -> None:
     except OSError:
         Path(temporary).unlink(missing_ok=True)
         raise
-    directory = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)  # else a loss of power may undo the rename, and with it a revocation
-    finally:
-        os.close(directory)
+    sync_directory(path.parent)

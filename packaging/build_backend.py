@@ -47,7 +47,9 @@ class Backend:
 
     get_requires_for_build_sdist = get_requires_for_build_editable = get_requires_for_build_wheel
 
-    def build_wheel(self, wheel_directory: str, config_settings: object = None, metadata_directory: object = None) -> str:
+    def build_wheel(
+        self, wheel_directory: str, config_settings: object = None, metadata_directory: object = None
+    ) -> str:
         """Write the wheel, and return its name."""
         return self._build(build_meta.build_wheel, wheel_directory)
 

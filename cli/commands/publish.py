@@ -20,6 +20,7 @@ from dep2p.cli.framework.payloads import PAYLOAD_BYTES_MAX, HeaderOption, RealmO
 from dep2p.cli.framework.render import byte_count, duration, short_peer
 from dep2p.cli.framework.resolve import resolve_peer
 from dep2p.error_codes import EXIT_FAILED, EXIT_OK
+from dep2p.operating_system import IS_WINDOWS
 from dep2p.outside_text import printable
 
 if TYPE_CHECKING:
@@ -323,9 +324,11 @@ async def stdin_lines() -> AsyncGenerator[bytes, None]:
 
 
 async def _read_stdin() -> bytes:
-    from anyio import wait_readable
+    from anyio import to_thread, wait_readable
 
     stream = sys.stdin.buffer
+    if IS_WINDOWS:  # only sockets can be waited for there
+        return await to_thread.run_sync(os.read, stream.fileno(), _READ_BYTES, abandon_on_cancel=True)
     try:
         descriptor = stream.fileno()
         await wait_readable(descriptor)

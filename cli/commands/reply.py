@@ -19,6 +19,7 @@ from dep2p.cli.framework.render import byte_count, payload, short_peer
 from dep2p.control_api.errors import code_of
 from dep2p.error_codes import EXIT_NOT_FOUND
 from dep2p.errors import Dep2pError, HandlerError, MessageTooLargeError
+from dep2p.operating_system import end_group
 from dep2p.outside_text import environment
 
 if TYPE_CHECKING:
@@ -274,9 +275,8 @@ async def _run_program(program: str, request: "IncomingRequest") -> bytes:
         "DEP2P_NAME": str(request.name),
         "DEP2P_HEADERS": json.dumps(request.headers or {}, default=str),
     }
-    process = await anyio.open_process(
-        ["/bin/sh", "-c", program], env=environment(os.environ, variables), start_new_session=True
-    )
+    # A text goes to the system's shell.
+    process = await anyio.open_process(program, env=environment(os.environ, variables), start_new_session=True)
     try:
         with anyio.fail_after(max(0.001, request.deadline_s - anyio.current_time())):
             out, err = await _talk(process, bytes(request.body))
@@ -326,17 +326,12 @@ async def _talk(process: "Process", data: bytes) -> tuple[bytes, bytes]:
 
 async def _end(process: "Process") -> None:
     """Kill the command and its children, if they still run, and wait for it."""
-    import os
-    import signal
 
     import anyio
 
     with anyio.CancelScope(shield=True):
         if process.returncode is None:
-            try:
-                os.killpg(process.pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass
+            end_group(process.pid, force=True)
         await process.wait()
         await process.aclose()
 

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import shutil
-import signal
 import subprocess
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Final
@@ -12,6 +11,7 @@ from typing import Final
 import anyio
 
 from dep2p.cli.framework.errors import CliError
+from dep2p.operating_system import IS_WINDOWS, KILL, end_group
 from dep2p.outside_text import environment
 
 KILL_AFTER_S: Final = 2.0
@@ -64,11 +64,15 @@ async def guarded_child(
     try:
         try:
             with anyio.CancelScope(shield=True):
-                guard = await asyncio.create_subprocess_exec(
-                    *_GUARD, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
-                )
+                if not IS_WINDOWS:  # which has no process groups: there a child outlives a killed worker
+                    guard = await asyncio.create_subprocess_exec(
+                        *_GUARD, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
+                    )
                 child = await asyncio.create_subprocess_exec(
-                    *command, stdin=subprocess.PIPE, env=environment(os.environ, variables), process_group=guard.pid
+                    *command,
+                    stdin=subprocess.PIPE,
+                    env=environment(os.environ, variables),
+                    process_group=None if guard is None else guard.pid,
                 )
         except OSError as error:
             status = _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
@@ -76,20 +80,20 @@ async def guarded_child(
         assert child is not None
         yield child
     finally:
-        if guard is not None:
-            with anyio.CancelScope(shield=True):
-                if child is not None and child.returncode is None:
-                    await _end_group(guard.pid, child)
+        with anyio.CancelScope(shield=True):
+            if child is not None and child.returncode is None:
+                await _end_group((guard or child).pid, child)
+            if guard is not None:
                 await guard.communicate(b"\n" if guard.returncode is None else None)
 
 
 async def _end_group(group: int, child: asyncio.subprocess.Process) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(group, signal.SIGTERM)
-        with anyio.move_on_after(KILL_AFTER_S):
-            await child.wait()
-        os.killpg(group, signal.SIGKILL)
+    end_group(group, force=False)
+    with anyio.move_on_after(KILL_AFTER_S):
+        await child.wait()
+    if not IS_WINDOWS:  # there the first call has killed, and the id may be another process's by now
+        end_group(group, force=True)
     if child.returncode is None:  # it may have left its group
         with contextlib.suppress(ProcessLookupError):
-            os.kill(child.pid, signal.SIGKILL)
+            os.kill(child.pid, KILL)
         await child.wait()

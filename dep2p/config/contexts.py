@@ -1,10 +1,8 @@
 """Contexts: named daemons, on this machine and on others. The file holds tokens, so only its user may read it."""
 
 import contextlib
-import fcntl
 import os
 import re
-import stat
 from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import Annotated, Final
@@ -15,6 +13,7 @@ from msgspec import Struct
 from dep2p.config.validation import split_address
 from dep2p.errors import ConfigError
 from dep2p.formats import CONTEXTS, LaterReleaseError
+from dep2p.operating_system import is_open_to_others, locked_directory
 from dep2p.stored_json import check_version, encode_indented, unknown_fields
 
 DEFAULT: Final = "default"
@@ -146,7 +145,7 @@ def contexts_path(environ: Mapping[str, str]) -> Path:
     """$XDG_CONFIG_HOME/dep2p/contexts.json, or ~/.config/dep2p/contexts.json."""
     base = environ.get("XDG_CONFIG_HOME", "")
     home = environ.get("HOME", "")
-    config = Path(base) if base.startswith("/") else Path(home or os.path.expanduser("~")) / ".config"
+    config = Path(base) if os.path.isabs(base) else Path(home or os.path.expanduser("~")) / ".config"
     return config / "dep2p" / "contexts.json"
 
 
@@ -209,7 +208,7 @@ class ContextsFile:
             found = self.path.stat()
             if found.st_size > FILE_BYTES_MAX:
                 raise ConfigError(f"{self.path}: {found.st_size} bytes are no list of contexts: move the file away.")
-            if stat.S_IMODE(found.st_mode) & 0o077:
+            if is_open_to_others(found.st_mode):
                 raise ConfigError(f"{self.path}: others may read it, and it holds tokens: chmod 600 it.")
             content = self.path.read_bytes()
         except (FileNotFoundError, NotADirectoryError):
@@ -230,26 +229,13 @@ class ContextsFile:
 
     @contextlib.contextmanager
     def _changed(self) -> Generator[_Stored, None, None]:
-        temporary = ""
+        from dep2p.private_file import replace_private_file  # most commands only read
+
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                fcntl.flock(directory, fcntl.LOCK_EX)
+            with locked_directory(self.path.parent):
                 stored, before = self._read()
                 yield stored
-                import tempfile  # most commands only read
-
-                descriptor, temporary = tempfile.mkstemp(prefix=".contexts.", suffix=".tmp", dir=self.path.parent)
-                with os.fdopen(descriptor, "wb") as file:  # mkstemp makes it with mode 0600
-                    file.write(encode_indented(_with_unknown_fields(stored, before)))
-                    file.flush()
-                    os.fsync(file.fileno())
-                os.replace(temporary, self.path)
-                temporary = ""
-            finally:
-                os.close(directory)
-                if temporary:
-                    Path(temporary).unlink(missing_ok=True)
+                replace_private_file(self.path, encode_indented(_with_unknown_fields(stored, before)))
         except OSError as error:
             raise ConfigError(f"{self.path}: cannot write the contexts: {error.strerror or error}", "D1004") from None

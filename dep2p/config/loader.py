@@ -23,9 +23,9 @@ from dep2p.config.values import ConfigKey, as_toml, from_text, from_toml, keys_o
 from dep2p.encoding.shapes import is_sequence, is_text_map
 from dep2p.errors import ConfigError
 from dep2p.limits import Limits
+from dep2p.operating_system import SOCKET_PATH_BYTES_MAX
 from dep2p.secret_text import SecretText
 
-SOCKET_PATH_BYTES_MAX: Final = 107
 """The longest path of a Unix socket on Linux (sun_path less its end mark)."""
 
 
@@ -249,7 +249,7 @@ def default_data_dir(environ: Mapping[str, str]) -> Path:
 def control_socket_path(data_dir: Path, runtime_dir: Path | None = None) -> Path:
     """Where the daemon of a data directory has its control socket by default.
 
-    Raises :class:`ConfigError` when the path is over 107 bytes and there is no ``runtime_dir``.
+    Raises :class:`ConfigError` when the path is too long for a socket and there is no ``runtime_dir``.
     """
     directory = data_dir.expanduser().absolute()
     path = directory / "control.sock"

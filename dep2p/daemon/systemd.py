@@ -16,7 +16,7 @@ def notify(address: str, message: str) -> bool:
         return False
     target = "\0" + address[1:] if address.startswith("@") else address
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.settimeout(1.0)
             sender.sendto(message.encode("utf-8"), target)
     except OSError as error:

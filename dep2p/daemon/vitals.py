@@ -1,7 +1,5 @@
 """The daemon's answers to `dep2p doctor` and to the dashboard of a member, or of its own user."""
 
-import os
-import resource
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +11,7 @@ import trio
 import dep2p
 from dep2p.control_api.vitals import BYTES_MAX, PEERS_MAX, SEEN_NAME, VITALS_NAME, DaemonVitals, MessageAge
 from dep2p.daemon.node_interface import IncomingCall, MessagingInterface, NodeInterface
+from dep2p.operating_system import descriptors_max, open_descriptors
 from dep2p.types import PeerId
 
 _RATE_PER_S: Final = 2.0
@@ -28,12 +27,11 @@ def serve_vitals(node: NodeInterface, data_dir: Path) -> Callable[[], None]:
             asked = bytes(request.body[:BYTES_MAX]).decode("ascii", "replace").split()[:PEERS_MAX]
             membership = node.membership(messaging.realm_id)
             ledger = node.governance(messaging.realm_id).ledger()
-            most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
             vitals = DaemonVitals(
                 version=dep2p.__version__,
                 free_bytes=await free_bytes(data_dir),
-                descriptors=await _in_thread(lambda: len(os.listdir("/proc/self/fd"))),
-                descriptors_max=None if most == resource.RLIM_INFINITY else most,
+                descriptors=await _in_thread(open_descriptors),
+                descriptors_max=descriptors_max("soft"),
                 store_works=not node.queue_store.problem(),
                 epoch=ledger.epoch,
                 ledger=ledger.digest,

@@ -7,7 +7,6 @@ that is forbidden, this module looks every few seconds.
 import logging
 import socket
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
@@ -19,6 +18,7 @@ import trio
 
 from dep2p.host.counters import Counters
 from dep2p.host.scopes import new_scope
+from dep2p.operating_system import asleep_s
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -107,13 +107,6 @@ def _drop(news: socket.socket) -> None:
             continue  # more came than the kernel keeps
 
 
-def _asleep_s() -> float:
-    """Seconds that this machine has slept since its start; 0.0 where that is not known."""
-    if sys.platform != "linux":
-        return 0.0
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
-
-
 class NetworkWatch:
     """Calls ``on_change`` in the watch's own task.
 
@@ -135,11 +128,11 @@ class NetworkWatch:
         self._state = self._look()
         try:
             while True:
-                slept_s, due_s = _asleep_s(), trio.current_time() + LOOK_S
+                slept_s, due_s = asleep_s(), trio.current_time() + LOOK_S
                 has_news = news is None
                 with new_scope(due_s):
                     has_news = await self._wait(news)
-                late_s = max(trio.current_time() - due_s, _asleep_s() - slept_s)
+                late_s = max(trio.current_time() - due_s, asleep_s() - slept_s)
                 what = self._changed() if has_news or late_s >= SLEPT_S else ""
                 if late_s >= SLEPT_S:
                     what = f"a pause of {late_s:.0f} s{'; ' if what else ''}{what}"

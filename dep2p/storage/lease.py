@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.errors import StoreLockedError
-from dep2p.storage.shared_store import StoreOwner, boot_s, held_until_s
+from dep2p.operating_system import boot_s
+from dep2p.storage.shared_store import StoreOwner, held_until_s
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 

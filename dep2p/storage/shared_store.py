@@ -1,7 +1,5 @@
 """The contract of a store that several nodes share: one of them owns it at a time, and the others watch it."""
 
-import sys
-import time
 from dataclasses import dataclass
 from typing import Final, Protocol, runtime_checkable
 
@@ -87,14 +85,6 @@ class SharedStores(Protocol):
     def close(self) -> None:
         """Close the connection. Idempotent."""
         ...
-
-
-def boot_s() -> float:
-    """Read a clock that goes on while the process is stopped and, where the system has such a clock, while it
-    sleeps."""
-    if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    return time.monotonic()
 
 
 def held_until_s(renewed_s: float, lease_s: float) -> float:

@@ -1,10 +1,10 @@
 """Files that a killed writer left under names that begin with a dot: salvage makes their whole frames visible."""
 
-import fcntl
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dep2p.operating_system import lock_file
 from dep2p.traces.files import SUFFIX, parse_file_name, scan_frames
 
 
@@ -40,7 +40,7 @@ def _salvage_one(hidden: Path, done: Salvage) -> None:
         return  # its writer has completed the file meanwhile
     with file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(file.fileno(), wait=False)
         except BlockingIOError:
             done.busy += 1
             return

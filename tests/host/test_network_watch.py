@@ -101,7 +101,7 @@ async def test_without_news_the_network_is_looked_at_every_few_seconds(
 async def test_a_pause_of_the_machine_is_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
     slept_s = 0.0
     monkeypatch.setattr(network_watch, "_news", lambda: None)
-    monkeypatch.setattr(network_watch, "_asleep_s", lambda: slept_s)
+    monkeypatch.setattr(network_watch, "asleep_s", lambda: slept_s)
     told: list[str] = []
     watch = NetworkWatch(told.append, Counters(), lambda: HOME)
     monkeypatch.setattr(network_watch, "LOOK_S", 0.01)

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from dep2p.cli.framework.command import Invocation, command
+from dep2p.operating_system import NO_FOLLOW, has_screen
 
 
 def dashboard(
@@ -37,8 +38,7 @@ def dashboard(
     run.print(link.url)
     run.say(f"the link logs one browser in, within {link.valid_s / 60:g} minutes")
     config, url = run.target().config, urlsplit(link.url)
-    has_screen = bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
-    if config is not None and has_screen:
+    if config is not None and has_screen():
         if not no_open and sys.stdout.isatty() and not open_in_browser(link.url, config.data_dir):
             run.say("no browser could be started: open the link by hand")
     elif url.scheme == "http":
@@ -52,7 +52,7 @@ def open_in_browser(url: str, private_dir: Path) -> bool:
 
     page = private_dir / "dashboard.html"
     try:
-        with open(os.open(page, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "w") as file:
+        with open(os.open(page, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600), "w") as file:
             file.write(
                 f'<!doctype html><title>dep2p</title><meta http-equiv="refresh" content="0;url={html.escape(url)}">'
             )

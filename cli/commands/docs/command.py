@@ -1,6 +1,5 @@
 """``dep2p docs``: the documents of this version, without a network."""
 
-import os
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -9,6 +8,7 @@ import typer
 
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
+from dep2p.operating_system import has_screen
 
 
 def docs(
@@ -37,7 +37,7 @@ def docs(
         else:
             run.print(url)
             run.say("serving the documents; Ctrl-C ends")
-        if not no_open and sys.stdout.isatty() and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
+        if not no_open and sys.stdout.isatty() and has_screen():
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()  # some browsers block
         server.serve_forever()
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.render import address, byte_count, left_of, short_peer
 from dep2p.errors import ConfigError, IdentityError, RealmFileError, RequestTimeoutError
+from dep2p.operating_system import descriptors_max, is_open_to_others, is_own
 from dep2p.outside_text import printable
 
 if TYPE_CHECKING:
@@ -89,13 +90,13 @@ def check_data_directory(run: Invocation) -> list[CheckResult]:
         return [
             CheckResult("fail", name, f"{path} is not a directory", "move it away, or choose another with --data-dir")
         ]
-    if status.st_uid != os.geteuid():
+    if not is_own(status):
         return [
             CheckResult(
                 "fail", name, f"{path} belongs to another user", f"chown it, or run as that user: ls -ld {path}"
             )
         ]
-    if status.st_mode & 0o077:
+    if is_open_to_others(status.st_mode):
         mode = stat.S_IMODE(status.st_mode)
         return [CheckResult("fail", name, f"{path} has mode {mode:04o}: others may enter", f"chmod 700 {path}")]
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
@@ -124,10 +125,8 @@ def disk_state(free_bytes: int) -> State:
 
 def check_descriptors(run: Invocation) -> list[CheckResult]:
     """Whether a daemon that starts from here may open all its connections; it raises its limit to the hard one."""
-    import resource
-
-    config, (_, hard) = _config(run), resource.getrlimit(resource.RLIMIT_NOFILE)
-    if config is None or hard == resource.RLIM_INFINITY:
+    config, hard = _config(run), descriptors_max("hard")
+    if config is None or hard is None:
         return []
     needed = config.limits.connections_max + _DESCRIPTORS_BESIDE_PEERS
     if hard < needed:
@@ -202,7 +201,7 @@ def check_key_file(run: Invocation) -> list[CheckResult]:
     except IdentityError as error:
         return [CheckResult("fail", "key file", str(error), f"ls -l {path}; restore it from a backup")]
     mode = stat.S_IMODE(path.stat().st_mode)
-    if mode & 0o077:
+    if is_open_to_others(mode):
         return [CheckResult("fail", "key file", f"{path} can be read by others (mode {mode:04o})", f"chmod 600 {path}")]
     return [CheckResult("ok", "key file", f"{short_peer(identity.peer_id)}, mode {mode:04o}")]
 
@@ -223,7 +222,7 @@ def check_realm_files(run: Invocation) -> list[CheckResult]:
             findings.append(CheckResult("fail", "realm file", str(error), f"restore or remove {path}"))
             continue
         mode = stat.S_IMODE(path.stat().st_mode)
-        if mode & 0o077:
+        if is_open_to_others(mode):
             findings.append(
                 CheckResult("fail", "realm file", f"{path} can be read by others ({mode:04o})", f"chmod 600 {path}")
             )
@@ -297,7 +296,7 @@ def daemon_checks(run: Invocation) -> list[CheckResult]:
         findings.append(CheckResult("fail", "socket", f"{where} is no socket", f"move it away: mv {where} {where}.old"))
     elif where.exists():
         mode = stat.S_IMODE(where.stat().st_mode)
-        if mode & 0o077:
+        if is_open_to_others(mode):
             findings.append(CheckResult("fail", "socket", f"{where} has mode {mode:04o}", f"chmod 600 {where}"))
         else:
             findings.append(CheckResult("ok", "socket", f"{where}, mode {mode:04o}"))

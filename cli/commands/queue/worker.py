@@ -1,11 +1,13 @@
 """The worker of ``dep2p queue consume --exec``: a command for each message, and a warm stop."""
 
+import asyncio
 import contextlib
 import json
+import math
 import signal
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Generator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,6 +19,7 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import duration, headers_json
 from dep2p.client.queues.consumer import ClientMessages, ClientQueueMessage
 from dep2p.errors import NotInFlightError
+from dep2p.operating_system import IS_WINDOWS
 
 _TOUCH_SHARE: Final = 0.4
 """The share of a message's time after which a message still in work is touched."""
@@ -43,6 +46,22 @@ class WorkerPlan:
     """Seconds in which commands may finish after a signal to stop."""
 
 
+@contextlib.contextmanager
+def _stop_signals() -> Generator[AsyncIterator[int], None, None]:
+    """Receive the signals to stop. The handlers of asyncio, which anyio would use, do not exist on Windows."""
+    if not IS_WINDOWS:
+        with anyio.open_signal_receiver(*_STOP_SIGNALS) as signals:
+            yield signals
+        return
+    loop = asyncio.get_running_loop()
+    sender, receiver = anyio.create_memory_object_stream[int](math.inf)
+    with sender, receiver, contextlib.ExitStack() as stack:
+        for number in _STOP_SIGNALS:
+            before = signal.signal(number, lambda came, _frame: loop.call_soon_threadsafe(sender.send_nowait, came))
+            stack.callback(signal.signal, number, before)
+        yield receiver
+
+
 class CommandWorker:
     """Runs commands until the messages end, or a signal comes."""
 
@@ -60,7 +79,7 @@ class CommandWorker:
 
     async def work(self) -> int:
         """Work. Returns 128 plus the number of the signal that stopped it, else 0. Raises :class:`CliError`."""
-        with anyio.open_signal_receiver(*_STOP_SIGNALS) as signals:
+        with _stop_signals() as signals:
             async with anyio.create_task_group() as watching:
                 watching.start_soon(self._watch, signals)
                 async with anyio.create_task_group() as running:

@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import fcntl
 import hashlib
 import json
 import os
@@ -17,6 +16,7 @@ from typing import Final, Self
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import cannot_read
 from dep2p.cli.framework.render import byte_count
+from dep2p.operating_system import BINARY, NO_FOLLOW, NO_WAIT, is_own, lock_file, set_mode, sync_directory
 from dep2p.protocols.messaging.file_transfer import DATA_ITEM_BYTES_MAX, FileOffer, FileVerdictCode
 
 BATCH_ITEMS: Final = 8
@@ -48,7 +48,7 @@ class SourceFile:
         self.path = path
         try:
             # Without O_NONBLOCK the opening of a FIFO waits for a writer, and no signal ends that.
-            descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            descriptor = os.open(path, os.O_RDONLY | NO_WAIT | BINARY)
         except OSError as error:
             raise cannot_read(path, error) from None
         status = os.fstat(descriptor)
@@ -137,9 +137,9 @@ class PartialFile:
         if not part.exists() and sum(1 for _ in directory.glob(".dep2p-*.part")) >= PARTS_MAX:
             raise Declined(FileVerdictCode.REFUSED, f"{PARTS_MAX} unfinished files are here already")
         while True:
-            descriptor = os.open(part, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(part, os.O_RDWR | os.O_CREAT | NO_FOLLOW | NO_WAIT, 0o600)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(descriptor, wait=False)
             except OSError:
                 os.close(descriptor)
                 raise Declined(FileVerdictCode.BUSY, f"{offer.name} is being received already") from None
@@ -188,7 +188,7 @@ class PartialFile:
         text = json.dumps(state, ensure_ascii=False) + "\n"
         # In a directory that other users may write to, the name can be their link: it is replaced, never written to.
         self._state.unlink(missing_ok=True)
-        descriptor = os.open(self._state, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(self._state, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             file.write(text)
 
@@ -238,7 +238,7 @@ class PartialFile:
         meanwhile."""
         mask = os.umask(0)
         os.umask(mask)
-        os.fchmod(self._descriptor, 0o666 & ~mask)
+        set_mode(self._descriptor, 0o666 & ~mask)
         if self._offer.mtime_ns is not None:
             with contextlib.suppress(OSError, OverflowError):  # this file system cannot store that time
                 os.utime(self._descriptor, ns=(time.time_ns(), self._offer.mtime_ns))
@@ -247,11 +247,7 @@ class PartialFile:
             os.replace(self._part, self.target)
         else:
             self._link()
-        directory = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(self._directory)
         self._state.unlink(missing_ok=True)
 
     def _link(self) -> None:
@@ -292,7 +288,7 @@ def already_there(directory: Path, offer: FileOffer) -> bool:
 def _check_own(descriptor: int, part: Path) -> None:
     """Raises :class:`Declined` for a part file that another user made, or that is another file under a second name."""
     status = os.fstat(descriptor)
-    if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or status.st_uid != os.geteuid():
+    if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or not is_own(status):
         raise Declined(
             FileVerdictCode.REFUSED,
             f"{part.name} in the receiving directory is no part file of this program: its owner has to look at it",

@@ -20,6 +20,7 @@ from dep2p.cli.framework.quantities import parse_bytes
 from dep2p.cli.framework.render import byte_count, duration, short_peer
 from dep2p.cli.framework.resolve import resolve_peer
 from dep2p.errors import Dep2pError, StreamClosedError
+from dep2p.operating_system import IS_WINDOWS
 from dep2p.outside_text import printable
 
 T = TypeVar("T")
@@ -60,6 +61,8 @@ def receive(
     """Receive the files that members send, each verified by its SHA-256."""
     from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
+    if IS_WINDOWS:  # it renames no open file, and names such as C:x or NUL leave the directory there
+        raise CliError("`dep2p stream receive` does not run on Windows", "D1001", tries=("run it in WSL",))
     if once and count is not None:
         raise CliError("--once and --count exclude each other", "D1001")
     wanted = 1 if once else count

@@ -5,7 +5,6 @@ client. Bytes behind a request wait until its answer is complete. RFC 9112 is th
 """
 
 import logging
-import select
 import socket
 from typing import Final
 from urllib.parse import unquote
@@ -15,6 +14,7 @@ import trio
 
 from dep2p.daemon.asgi import ASGIApp, Message, Scope
 from dep2p.daemon.bounds import ControlBounds
+from dep2p.operating_system import peer_state
 
 PIECES_WRITTEN: Final = "dep2p.pieces_written"
 """The extension of a scope that counts the parts of the answer's body that the socket has. `send` alone does not say
@@ -251,12 +251,10 @@ class HttpConnection:
         """
         if not isinstance(self._stream, trio.SocketStream):
             return self._at_eof
-        poll = select.poll()
-        poll.register(self._stream.socket.fileno(), select.POLLRDHUP)
-        events = next((events for _, events in poll.poll(0)), 0)
-        if events & (select.POLLHUP | select.POLLERR):
+        state = peer_state(self._stream.socket.fileno())
+        if state == "closed":
             return True
-        if not events & select.POLLRDHUP or self._stream.socket.family == socket.AF_UNIX:
+        if state == "open" or self._stream.socket.family == socket.AF_UNIX:
             return False
         now_s = trio.current_time()
         if self._eof_seen_s is None:

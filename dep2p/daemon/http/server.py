@@ -5,19 +5,16 @@ docs/design/daemon.md says why it is a server of our own.
 
 import logging
 import socket
-import struct
 from collections.abc import Sequence
-from typing import Final
 
 import trio
 
 from dep2p.daemon.asgi import ASGIApp
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import HttpConnection
+from dep2p.operating_system import peer_process
 from dep2p.protocols.fairness.shares import MemberShares
 
-_CREDENTIALS: Final = struct.Struct("3i")
-"""The struct ucred of Linux: process, user and group."""
 _logger = logging.getLogger("dep2p.daemon.http")
 _BUSY = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
 
@@ -26,12 +23,7 @@ def _program_of(stream: trio.abc.HalfCloseableStream) -> int:
     """Return the process id of a Unix socket's client; 0 for all others, which count as one program."""
     if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
         return 0
-    try:
-        raw = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    except OSError:  # the client has hung up
-        return 0
-    pid: int = _CREDENTIALS.unpack(raw)[0]
-    return pid
+    return peer_process(stream.socket.fileno())
 
 
 class HttpServer:

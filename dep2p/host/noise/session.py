@@ -4,14 +4,12 @@ py-libp2p's own session makes two exact reads, three locks and one write of ever
 576 KiB and decrypts every message in it, and one send carries as many messages as the socket takes.
 """
 
-import fcntl
 import logging
 import mmap
 import os
 import socket
 import struct
 import sys
-import termios
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -41,6 +39,7 @@ from dep2p.host.noise.codec import (
 from dep2p.host.noise.handshake import HANDSHAKE_BYTES_MAX, HandshakeResult, NoiseHandshake, peer_of
 from dep2p.host.resources.turns import Turns
 from dep2p.host.scopes import shielded
+from dep2p.operating_system import unacknowledged_bytes
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -138,10 +137,10 @@ class NoiseSession(ISecureConn):
         if self._socket is None or self.is_closed:
             return self._written_bytes
         try:
-            waiting = struct.unpack("i", fcntl.ioctl(self._fd(), termios.TIOCOUTQ, bytes(4)))[0]
+            waiting = unacknowledged_bytes(self._fd())
         except (OSError, ConnectionClosedError):
             return self._written_bytes
-        return self._written_bytes - int(waiting)
+        return self._written_bytes - waiting
 
     def counters(self) -> dict[str, int]:
         """Return the kernel's counts of a TCP connection; after its end the last ones that were read."""

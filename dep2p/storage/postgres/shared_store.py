@@ -11,12 +11,13 @@ from typing import Final
 import psycopg
 
 from dep2p.errors import NotOwnerError, StoreError, StoreLockedError
+from dep2p.operating_system import boot_s
 from dep2p.storage.lease import has_ended, is_alone
 from dep2p.storage.postgres.owner_row import read_owner
 from dep2p.storage.postgres.primary import PostgresServers
 from dep2p.storage.postgres.schema import Db, Schema
 from dep2p.storage.postgres.store import PostgresStore, connect_first
-from dep2p.storage.shared_store import LEASE_S, StoreOwner, boot_s
+from dep2p.storage.shared_store import LEASE_S, StoreOwner
 
 _SEEN_S: Final = 10.0
 """Seconds between two notes of the owner about which nodes of the group are there."""

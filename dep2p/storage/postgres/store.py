@@ -16,6 +16,7 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
+from dep2p.operating_system import boot_s
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import (
     Cursor,
@@ -34,7 +35,7 @@ from dep2p.storage.postgres.schema import Db, Schema
 from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
 from dep2p.storage.replication import behind
 from dep2p.storage.sequence_check import check_numbers
-from dep2p.storage.shared_store import LEASE_S, StoreOwner, boot_s
+from dep2p.storage.shared_store import LEASE_S, StoreOwner
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 

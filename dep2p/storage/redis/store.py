@@ -17,6 +17,7 @@ import redis
 from redis.exceptions import OutOfMemoryError
 
 from dep2p.errors import StoreError, StoreFullError, StoreUnknownError
+from dep2p.operating_system import boot_s
 from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import (
     Cursor,
@@ -34,7 +35,7 @@ from dep2p.storage.redis.lease_key import LeaseKey
 from dep2p.storage.redis.primary import RedisServers, client_of
 from dep2p.storage.redis.scripts import STEP
 from dep2p.storage.replication import address_of_each_host, behind, without_password
-from dep2p.storage.shared_store import LEASE_S, boot_s
+from dep2p.storage.shared_store import LEASE_S
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 

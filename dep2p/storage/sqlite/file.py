@@ -135,6 +135,7 @@ def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
     db.execute("pragma locking_mode=exclusive")
     db.execute("pragma cell_size_check=on")
     db.execute("pragma journal_mode=wal")
+    db.execute("pragma fullfsync=on")  # on macOS a plain fsync leaves the data in the drive's cache
     db.execute(f"pragma synchronous={'full' if is_synced else 'normal'}")
     db.execute(f"pragma wal_autocheckpoint={_CHECKPOINT_PAGES}")
     db.execute("pragma cache_size=-16384")

@@ -1,0 +1,188 @@
+"""The calls that differ between Linux, macOS and Windows.
+
+The node runs on the first two, so it uses what they share directly. The client and its commands also run on Windows,
+and take from here whatever Windows lacks. `tests/packaging/test_platforms.py` holds both rules.
+"""
+
+import contextlib
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import time
+from collections.abc import Generator
+from pathlib import Path
+from typing import Final, Literal
+
+IS_WINDOWS: Final = sys.platform == "win32"
+NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
+NO_WAIT: Final[int] = getattr(os, "O_NONBLOCK", 0)
+BINARY: Final[int] = getattr(os, "O_BINARY", 0)
+"""Flags of ``os.open``; 0 where the system has no such thing."""
+KILL: Final[int] = getattr(signal, "SIGKILL", signal.SIGTERM)
+"""The signal of ``os.kill`` that no process can catch."""
+SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
+_LINUX_CREDENTIALS: Final = struct.Struct("3i")
+"""The struct ucred: process, user and group."""
+_DARWIN_PEER_PID: Final = (0, 2)
+"""SOL_LOCAL and LOCAL_PEERPID of sys/un.h, which Python does not name."""
+_DARWIN_UNSENT_BYTES: Final = 0x1024
+"""SO_NWRITE of sys/socket.h."""
+
+
+def is_own(status: os.stat_result) -> bool:
+    """Whether a file belongs to this process's user. Windows reports no owner, and counts as yes."""
+    if sys.platform == "win32":
+        return True
+    return status.st_uid == os.geteuid()
+
+
+def is_open_to_others(mode: int) -> bool:
+    """Whether a file's mode lets other users in. On Windows the mode says nothing: a user's profile is private."""
+    return not IS_WINDOWS and bool(mode & 0o077)
+
+
+def set_mode(descriptor: int, mode: int) -> None:
+    """Set the mode of an open file, where files have one."""
+    if sys.platform != "win32":
+        os.fchmod(descriptor, mode)
+
+
+def lock_file(descriptor: int, *, wait: bool) -> None:
+    """Lock a file until it is closed. Raises ``OSError`` while another holds it; Windows waits ten seconds at most."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        msvcrt.locking(descriptor, msvcrt.LK_LOCK if wait else msvcrt.LK_NBLCK, 1)
+    else:
+        import fcntl
+
+        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+
+
+@contextlib.contextmanager
+def locked_directory(path: Path) -> Generator[None, None, None]:
+    """Wait for a directory's lock, and hold it. Windows cannot open a directory, so a file in it has the lock."""
+    descriptor = os.open(path / ".lock", os.O_RDWR | os.O_CREAT) if IS_WINDOWS else os.open(path, os.O_RDONLY)
+    try:
+        lock_file(descriptor, wait=True)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def sync_directory(path: Path) -> None:
+    """Put the names in a directory on disk: else a loss of power may undo a rename. Windows has no such call."""
+    if IS_WINDOWS:
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def descriptors_max(which: Literal["soft", "hard"]) -> int | None:
+    """Return a limit on this process's open files; None where there is none."""
+    if sys.platform == "win32":
+        return None
+    import resource
+
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[which == "hard"]
+    return None if most == resource.RLIM_INFINITY else most
+
+
+def open_descriptors() -> int:
+    """Return the number of this process's open files. Raises ``OSError``."""
+    return len(os.listdir("/proc/self/fd" if sys.platform == "linux" else "/dev/fd"))
+
+
+def end_group(leader: int, *, force: bool) -> None:
+    """Send SIGTERM, or with ``force`` SIGKILL, to a process group. Windows kills the process and its descendants."""
+    if sys.platform == "win32":
+        import subprocess
+
+        subprocess.run(["taskkill", "/f", "/t", "/pid", str(leader)], capture_output=True, check=False)
+    else:
+        # macOS answers EPERM for a group in which only zombies are left.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(leader, signal.SIGKILL if force else signal.SIGTERM)
+
+
+def has_screen() -> bool:
+    """Whether a browser that this process starts would appear before its user."""
+    if sys.platform in ("darwin", "win32"):
+        return "SSH_CONNECTION" not in os.environ
+    return bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
+
+
+def boot_s() -> float:
+    """Read a monotonic clock that goes on while the process is stopped and while the machine sleeps."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    if sys.platform == "darwin":
+        return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)
+    return time.monotonic()
+
+
+def asleep_s() -> float:
+    """Return the seconds that this machine has slept since its start: ``time.monotonic`` stands still meanwhile."""
+    return boot_s() - time.monotonic()
+
+
+@contextlib.contextmanager
+def _borrowed(descriptor: int) -> Generator[socket.socket, None, None]:
+    """Give a socket that does not block, and that its owner goes on to use."""
+    connection = socket.socket(fileno=descriptor)
+    try:
+        connection.setblocking(False)
+        yield connection
+    finally:
+        connection.detach()
+
+
+def peer_process(descriptor: int) -> int:
+    """Return the process id at the other end of a Unix socket; 0 where it is not known."""
+    with contextlib.suppress(OSError), _borrowed(descriptor) as connection:  # the peer may have hung up
+        if sys.platform == "darwin":
+            return connection.getsockopt(*_DARWIN_PEER_PID)
+        if (option := getattr(socket, "SO_PEERCRED", None)) is not None:
+            credentials = connection.getsockopt(socket.SOL_SOCKET, option, _LINUX_CREDENTIALS.size)
+            return int(_LINUX_CREDENTIALS.unpack(credentials)[0])
+    return 0
+
+
+def peer_state(descriptor: int) -> Literal["open", "half-closed", "closed"]:
+    """Return what the other end of a stream socket has done, without reading from it.
+
+    Over TCP a peer that has closed looks half-closed until a write fails. Only Linux sees a half-close behind bytes
+    that are not read yet.
+    """
+    if sys.platform == "linux" and hasattr(select, "POLLRDHUP"):
+        poll = select.poll()
+        poll.register(descriptor, select.POLLRDHUP)
+        events = next((events for _, events in poll.poll(0)), 0)
+        return "closed" if events & (select.POLLHUP | select.POLLERR) else "half-closed" if events else "open"
+    # macOS reports POLLHUP for a half-close too, so its poll cannot tell the two apart. An empty write can.
+    with _borrowed(descriptor) as connection:
+        try:
+            with contextlib.suppress(BlockingIOError):
+                connection.send(b"")
+            return "open" if connection.recv(1, socket.MSG_PEEK) else "half-closed"
+        except BlockingIOError:
+            return "open"
+        except OSError:
+            return "closed"
+
+
+def unacknowledged_bytes(descriptor: int) -> int:
+    """Return the bytes that a TCP socket has taken and its peer has not acknowledged. Raises ``OSError``."""
+    if sys.platform == "linux":
+        import fcntl
+        import termios
+
+        return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)))[0])
+    with _borrowed(descriptor) as connection:
+        return connection.getsockopt(socket.SOL_SOCKET, _DARWIN_UNSENT_BYTES)
