@@ -61,7 +61,7 @@ class Backend:
         out = os.path.abspath(out)
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
             stage(Path(folder), self._project, self._files())
-            docs_site.build(Path(folder, "src/dep2p", docs_site.ARCHIVE), strict=False)
+            docs_site.build(Path(folder, "src/dep2p", docs_site.ARCHIVE), strict="DEP2P_STRICT_DOCS" in os.environ)
             return hook(out)
 
 

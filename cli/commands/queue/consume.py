@@ -20,6 +20,7 @@ from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import byte_count, headers_json
 from dep2p.error_codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors import NotInFlightError
+from dep2p.operating_system import IS_WINDOWS
 from dep2p.outside_text import printable
 
 if TYPE_CHECKING:
@@ -136,7 +137,7 @@ def _split(text: str) -> list[str]:
     from dep2p.cli.framework.children import require_program
 
     try:
-        command = shlex.split(text)
+        command = shlex.split(text.replace("\\", "\\\\") if IS_WINDOWS else text)  # there it separates folders
     except ValueError as error:
         raise CliError(f"--exec {text!r}: {error}", "D1001") from None
     if not command:
