@@ -19,6 +19,8 @@ import source_tree
 from setuptools import build_meta
 from source_tree import ROOT
 
+Settings = dict[str, str] | None
+"""With ``strict-docs``, as in a release, a broken link in the documents fails the build."""
 _PLAIN_BUILD = '[build-system]\nrequires = ["setuptools>=77"]\nbuild-backend = "setuptools.build_meta"\n\n'
 
 
@@ -40,7 +42,7 @@ class Backend:
         self._project = project
         self._files = files
 
-    def get_requires_for_build_wheel(self, config_settings: object = None) -> list[str]:
+    def get_requires_for_build_wheel(self, config_settings: Settings = None) -> list[str]:
         """Return the generator of the site, in the version that development uses."""
         development = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["dependency-groups"]["dev"]
         return [each for each in development if each.startswith("zensical")]
@@ -48,24 +50,24 @@ class Backend:
     get_requires_for_build_sdist = get_requires_for_build_editable = get_requires_for_build_wheel
 
     def build_wheel(
-        self, wheel_directory: str, config_settings: object = None, metadata_directory: object = None
+        self, wheel_directory: str, config_settings: Settings = None, metadata_directory: object = None
     ) -> str:
         """Write the wheel, and return its name."""
-        return self._build(build_meta.build_wheel, wheel_directory)
+        return self._build(build_meta.build_wheel, wheel_directory, config_settings)
 
-    def build_sdist(self, sdist_directory: str, config_settings: object = None) -> str:
+    def build_sdist(self, sdist_directory: str, config_settings: Settings = None) -> str:
         """Write the source archive, which has the finished site and needs only setuptools."""
-        return self._build(build_meta.build_sdist, sdist_directory)
+        return self._build(build_meta.build_sdist, sdist_directory, config_settings)
 
-    def _build(self, hook: Callable[[str], str], out: str) -> str:
+    def _build(self, hook: Callable[[str], str], out: str, settings: Settings) -> str:
         out = os.path.abspath(out)
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
             stage(Path(folder), self._project, self._files())
-            docs_site.build(Path(folder, "src/dep2p", docs_site.ARCHIVE), strict="DEP2P_STRICT_DOCS" in os.environ)
+            docs_site.build(Path(folder, "src/dep2p", docs_site.ARCHIVE), strict="strict-docs" in (settings or {}))
             return hook(out)
 
 
-def build_editable(wheel_directory: str, config_settings: object = None, metadata_directory: object = None) -> str:
+def build_editable(wheel_directory: str, config_settings: Settings = None, metadata_directory: object = None) -> str:
     """Write a wheel that puts ``src/`` on the path: a plain path is one that type checkers follow."""
     if not (ROOT / "src/dep2p/cli").is_dir():
         sys.exit("error: an editable install needs the symbolic links of the checkout. Install without -e.")

@@ -53,7 +53,6 @@ def release(out: Path, *, with_deb: bool) -> None:
     """Write the files of a release into ``out``."""
     os.umask(0o022)
     time_s = int(os.environ.setdefault("SOURCE_DATE_EPOCH", git("log", "-1", "--format=%ct").strip()))
-    os.environ["DEP2P_STRICT_DOCS"] = "1"  # a broken link fails a release, and no other build
     out.mkdir(parents=True, exist_ok=True)
     source, wheel, bill, pins = files = [
         out / f"dep2p-{__version__}{end}" for end in (".tar.gz", "-py3-none-any.whl", ".cdx.json", "-requirements.txt")
@@ -62,7 +61,11 @@ def release(out: Path, *, with_deb: bool) -> None:
         tree = Path(folder)
         copy_sources(tree)
         # The wheel is built from the source archive, which proves that the archive is complete.
-        subprocess.run([sys.executable, "-m", "build", "--no-isolation", tree], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            [sys.executable, "-m", "build", "--no-isolation", "-Cstrict-docs", tree],
+            check=True,
+            stdout=subprocess.DEVNULL,
+        )
         repack(tree / "dist" / source.name, source, time_s)
         shutil.copyfile(tree / "dist" / wheel.name, wheel)
     bill.write_text(json.dumps(sbom.bill(), indent=1) + "\n")
