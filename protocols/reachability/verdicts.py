@@ -118,7 +118,7 @@ class AddressVerdicts:
             self._update_private()
 
     def _update_private(self) -> None:
-        for transport in dict.fromkeys(map(transport_of, self._tests)):
+        for transport in map(transport_of, self._tests):
             verdicts = self._verdicts_of(transport)
             if True in verdicts:
                 self._private.pop(transport, None)
