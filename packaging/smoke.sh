@@ -5,6 +5,12 @@ cd "$(dirname "$0")/.."
 python=${1:?usage: $0 VENV}/bin/python
 
 "$python" packaging/demo.py | tail -n 1
+folder=$(mktemp -d)
+trap 'rm -rf "$folder"' EXIT
+# pyarrow, numpy, pandas; then segno
+"$python" -m dep2p.cli.main simulate --nodes 30 --messages 5 --trace "$folder/trace" >/dev/null
+"$python" -m dep2p.cli.main trace analyze "$folder/trace" --out "$folder/report" >/dev/null
+"$python" -c 'from dep2p.cli.commands.realm.qr_code import qr_code; assert qr_code("dep2p", 80)'
 tests=(
     tests/host/transports/quic                                                 # aioquic, libp2p
     tests/host/transports/test_transports.py                                   # also wsproto, noiseprotocol, protobuf
