@@ -200,20 +200,16 @@ class Invocation:
         return self.with_transport(lambda transport: body(Client(transport, Background(None))))
 
     def with_transport(self, body: "Callable[[Transport], Awaitable[T]]") -> T:
-        """Run plain calls of the control API; over a Unix socket without an event loop."""
-        from dep2p.cli.framework.blocking_call import BlockingPool, run_blocking
+        """Run plain calls of the control API, without an event loop."""
+        from dep2p.client.link.blocking_shell import BlockingLink, run_blocking
         from dep2p.client.opening import transport_for
 
-        target = self.target()
-        if target.socket is not None:
-            with _on_sigterm(lambda: sys.exit(_EXIT_TERMINATED)):
-                return run_blocking(body(transport_for(target, pool=BlockingPool)))
-
         async def main() -> T:
-            async with contextlib.aclosing(transport_for(target)) as transport:
+            async with contextlib.aclosing(transport_for(self.target(), make_link=BlockingLink)) as transport:
                 return await body(transport)
 
-        return run_async(main)
+        with _on_sigterm(lambda: sys.exit(_EXIT_TERMINATED)):
+            return run_blocking(main())
 
 
 @contextlib.contextmanager

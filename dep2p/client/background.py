@@ -1,5 +1,6 @@
 """Tasks of the client that run beside its caller's block."""
 
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -8,6 +9,12 @@ import anyio.abc
 
 Work = Callable[[Callable[[], None]], Awaitable[None]]
 """A task of the background. It calls its argument when it has started."""
+
+
+def runs_in_trio() -> bool:
+    """Whether the caller is a task of trio, and not of asyncio. This does not import trio."""
+    trio = sys.modules.get("trio")
+    return trio is not None and bool(trio.lowlevel.in_trio_task())
 
 
 @asynccontextmanager

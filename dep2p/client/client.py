@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, Unpack, overload
 from urllib.parse import quote
 
-import msgspec
 from msgspec import UNSET
+from msgspec.msgpack import Decoder
 
 from dep2p.arguments import check_decorated, check_handler, checks_arguments
 from dep2p.client.background import Background, tasks
@@ -26,6 +26,7 @@ from dep2p.client.models import Event, FeedInterrupted, FeedResumed, NoticingEve
 from dep2p.client.monitor import MonitorClientApi
 from dep2p.client.network import NetworkClientApi
 from dep2p.client.opening import transport_to
+from dep2p.client.publish_buffer import PublishBuffer
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
 from dep2p.client.reconnection.outages import ReconnectOptions, reconnect_bounds, repeated_while_peer_restarts
 from dep2p.client.rights import ClientBlockList, RightsClientApi
@@ -44,13 +45,12 @@ from dep2p.control_api.calls import (
     OpenStreamCall,
     PingPeer,
     RequestMember,
-    SendReliably,
     base64_text,
 )
 from dep2p.control_api.encoding import encode_headers
 from dep2p.control_api.errors import ControlError, error_from_problem
+from dep2p.control_api.link import NotifyOp, RequestOp, SendOp
 from dep2p.control_api.replies import (
-    AcceptedReply,
     BroadcastReply,
     Configuration,
     ConnectedPeer,
@@ -71,7 +71,6 @@ from dep2p.control_api.replies import (
     RealmLeft,
     RealmList,
     RealmSummary,
-    RequestReply,
     ShutdownState,
     StreamOpenedReply,
     TopicList,
@@ -104,6 +103,9 @@ _MARGIN_S: Final = 10.0  # how much longer than the daemon the client waits for 
 _LONGEST_S: Final = 3_600.0  # for a call whose time the daemon chooses
 _EVERYONE: Final = "*"
 _NOT_CONNECTED: Final = "D4005"
+_BYTES: Final = Decoder(bytes).decode
+_NOTHING: Final = Decoder(None).decode
+_RECEIPT: Final = Decoder(DeliveryReceipt).decode
 
 
 @has_old_names
@@ -119,6 +121,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         self._transport = transport
         self._background = background
         self._incoming = Incoming(transport, background)
+        self._buffer = PublishBuffer(transport, background)
         self._queues: ClientQueues | None = None
         self.sessions: ClientSessions = ClientSessions(transport, background)
         """Ordered sessions: pushes to a client in strict order across reconnects."""
@@ -198,7 +201,9 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         try:
             async with tasks() as group:
                 background = Background(group)
-                yield cls(transport, background)
+                client = cls(transport, background)
+                async with client._buffer:
+                    yield client
         finally:
             await transport.aclose()
         if background.error is not None:
@@ -372,26 +377,15 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         Raises RequestTimeoutError, HandlerError, NoHandlerError, PeerNotFoundError, NotMemberError, NotInRealmError,
         MessageTooLargeError, RateLimitedError, OverloadedError, StreamClosedError, ProtocolError, RemoteError.
         """
-        call = RequestMember(
-            peer=peer,
-            name=name,
-            data=base64_text(body),
-            realm=realm_text(realm),
-            headers=_headers(headers),
-            timeout_s=timeout_s,
-            idempotent=idempotent,
-        )
+        op = RequestOp(peer, name, body, timeout_s, idempotent, _headers(headers), realm_text(realm))
+        if not idempotent:
+            return await self._transport.perform(op, _BYTES, _longer(timeout_s))
 
         async def ask(left_s: float | None) -> bytes:
-            sent = msgspec.structs.replace(call, timeout_s=left_s)
-            answer = await self._transport.ask(
-                "POST", "/v1/requests", RequestReply, sent, timeout_s=_longer(left_s), repeatable=idempotent
-            )
-            return answer.data
+            op.timeout_s = left_s
+            return await self._transport.perform(op, _BYTES, _longer(left_s), repeatable=True)
 
-        if idempotent:
-            return await repeated_while_peer_restarts(self._transport.watch, ask, timeout_s)
-        return await ask(timeout_s)
+        return await repeated_while_peer_restarts(self._transport.watch, ask, timeout_s)
 
     async def notify(
         self,
@@ -403,10 +397,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         realm: "RealmChoice" = None,
     ) -> None:
         """Send without an answer; returns when the message is on its way. Raises as :meth:`request`."""
-        call = MessageMember(
-            peer=peer, name=name, data=base64_text(body), realm=realm_text(realm), headers=_headers(headers)
-        )
-        await self._transport.ask("POST", "/v1/notifies", AcceptedReply, call)
+        await self._transport.perform(NotifyOp(peer, name, body, _headers(headers), realm_text(realm)), _NOTHING)
 
     def stream(
         self,
@@ -535,16 +526,8 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
                 raise ValueError("ttl_s is for reliable messages: others are sent now or not at all")
             await self.notify(peer, name, body, headers=headers, realm=realm)
             return None
-        call = SendReliably(
-            peer=peer,
-            name=name,
-            data=base64_text(body),
-            headers=_headers(headers),
-            realm=realm_text(realm),
-            when_full="wait" if options.get("wait", True) else "error",
-            ttl_s=ttl_s,
-        )
-        accepted = await self._transport.ask("POST", "/v1/deliveries", DeliveryReceipt, call, timeout_s=FULL_TIMEOUT_S)
+        op = SendOp(peer, name, body, _headers(headers), realm_text(realm), options.get("wait", True), ttl_s)
+        accepted = await self._transport.perform(op, _RECEIPT, FULL_TIMEOUT_S)
         return ClientReceipt(self._transport, accepted, name)
 
     # Pub/sub
@@ -571,7 +554,35 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     ) -> PublishResult:
         """Publish without joining the topic; see :meth:`ClientTopic.publish`."""
         place = TopicPlace(topic=topic, realm=realm_text(realm), public=public)
+        if self._buffer.is_busy:
+            await self._buffer.sent()
         return await publish(self._transport, place, body, wait=wait, on_no_peers=on_no_peers, headers=headers)
+
+    async def publish_buffered(
+        self,
+        topic: str,
+        body: bytes,
+        *,
+        on_no_peers: OnNoPeers = "error",
+        headers: Headers | None = None,
+        realm: "RealmChoice" = None,
+        public: bool = False,
+    ) -> None:
+        """Publish without waiting for the daemon's answer. Messages leave in batches, in the order of the calls.
+
+        Waits only while the buffer is full (1,024 messages or 256 KiB). :meth:`flush` waits for all of them, and so
+        does the end of the client's block. A message that fails does not stop later ones. Its error, one of
+        :meth:`publish`, is raised once: by the next `flush`, or by the next call of this method, which then has not
+        taken its own message. The error's text says how many messages failed.
+        """
+        buffer = self._buffer
+        if not buffer.add(topic, body, (on_no_peers, _headers(headers), realm_text(realm), public)):
+            await buffer.make_room()
+
+    async def flush(self) -> None:
+        """Return when the daemon has published all messages of :meth:`publish_buffered` so far. Raises the error of the
+        first one that failed."""
+        await self._buffer.flush()
 
     async def publish_from(
         self,

@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from dep2p.arguments import as_bytes, check_text, checks_arguments
 from dep2p.client.models import realm_text
-from dep2p.client.transport import NdjsonLines, Transport
+from dep2p.client.transport import AnswerLines, Transport
 from dep2p.control_api.calls import base64_text
 from dep2p.control_api.encoding import decode_headers, encode_headers, fields_of
 from dep2p.control_api.gathers import (
@@ -44,7 +44,7 @@ class ClientGathering:
     """The answers to a message of a topic as they come: ``async for answer in answers``. It ends at the quorum or at
     the deadline. Use it in one task."""
 
-    def __init__(self, lines: NdjsonLines, asked: tuple[PeerId, ...], quorum: int | None) -> None:
+    def __init__(self, lines: AnswerLines, asked: tuple[PeerId, ...], quorum: int | None) -> None:
         self._lines = lines
         self._asked = asked
         self._quorum = quorum
@@ -107,7 +107,7 @@ class GatherClientApi:
         )
         path = f"/v1/topics/{quote(topic, safe='')}/gathers"
         async with self._transport.opened("POST", path, body=fields_of(call)) as answer:
-            lines = NdjsonLines(answer)
+            lines = AnswerLines(answer)
             asked = parse_reply(await lines.next_line(), GatherAskedLine)
             yield ClientGathering(lines, asked.asked, quorum)
 

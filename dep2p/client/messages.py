@@ -3,22 +3,26 @@
 import logging
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final, TypeVar
 from urllib.parse import quote
 
 import anyio
 import anyio.abc
 from msgspec import UNSET
+from msgspec.msgpack import Decoder
 
+from dep2p.arguments import as_bytes
 from dep2p.client.background import Background, tasks
+from dep2p.client.handler_tasks import HandlerTasks, handler_tasks
 from dep2p.client.models import EventStream, FeedLines, NoticingEventStream, line_or_lag
-from dep2p.client.reconnection.feeds import FeedCall, opened_feed
+from dep2p.client.reconnection.feeds import Feed, FeedCall, opened_feed
 from dep2p.client.streams import ClientStream
 from dep2p.client.transport import Transport
-from dep2p.control_api.calls import ConfirmNotify, GiveReply, ServeRequests, base64_text
+from dep2p.control_api.calls import ConfirmNotify, ServeRequests
 from dep2p.control_api.encoding import decode_headers, fields_of
 from dep2p.control_api.errors import DaemonUnreachableError, code_of, too_late
+from dep2p.control_api.link import ReplyOp
 from dep2p.control_api.replies import AcceptedReply, NotifyLine, RequestLine, StreamLine, parse_reply
 from dep2p.errors import Dep2pError, HandlerError, StreamClosedError
 from dep2p.gossipsub.topic_types import Lagged
@@ -39,6 +43,7 @@ _ERROR_TEXT_BYTES_MAX: Final = 1_024
 _CONFIRM_S: Final = 10.0
 """Seconds in which the word that a message was handled is said again. A daemon that is away has forgotten it then."""
 _CONFIRM_BACKOFF: Final = Backoff(first_s=0.1, max_s=2.0)
+_NOTHING: Final = Decoder(None).decode
 
 RequestHandler = Callable[[Request], Awaitable[bytes]]
 NotifyHandler = Callable[[Notification], Awaitable[None]]
@@ -137,6 +142,24 @@ class Incoming:
         self, name: str, realm: str | None, concurrency: int, rate_per_s: float, service: ServiceOptions
     ) -> AsyncGenerator[AsyncIterator[IncomingRequest], None]:
         """See `Client.reply`."""
+
+        def convert(line: dict[str, object]) -> IncomingRequest:
+            request = parse_reply(line, RequestLine)
+
+            async def respond(body: bytes, error: str | None) -> None:
+                try:
+                    await self._transport.perform(_reply(request.id, as_bytes(body, "the answer"), error), _NOTHING)
+                except DaemonUnreachableError as gone:
+                    raise too_late(f"the request is gone with the daemon: {gone}") from gone
+
+            return IncomingRequest(_request(request, anyio.current_time()), respond)
+
+        async with self._requests(name, realm, concurrency, rate_per_s, service) as lines:
+            yield EventStream(lines, convert)
+
+    def _requests(
+        self, name: str, realm: str | None, concurrency: int, rate_per_s: float, service: ServiceOptions
+    ) -> AbstractAsyncContextManager[Feed]:
         call = ServeRequests(
             name=name,
             concurrency=concurrency,
@@ -147,27 +170,8 @@ class Incoming:
             schema=service.get("schema"),
             metadata=dict(service["metadata"]) if "metadata" in service else None,
         )
-
-        def convert(line: dict[str, object]) -> IncomingRequest:
-            request = parse_reply(line, RequestLine)
-            path = f"/v1/replies/{quote(request.id, safe='')}"
-
-            async def respond(body: bytes, error: str | None) -> None:
-                given = (
-                    GiveReply(data=base64_text(body))
-                    if error is None
-                    else GiveReply(error=sendable(error, _ERROR_TEXT_BYTES_MAX))
-                )
-                try:
-                    await self._transport.ask("POST", path, AcceptedReply, given)
-                except DaemonUnreachableError as gone:
-                    raise too_late(f"the request is gone with the daemon: {gone}") from gone
-
-            return IncomingRequest(_request(request), respond)
-
         feed = FeedCall("POST", "/v1/replies", f"requests {name!r}", loses=False, body=fields_of(call))
-        async with opened_feed(self._transport, feed) as lines:
-            yield EventStream(lines, convert)
+        return opened_feed(self._transport, feed)
 
     @asynccontextmanager
     async def accept(self, name: str, realm: str | None) -> AsyncGenerator[AsyncIterator[ClientStream], None]:
@@ -203,12 +207,35 @@ class Incoming:
         """Answer requests by a handler, until the returned function is called."""
 
         async def work(started: Callable[[], None]) -> None:
-            async with self.reply(name, realm, concurrency, rate_per_s, service) as requests, tasks() as group:
+            async with (
+                self._requests(name, realm, concurrency, rate_per_s, service) as lines,
+                handler_tasks() as running,
+            ):
                 started()
-                async for request in requests:
-                    group.start_soon(_answer, request, handler)
+                async for line in NoticingEventStream(lines, _request_line):
+                    if type(line) is RequestLine:
+                        request = _request(line, running.time())
+                        running.start(request.deadline_s, self._answer, handler, request, line.id, running)
 
         return self._background.start(work)
+
+    async def _answer(self, handler: RequestHandler, request: Request, request_id: str, running: HandlerTasks) -> None:
+        """Call a handler, and send its answer. The daemon does not confirm it; the log gets a refusal."""
+        try:
+            body = await handler(request)
+            if type(body) is not bytes:
+                raise TypeError(f"the handler {request.name!r} gave {type(body).__name__}: it must give bytes")
+            op = ReplyOp(request_id, body)
+        except HandlerError as error:
+            op = _reply(request_id, b"", str(error))
+        except Exception:
+            logger.exception("the handler of requests %r failed", request.name)
+            op = _reply(request_id, b"", "the handler failed")
+        try:
+            if not self._transport.tell(op, is_last=len(running) == 1):
+                raise too_late("the request is gone with the daemon")
+        except Dep2pError as error:  # too large, or the daemon is gone
+            logger.warning("a request %r of %s was not answered: %s", request.name, request.peer, error)
 
     def on_notify(
         self, name: str, handler: NotifyHandler, realm: str | None, concurrency: int, rate_per_s: float
@@ -313,31 +340,22 @@ class _Lanes:
         return None
 
 
-async def _answer(request: IncomingRequest, handler: RequestHandler) -> None:
-    data: bytes | None = None
-    try:
-        with anyio.CancelScope(deadline=request.deadline_s) as scope:
-            data = await handler(request.request)
-        if scope.cancelled_caught:
-            return  # its caller does not wait any more
-        if type(data) is not bytes:
-            raise TypeError(f"the handler {request.name!r} gave {type(data).__name__}: it must give bytes")
-        answer = request.respond(data)
-    except HandlerError as error:
-        answer = request.fail(str(error))
-    except Exception:
-        logger.exception("the handler of requests %r failed", request.name)
-        answer = request.fail("the handler failed")
-    try:
-        await answer
-    except Dep2pError as error:  # too late, too large, or the daemon is gone, which ends the block anyway
-        logger.warning("a request %r of %s was not answered: %s", request.name, request.peer, error)
+def _reply(request_id: str, body: bytes, error: str | None) -> ReplyOp:
+    return (
+        ReplyOp(request_id, body)
+        if error is None
+        else ReplyOp(request_id, error=sendable(error, _ERROR_TEXT_BYTES_MAX))
+    )
 
 
-def _request(line: RequestLine) -> Request:
-    deadline_s = anyio.current_time() + line.deadline_ms / 1000
+def _request_line(line: dict[str, object]) -> RequestLine:
+    return parse_reply(line, RequestLine)
+
+
+def _request(line: RequestLine, now: float) -> Request:
+    headers = decode_headers(line.headers) if line.headers else {}
     return Request(
-        line.peer, line.name, line.data, decode_headers(line.headers), deadline_s, line.idempotent, line.realm_id
+        line.peer, line.name, line.data, headers, now + line.deadline_ms / 1000, line.idempotent, line.realm_id
     )
 
 

@@ -2,9 +2,8 @@
 
 import os
 
-from dep2p.client.http import HttpPool
 from dep2p.client.reconnection.outages import ReconnectBounds
-from dep2p.client.transport import Transport
+from dep2p.client.transport import MakeLink, Transport, link_of_this_loop
 from dep2p.config.target import DaemonTarget, TargetArguments, find_daemon
 
 
@@ -19,7 +18,7 @@ def transport_to(given: TargetArguments, bounds: ReconnectBounds | None = None) 
 
 
 def transport_for(
-    target: DaemonTarget, bounds: ReconnectBounds | None = None, pool: type[HttpPool] = HttpPool
+    target: DaemonTarget, bounds: ReconnectBounds | None = None, make_link: MakeLink = link_of_this_loop
 ) -> Transport:
     """Return the transport to a daemon that is known. Raises ConfigError."""
     trust = None
@@ -27,7 +26,7 @@ def transport_for(
         from dep2p.client.tls import TlsTrust  # with OpenSSL
 
         trust = TlsTrust(target.fingerprint, target.ca_file)
-    transport = Transport(target.socket, target.tcp or None, target.token or None, trust, bounds, pool)
+    transport = Transport(target.socket, target.tcp or None, target.token or None, trust, bounds, make_link)
     if target.origin != "default" and not target.origin.startswith("argument"):
         transport.where += f" ({target.origin})"
     return transport

@@ -4,16 +4,16 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Unpack
 from urllib.parse import quote
 
-import msgspec
 from msgspec import UNSET
+from msgspec.msgpack import Decoder
 
 from dep2p.arguments import checks_arguments
 from dep2p.client.models import realm_text
 from dep2p.client.reconnection.outages import repeated_while_peer_restarts
 from dep2p.client.transport import Transport
-from dep2p.control_api.calls import RequestAny, base64_text
 from dep2p.control_api.encoding import encode_headers
 from dep2p.control_api.errors import error_from_problem
+from dep2p.control_api.link import RequestAnyOp
 from dep2p.control_api.replies import RequestReply, ServiceAnswer, ServiceAnswers, ServiceList, ServiceSummary
 from dep2p.errors import Dep2pError
 from dep2p.protocols.services.options import AnyOptions
@@ -26,6 +26,7 @@ _LOOK_TIMEOUT_S: Final = 10.0
 _INFO_TIMEOUT_S: Final = 60.0
 _REQUEST_TIMEOUT_S: Final = 30.0
 _MARGIN_S: Final = 10.0
+_REPLY: Final = Decoder(RequestReply).decode
 
 
 @checks_arguments
@@ -45,26 +46,23 @@ class ServiceClientApi:
         given_s = options.get("timeout_s")
         timeout_s = _REQUEST_TIMEOUT_S if given_s is None else given_s
         headers = options.get("headers")
-        call = RequestAny(
-            data=base64_text(body),
-            realm=realm_text(realm),
-            headers=encode_headers(dict(headers)) if headers else None,
-            timeout_s=timeout_s,
-            idempotent=options.get("idempotent", False),
-            group=options.get("group"),
-            version=options.get("version"),
-            schema=options.get("schema"),
+        op = RequestAnyOp(
+            name,
+            body,
+            timeout_s,
+            options.get("idempotent", False),
+            encode_headers(headers) if headers else None,
+            realm_text(realm),
+            options.get("group"),
+            options.get("version"),
+            options.get("schema"),
         )
-        path = f"/v1/services/{quote(name, safe='')}/requests"
 
         async def ask(left_s: float | None) -> bytes:
-            sent = msgspec.structs.replace(call, timeout_s=left_s)
-            reply = await self._transport.ask(
-                "POST", path, RequestReply, sent, timeout_s=timeout_s + _MARGIN_S, repeatable=call.idempotent
-            )
-            return reply.data
+            op.timeout_s = left_s
+            return (await self._transport.perform(op, _REPLY, timeout_s + _MARGIN_S, repeatable=op.idempotent)).data
 
-        if call.idempotent:
+        if op.idempotent:
             return await repeated_while_peer_restarts(self._transport.watch, ask, timeout_s)
         return await ask(timeout_s)
 

@@ -3,12 +3,10 @@
 import hashlib
 import hmac
 import ssl
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
-
-import anyio
-import anyio.abc
-from anyio.streams.tls import TLSAttribute, TLSStream
 
 from dep2p.config.contexts import SYSTEM_CA
 from dep2p.control_api.errors import ControlError
@@ -24,25 +22,23 @@ class TlsTrust:
     ca_file: str = ""
     """PEM file of the authority, or "system"."""
 
-    async def secure(self, stream: anyio.abc.ByteStream, host: str) -> anyio.abc.ByteStream:
-        """Return the encrypted stream. Raises ControlError D1011 for another certificate, OSError."""
+    def context(self) -> ssl.SSLContext:
+        """Return the context of a connection. Raises ConfigError for a CA file that cannot be used."""
+        return _context(self.ca_file)
+
+    @contextmanager
+    def verifying(self, host: str) -> Generator[None, None, None]:
+        """Enclose a handshake. Raises ControlError D1011 for a certificate that the authority has not signed."""
         try:
-            secured = await TLSStream.wrap(
-                stream, hostname=host, ssl_context=_context(self.ca_file), standard_compatible=False
-            )
+            yield
         except ssl.SSLCertVerificationError as error:
-            await anyio.aclose_forcefully(stream)
             raise _wrong(f"the certificate of {host} is not trusted: {error.verify_message}") from None
-        except BaseException:
-            await anyio.aclose_forcefully(stream)
-            raise
-        if self.fingerprint:
-            certificate = secured.extra(TLSAttribute.peer_certificate_binary) or b""
-            found = hashlib.sha256(certificate).hexdigest()
-            if not hmac.compare_digest(found, self.fingerprint):
-                await anyio.aclose_forcefully(secured)
-                raise _wrong(f"the certificate of {host} has the fingerprint {found}, not {self.fingerprint}")
-        return secured
+
+    def check_fingerprint(self, certificate: bytes | None, host: str) -> None:
+        """Check the certificate (DER) of a finished handshake. Raises ControlError D1011 for another one."""
+        found = hashlib.sha256(certificate or b"").hexdigest()
+        if self.fingerprint and not hmac.compare_digest(found, self.fingerprint):
+            raise _wrong(f"the certificate of {host} has the fingerprint {found}, not {self.fingerprint}")
 
 
 def _wrong(detail: str) -> ControlError:

@@ -3,14 +3,17 @@
 import json
 import secrets
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
+from functools import lru_cache
 from types import TracebackType
 from typing import Final, Literal, Self, Unpack, overload
 from urllib.parse import quote
 
 import anyio
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, convert
+from msgspec.msgpack import Decoder
 from msgspec.structs import replace
 
 from dep2p.arguments import checks_arguments
@@ -24,6 +27,7 @@ from dep2p.client.transport import Transport
 from dep2p.client.upload import Batches
 from dep2p.control_api.calls import PublishCall, base64_text
 from dep2p.control_api.encoding import decode_headers, encode_headers
+from dep2p.control_api.link import PublishOp, TopicRow
 from dep2p.control_api.replies import (
     PublishManyReply,
     PublishReply,
@@ -34,8 +38,9 @@ from dep2p.control_api.replies import (
     TopicsNotJoinedLine,
     parse_reply,
 )
+from dep2p.encoding.cbor import CborReader
 from dep2p.errors import NotInRealmError, TopicNotFoundError
-from dep2p.gossipsub.headers import NO_HEADERS, ReplyWanted, message_headers
+from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted, message_headers, read_headers
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
     BUFFER_ITEMS,
@@ -59,6 +64,7 @@ from dep2p.types import PeerId, RealmId
 _LOOK_TIMEOUT_S: Final = 10.0
 _PUBLISH_TIMEOUT_S: Final = 120.0  # a publish waits while neighbours' queues are full
 _QUERY_HEADERS_BYTES_MAX: Final = 8_192
+_RESULT: Final = Decoder(PublishResult).decode
 
 
 def publish_result(done: PublishReply) -> PublishResult:
@@ -99,17 +105,9 @@ async def publish(
     headers: Mapping[str, object] | None,
 ) -> PublishResult:
     """Publish one message."""
-    call = PublishCall(
-        data=base64_text(body),
-        wait=wait,
-        on_no_peers=on_no_peers,
-        headers=encode_headers(headers) if headers else None,
-        realm=place.realm,
-        public=place.public,
-        handle=place.handle,
-    )
-    path = f"{place.path}/messages"
-    return publish_result(await transport.ask("POST", path, PublishReply, call, timeout_s=_PUBLISH_TIMEOUT_S))
+    fields = encode_headers(headers) if headers else None
+    op = PublishOp(place.topic, body, wait, on_no_peers, fields, place.realm, place.public, place.handle)
+    return await transport.perform(op, _RESULT, _PUBLISH_TIMEOUT_S)
 
 
 async def publish_from(
@@ -373,7 +371,8 @@ class ClientSubscription:
         self._opening = opened_feed(transport, feed)
         self._give = giving(transport, place.realm)
         self._stack = AsyncExitStack()
-        self._items: NoticingEventStream[TopicMessage | Lagged] | None = None
+        self._items: NoticingEventStream[list[TopicMessage] | Lagged] | None = None
+        self._ready: deque[TopicMessage] = deque()
         self._is_over = False
         self.lagged_total: int = 0
         """Messages dropped so far."""
@@ -382,7 +381,7 @@ class ClientSubscription:
         if self._items is not None or self._is_over:
             raise RuntimeError("a subscription is entered once: make another one")
         lines = await self._stack.enter_async_context(self._opening)
-        self._items = NoticingEventStream(lines, lambda line: _message(line, self._give))
+        self._items = NoticingEventStream(lines, lambda line: _messages(line, self._give))
         return self
 
     async def __aexit__(
@@ -404,10 +403,29 @@ class ClientSubscription:
             raise StopAsyncIteration
         if self._items is None:
             raise RuntimeError("enter the subscription first: `async with topic.subscribe() as messages`")
-        item = await anext(self._items)
-        if isinstance(item, Lagged):
-            self.lagged_total += item.count
-        return item
+        while not self._ready:
+            item = await anext(self._items)
+            if isinstance(item, Lagged):
+                self.lagged_total += item.count
+                return item
+            self._ready.extend(item)
+        return self._ready.popleft()
+
+
+def _messages(line: dict[str, object], give: GiveAnswer) -> list[TopicMessage] | Lagged:
+    if "rows" not in line:
+        message = _message(line, give)
+        return message if isinstance(message, Lagged) else [message]
+    return [
+        TopicMessage(topic, body, sender, seqno, id_, neighbour, _headers(headers) if headers else NO_HEADERS, time_s)
+        for topic, body, sender, seqno, id_, neighbour, headers, time_s in convert(line["rows"], list[TopicRow])
+    ]
+
+
+@lru_cache(maxsize=16)
+def _headers(encoded: bytes) -> MessageHeaders:
+    """Decode headers. Those of a publisher's messages are often the same."""
+    return read_headers(CborReader(encoded))
 
 
 def _message(line: dict[str, object], give: GiveAnswer) -> TopicMessage | Lagged:

@@ -1,10 +1,9 @@
-"""The daemon's control API: JSON calls, NDJSON and long bodies, over its Unix socket or loopback TCP."""
+"""One daemon, as its client calls it: operations and routes over one link, which is opened again after it has ended."""
 
-import errno
 import json
-import os
+import math
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -14,28 +13,56 @@ import anyio
 import msgspec
 from msgspec import Struct
 
-from dep2p.client.http import LOST, DaemonAddress, HttpExchange, HttpPool
+from dep2p._version import __version__
+from dep2p.client.background import runs_in_trio
+from dep2p.client.link.address import DaemonAddress
+from dep2p.client.link.diagnosis import unreachable
+from dep2p.client.link.shell import QUIET_S, LinkShell
 from dep2p.client.reconnection.outages import DaemonWatch, ReconnectBounds, repeated
-from dep2p.control_api.encoding import LineSplitter, fields_of
-from dep2p.control_api.errors import ControlError, DaemonUnreachableError, error_from_problem
+from dep2p.control_api.encoding import PACKED, ItemSplitter, LineSplitter, fields_of
+from dep2p.control_api.errors import ControlError, DaemonUnreachableError, error_from_problem, unexpected_answer
+from dep2p.control_api.link import FEATURES, Op, RouteAnswer, RouteOp
 from dep2p.control_api.replies import DaemonStatus
-from dep2p.errors import ConfigError, Dep2pError
+from dep2p.error_codes import ERRORS
+from dep2p.errors import ConfigError, Dep2pError, MessageTooLargeError
+from dep2p.protocols.control_link.caller import Exchange
+from dep2p.protocols.control_link.opening import plain_request, upgrade_request
 
 if TYPE_CHECKING:
     from dep2p.client.tls import TlsTrust
     from dep2p.control_api.calls import Call
 
 LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
+ANSWER_TIMEOUT_S: Final = 60.0
 _LINE_BYTES_MAX: Final = 268_435_456
-_ANSWER_TIMEOUT_S: Final = 60.0
-_BODY_TOO_LARGE: Final = "D1007"
+_NO_SUCH_PATH: Final = "D1006"
+_TOO_OLD: Final = "D3010"
+_JSON: Final = "application/json"
+_ITEMS: Final = "application/octet-stream"
 _LINES: Final = msgspec.json.Decoder(dict[str, object])
+_PACKED_LINES: Final = msgspec.msgpack.Decoder(dict[str, object])
+_ROUTE_ANSWER: Final = msgspec.msgpack.Decoder(RouteAnswer)
+_ENCODE: Final = msgspec.msgpack.Encoder().encode
 
 R = TypeVar("R", bound=Struct)
+T = TypeVar("T")
+MakeLink = Callable[[bytes, float], LinkShell]
+"""Makes a link that is not connected yet, from its HTTP request and the seconds for the answer."""
+
+
+def link_of_this_loop(opening: bytes, timeout_s: float) -> LinkShell:
+    """Make a link for the event loop that runs the caller."""
+    if runs_in_trio():
+        from dep2p.client.link.trio_shell import TrioLink
+
+        return TrioLink(opening, timeout_s)
+    from dep2p.client.link.asyncio_shell import AsyncioLink
+
+    return AsyncioLink(opening, timeout_s)
 
 
 class Transport:
-    """One daemon's control API. Any number of calls and streams at once; each stream has a connection of its own."""
+    """One daemon's control API. Any number of calls and feeds at once."""
 
     def __init__(
         self,
@@ -44,24 +71,128 @@ class Transport:
         token: str | None,
         tls: "TlsTrust | None" = None,
         bounds: ReconnectBounds | None = None,
-        pool: type[HttpPool] = HttpPool,
+        make_link: MakeLink = link_of_this_loop,
     ) -> None:
-        """Raises ConfigError when ``tcp`` is not HOST:PORT."""
-        self._socket = socket
+        """Raises ConfigError when ``tcp`` is not HOST:PORT, or the token cannot be one."""
         scheme = "http" if tls is None else "https"
         self.where: str = f"{scheme}://{tcp}" if socket is None else str(socket)
         self.watch: DaemonWatch = DaemonWatch(self.where, bounds or ReconnectBounds())
-        self._headers = [("user-agent", "dep2p-client")]
-        if token is not None:
-            self._headers.append(("authorization", f"Bearer {token}"))
         host, _, port = (tcp or ":0").rpartition(":")
         if not port.isdecimal() or int(port) > 65_535 or (socket is None and not host):
             raise ConfigError(f"{tcp!r} is not HOST:PORT: write it like 127.0.0.1:4780")
-        self._pool = pool(DaemonAddress(socket, host.strip("[]"), int(port), tls))
+        self._address = DaemonAddress(socket, host.strip("[]"), int(port), tls)
+        self._headers = [("host", self._address.host_header), ("user-agent", "dep2p-client")]
+        if token is not None:
+            self._headers.append(("authorization", f"Bearer {token}"))
+        try:
+            self._opening = upgrade_request(self._headers, FEATURES)
+        except ValueError as error:
+            raise ConfigError(f"cannot call the daemon at {self.where}: {error}") from None
+        self._make_link = make_link
+        self._link: LinkShell | None = None
+        """The link for new calls; it may still be opening."""
+        self._links: list[LinkShell] = []
+        """All links that may be open. One that is suspect keeps its feeds, and takes no new calls."""
 
     async def aclose(self) -> None:
-        """Close the connections that are idle; those in use end with their calls."""
-        await self._pool.aclose()
+        """Close the link; its open calls end."""
+        links, self._links, self._link = self._links, [], None
+        for link in links:
+            await link.aclose()
+
+    # Operations
+
+    async def perform(
+        self, op: Op, reply: Callable[[bytes], T], timeout_s: float = ANSWER_TIMEOUT_S, *, repeatable: bool = False
+    ) -> T:
+        """Carry out an operation, and return its answer as ``reply`` decodes it. Repeats and raises as `call`."""
+        if self.watch.bounds.call_s:
+            answer = await self._repeated(lambda: self._exchange(op, timeout_s), repeatable)
+        else:
+            answer = await self._exchange(op, timeout_s)
+        try:
+            return reply(answer)
+        except ValueError as error:
+            raise unexpected_answer(str(error)) from None
+
+    def tell(self, op: Op, *, is_last: bool = False) -> bool:
+        """Send an operation that wants no answer; the log gets a refusal. Returns False when no link is open.
+
+        ``is_last``: no other one follows at once. Raises MessageTooLargeError.
+        """
+        link = self._link
+        if link is None or link.core.welcome is None or link.core.error is not None:
+            return False
+        link.tell(_encoded(op, link), is_last=is_last)
+        return True
+
+    async def _exchange(self, op: Op, timeout_s: float) -> bytes:
+        link = self._link
+        if link is None or not link.is_ready():
+            link = await self._open_link(timeout_s)
+        exchange = link.start(_encoded(op, link), timeout_s)
+        try:
+            while exchange.answer is None:
+                if exchange.error is not None:
+                    raise self._failure(exchange.error, was_sent=exchange.id > 0)
+                await link.park(exchange)
+        finally:
+            if not exchange.is_over:
+                link.cancel(exchange)
+        return exchange.answer
+
+    def _repeated(self, attempt: Callable[[], Awaitable[T]], repeatable: bool) -> Awaitable[T]:
+        return repeated(self.watch, attempt, lambda error: repeatable or not error.was_sent)
+
+    # The link
+
+    async def _open_link(self, timeout_s: float) -> LinkShell:
+        """Return the open link, or open one. Raises DaemonUnreachableError, and the daemon's refusal."""
+        while (link := self._link) is not None and link.takes_calls:
+            if link.core.welcome is None:  # another task opens it
+                await link.until_opened(timeout_s)
+                if link.core.opening.is_over:
+                    continue
+                raise self._failure(TimeoutError(), was_sent=False)
+            if link.time() - link.heard_s > QUIET_S:
+                await link.check()
+            if link.takes_calls:
+                return link
+        link = self._link = self._make_link(self._opening, min(timeout_s, ANSWER_TIMEOUT_S))
+        self._links = [link, *(each for each in self._links if each.core.error is None)]
+        await self._connect(link, is_call=False)
+        if link.core.welcome is None:
+            await link.aclose()
+            raise self._refusal(link.core.http.status, bytes(link.core.http.body))
+        return link
+
+    async def _connect(self, link: LinkShell, *, is_call: bool) -> None:
+        try:
+            await link.open(self._address)
+        except OSError as error:
+            raise self._failure(error, was_sent=is_call and link.was_connected) from error
+        finally:
+            self.watch.was_reached = self.watch.was_reached or link.was_connected
+        self.watch.answers()
+
+    def _refusal(self, status: int, content: bytes) -> Exception:
+        """Return the error of a daemon that has opened no link."""
+        error = _problem(status, content)
+        if not isinstance(error, ControlError) or error.code != _NO_SUCH_PATH:
+            return error
+        detail = (
+            f"the daemon at {self.where} is of release 0.2.0 or earlier, or behind a proxy that passes no Upgrade: "
+            f"this client ({__version__}) needs a link to it for messages and feeds"
+        )
+        return ControlError({"code": _TOO_OLD, "status": 426, "detail": detail, "try": ERRORS[_TOO_OLD].what_to_try})
+
+    def _failure(self, error: Exception, *, was_sent: bool = True) -> Exception:
+        """Return the caller's error for that of a link."""
+        if isinstance(error, Dep2pError) or not isinstance(error, OSError):
+            return error
+        return unreachable(self.where, self._address.socket, error, was_sent=was_sent)
+
+    # Routes
 
     async def call(
         self,
@@ -70,7 +201,7 @@ class Transport:
         body: Mapping[str, object] | None = None,
         *,
         params: Mapping[str, str] | None = None,
-        timeout_s: float = _ANSWER_TIMEOUT_S,
+        timeout_s: float = ANSWER_TIMEOUT_S,
         repeatable: bool = False,
     ) -> dict[str, Any]:
         """Make one JSON call. ``timeout_s`` bounds the wait for the answer, of each try.
@@ -90,7 +221,7 @@ class Transport:
         call: "Call | None" = None,
         *,
         params: Mapping[str, str] | None = None,
-        timeout_s: float = _ANSWER_TIMEOUT_S,
+        timeout_s: float = ANSWER_TIMEOUT_S,
         repeatable: bool = False,
     ) -> R:
         """Make a call with a body and an answer of `dep2p.control_api.calls` and `.replies`. Raises as `call`."""
@@ -124,29 +255,41 @@ class Transport:
         body: Mapping[str, object] | bytes | None = None,
         *,
         params: Mapping[str, str] | None = None,
-        timeout_s: float = _ANSWER_TIMEOUT_S,
+        timeout_s: float = ANSWER_TIMEOUT_S,
         accept_statuses: tuple[int, ...] = (),
         repeatable: bool = False,
     ) -> tuple[int, bytes]:
         """Return status and body of one call. Problems with other than ``accept_statuses`` are raised as by `call`."""
+        op = _route(method, path, body, params)
 
         async def attempt() -> tuple[int, bytes]:
             try:
-                with self._pool.whole_call(timeout_s):
-                    async with self._exchange(method, path, body, params) as exchange:
-                        content = await self._whole(exchange)
-            except TimeoutError as error:
-                if isinstance(error, Dep2pError):
+                link = await self._open_link(timeout_s)
+            except ControlError as error:
+                if error.code != _TOO_OLD:
                     raise
-                raise self._unreachable(error) from error
-            if exchange.status >= 400 and exchange.status not in accept_statuses:
-                raise _problem(exchange.status, content, None if isinstance(body, bytes) else body)
-            return exchange.status, content
+                status, content = await self._plain_call(op, timeout_s)
+            else:
+                answer = Body(self._failure, link, link.start(_encoded(op, link), timeout_s))
+                try:
+                    status, content = await answer.head(), await answer.rest()
+                finally:
+                    answer.close()
+            if status >= 400 and status not in accept_statuses:
+                raise _problem(status, content)
+            return status, content
 
         if not self.watch.bounds.call_s:
             return await attempt()
-        may_repeat = repeatable or method == "GET"
-        return await repeated(self.watch, attempt, lambda error: may_repeat or not error.was_sent)
+        return await self._repeated(attempt, repeatable or method == "GET")
+
+    async def _plain_call(self, op: RouteOp, timeout_s: float) -> tuple[int, bytes]:
+        """Call a daemon without links by HTTP, so that an upgraded command can still inspect and stop it."""
+        headers = [*self._headers, ("content-type", op.content_type or _JSON)]
+        link = self._make_link(plain_request(op.method, op.target, headers, op.body), timeout_s)
+        await self._connect(link, is_call=True)
+        await link.aclose()
+        return link.core.http.status, bytes(link.core.http.body)
 
     @asynccontextmanager
     async def opened(
@@ -158,10 +301,16 @@ class Transport:
         params: Mapping[str, str] | None = None,
     ) -> AsyncGenerator["Body", None]:
         """Open an answer whose body is read as it comes, without a time limit. Raises as `call`."""
-        async with self._exchange(method, path, body, params) as exchange:
-            if exchange.status >= 400:
-                raise _problem(exchange.status, await self._whole(exchange))
-            yield Body(self, exchange)
+        op = _route(method, path, body, params)
+        op.accept = PACKED.content_type
+        link = await self._open_link(math.inf)
+        answer = Body(self._failure, link, link.start(_encoded(op, link), math.inf))
+        try:
+            if (status := await answer.head()) >= 400:
+                raise _problem(status, await answer.rest())
+            yield answer
+        finally:
+            answer.close()
 
     @asynccontextmanager
     async def lines(
@@ -171,10 +320,10 @@ class Transport:
         *,
         body: Mapping[str, object] | None = None,
         params: Mapping[str, str] | None = None,
-    ) -> AsyncGenerator["NdjsonLines", None]:
+    ) -> AsyncGenerator["AnswerLines", None]:
         """Open an answer of lines. Raises as `call`."""
         async with self.opened(method, path, body=body, params=params) as answer:
-            yield NdjsonLines(answer)
+            yield AnswerLines(answer)
 
     async def upload(self, path: str, pieces: AsyncIterator[bytes], *, params: Mapping[str, str]) -> dict[str, Any]:
         """POST a body piece by piece, and return the answer. An answer that comes before the end is an error, and ends
@@ -182,172 +331,111 @@ class Transport:
 
         It is never made again. Raises as `call`, and what ``pieces`` raises.
         """
+        op = RouteOp("POST", f"{path}?{urlencode(params)}", content_type=_ITEMS, is_streamed=True)
+        link = await self._open_link(math.inf)
+        exchange = link.start(_encoded(op, link), math.inf)
+        answer = Body(self._failure, link, exchange)
         failed: list[Exception] = []
-        answer: bytes | None = None
-        exchange: HttpExchange | None = None
-        try:
-            exchange = await self._pool.take()
-            headers = [*self._headers, ("content-type", "application/octet-stream"), ("transfer-encoding", "chunked")]
-            await exchange.send_head("POST", f"{path}?{urlencode(params)}", headers)
-            async with anyio.create_task_group() as tasks:
+        status, content = 0, b""
 
-                async def send(scope: anyio.CancelScope) -> None:
-                    assert exchange is not None
-                    try:
-                        await exchange.send_pieces(pieces)
-                    except LOST:
+        async def send(scope: anyio.CancelScope) -> None:
+            try:
+                async for piece in pieces:
+                    if piece and not await link.send_piece(exchange, piece):
                         return  # the answer, which the other task waits for, says why
-                    except Exception as error:
-                        failed.append(error)
-                        scope.cancel()
+                await link.send_piece(exchange, b"")
+            except Exception as error:
+                failed.append(error)
+                scope.cancel()
 
+        try:
+            async with anyio.create_task_group() as tasks:
                 tasks.start_soon(send, tasks.cancel_scope)
                 try:
-                    await exchange.receive_head()
-                    content = await exchange.body()
-                    self.watch.answers()
-                    if exchange.status >= 400:
-                        failed.append(_partly(_problem(exchange.status, content)))
-                    else:
-                        answer = content
-                except LOST as error:
-                    failed.append(self._unreachable(error))
+                    status, content = await answer.head(), await answer.rest()
+                except Dep2pError as error:
+                    failed.append(error)
                 tasks.cancel_scope.cancel()
-        except (TimeoutError, *LOST) as error:
-            failed.append(self._unreachable(error, was_sent=exchange is not None))
         finally:
-            if exchange is not None:
-                await self._pool.give_back(exchange)
+            answer.close()
         if failed:
             raise failed[0]
-        assert exchange is not None and answer is not None
-        return self._object(exchange.status, answer)
-
-    @asynccontextmanager
-    async def _exchange(
-        self, method: str, path: str, body: Mapping[str, object] | bytes | None, params: Mapping[str, str] | None
-    ) -> AsyncGenerator[HttpExchange, None]:
-        """Make a call up to the head of its answer."""
-        content = b"" if body is None else body if isinstance(body, bytes) else _json(body)
-        kind = "application/octet-stream" if isinstance(body, bytes) else "application/json"
-        headers = list(self._headers)
-        if body is not None or method == "POST":
-            headers += [("content-type", kind), ("content-length", str(len(content)))]
-        target = f"{path}?{urlencode(params)}" if params else path
-        exchange: HttpExchange | None = None
-        try:
-            try:
-                exchange = await self._pool.take()
-                self.watch.was_reached = True
-                await exchange.send_head(method, target, headers)
-                try:
-                    await exchange.send_body(content)
-                except LOST:
-                    pass  # an early answer says why
-                await exchange.receive_head()
-            except (TimeoutError, *LOST) as error:
-                if isinstance(error, Dep2pError):
-                    raise  # RequestTimeoutError is a TimeoutError, too: the caller's own
-                raise self._unreachable(error, was_sent=exchange is not None) from error
-            self.watch.answers()
-            # Outside of the `try`: an OSError of the caller's own block is not the connection's.
-            yield exchange
-        finally:
-            if exchange is not None:
-                await self._pool.give_back(exchange)
-
-    def _unreachable(self, error: Exception, *, was_sent: bool = True) -> DaemonUnreachableError:
-        if not isinstance(error, OSError):
-            text = f"the daemon at {self.where} went away during the call"
-            return DaemonUnreachableError(text, was_sent=was_sent)
-        if isinstance(error, TimeoutError) and error.errno is None:
-            cause, hint = self._silence()
-            text = f"the daemon at {self.where} does not answer: {cause}"
-            return DaemonUnreachableError(text, hint, was_sent=was_sent)
-        text = f"cannot reach the daemon at {self.where}: {self._cause(error)}"
-        return DaemonUnreachableError(text, was_sent=was_sent)
-
-    def _cause(self, error: BaseException) -> str:
-        found: BaseException = error
-        while (not isinstance(found, OSError) or found.errno is None) and (found.__cause__ or found.__context__):
-            found = found.__cause__ or found.__context__ or found
-        number = found.errno if isinstance(found, OSError) else None
-        if self._socket is not None and not os.path.exists(self._socket):
-            return "no such socket; no daemon runs for that data directory" + self._lock_holder()
-        if number == errno.ECONNREFUSED:
-            return "nothing listens there any more" + self._lock_holder()
-        if number in (errno.EACCES, errno.EPERM):
-            return "it belongs to another user"
-        return str(found)
-
-    def _silence(self) -> tuple[str, str]:
-        """Return why a daemon that accepts connections does not answer, as far as the client can see, and what to
-        do."""
-        pid = self._lock_pid()
-        if pid is None:
-            return "it took the call and gave no answer in time", "Try again; if it stays so, look at the daemon's log."
-        if _process_state(pid) in ("T", "t"):
-            return f"its process {pid} is stopped (SIGSTOP or a debugger)", f"Let it go on: kill -CONT {pid}"
-        return (
-            f"its process {pid} runs, but gave no answer in time",
-            f"Try again and look at its log; if it hangs: kill -9 {pid}, and start it again.",
-        )
-
-    def _lock_pid(self) -> int | None:
-        if self._socket is None:
-            return None
-        try:
-            return int((self._socket.parent / "daemon.lock").read_text("ascii").split()[0])
-        except (OSError, ValueError, IndexError):
-            return None
-
-    def _lock_holder(self) -> str:
-        pid = self._lock_pid()
-        if pid is None:
-            return ""
-        try:
-            os.kill(pid, 0)
-        except ProcessLookupError:
-            return f" (stale lock of pid {pid})"
-        except OSError:
-            return f" (the lock names pid {pid}, of another user)"
-        if _process_state(pid) == "Z":
-            return f" (stale lock of pid {pid}, which has ended)"
-        return f" (the lock names pid {pid}, which runs: it may still be starting or stopping)"
-
-    async def _whole(self, exchange: HttpExchange) -> bytes:
-        try:
-            return await exchange.body()
-        except LOST as error:
-            raise self._unreachable(error) from error
-
-    async def piece(self, exchange: HttpExchange) -> bytes:
-        """Read a part of an opened answer; b"" at its end. Raises DaemonUnreachableError."""
-        try:
-            return await exchange.piece()
-        except LOST as error:
-            raise self._unreachable(error) from error
-
-
-def _process_state(pid: int) -> str:
-    """Return Linux's letter: R, S, D run, T is stopped, Z has ended; empty where the client cannot see it."""
-    try:
-        # The first word after the name in parentheses, which may have any characters.
-        return Path(f"/proc/{pid}/stat").read_text("latin-1").rpartition(")")[2].split()[0]
-    except (OSError, IndexError):
-        return ""
+        if status >= 400:
+            raise _partly(_problem(status, content))
+        return self._object(status, content)
 
 
 class Body:
-    """The body of an answer, as it comes."""
+    """The answer of a route, as it comes."""
 
-    def __init__(self, transport: Transport, exchange: HttpExchange) -> None:
-        self._transport = transport
+    def __init__(self, failure: Callable[..., Exception], link: LinkShell, exchange: Exchange) -> None:
+        """``failure`` makes the caller's error from that of the link."""
+        self._failure = failure
+        self._link = link
         self._exchange = exchange
+        self._first = b""
+        self.content_type: str = ""
+
+    async def head(self) -> int:
+        """Wait for the answer to begin; return its status. Raises DaemonUnreachableError."""
+        try:
+            head = _ROUTE_ANSWER.decode(await self._link.answer(self._exchange))
+        except OSError as error:
+            raise self._failure(error, was_sent=self._exchange.id > 0) from None
+        except msgspec.DecodeError as error:
+            raise unexpected_answer(str(error)) from None
+        self._first, self.content_type = head.body, head.content_type
+        return head.status
 
     async def piece(self) -> bytes:
         """Read a part; b"" at the end. Raises DaemonUnreachableError."""
-        return await self._transport.piece(self._exchange)
+        if first := self._first:
+            self._first = b""
+            return first
+        try:
+            return await self._link.piece(self._exchange)
+        except OSError as error:
+            raise self._failure(error) from None
+
+    async def rest(self) -> bytes:
+        """Read all that is left. Raises DaemonUnreachableError."""
+        pieces: list[bytes] = []
+        while piece := await self.piece():
+            pieces.append(piece)
+        return b"".join(pieces)
+
+    def close(self) -> None:
+        """End the call, unless it is over."""
+        self._link.cancel(self._exchange)
+
+
+def _encoded(op: Op, link: LinkShell) -> bytes:
+    """Encode an operation for an open link. Raises MessageTooLargeError, and ControlError D1005 for a value that a link
+    cannot carry."""
+    try:
+        payload = _ENCODE(op)
+    except (UnicodeError, OverflowError) as error:
+        detail = f"a field of the call, or of its headers, is not valid Unicode or has more than 64 bits: {error}"
+        raise ControlError({"code": "D1005", "status": 400, "detail": detail}) from None
+    welcome = link.core.welcome
+    if welcome is None or len(payload) <= welcome.frame_bytes_max:
+        return payload
+    size = len(getattr(op, "body", payload))
+    what = "the encoded call" if isinstance(op, RouteOp) else "the data"
+    raise MessageTooLargeError(f"{what} has {size} bytes; a message has at most {welcome.message_bytes_max}")
+
+
+def _route(
+    method: str, path: str, body: Mapping[str, object] | bytes | None, params: Mapping[str, str] | None
+) -> RouteOp:
+    target = f"{path}?{urlencode(params)}" if params else path
+    if body is None:
+        return RouteOp(method, target)
+    return (
+        RouteOp(method, target, body, _ITEMS)
+        if isinstance(body, bytes)
+        else RouteOp(method, target, _json(body), _JSON)
+    )
 
 
 def _json(body: Mapping[str, object]) -> bytes:
@@ -362,12 +450,14 @@ def _json(body: Mapping[str, object]) -> bytes:
     return content
 
 
-class NdjsonLines:
-    """The lines of a body, parsed. An ``error`` line is raised."""
+class AnswerLines:
+    """The lines of a body, parsed: JSON, or items of MessagePack. An ``error`` line is raised."""
 
     def __init__(self, body: Body) -> None:
         self._body = body
-        self._splitter = LineSplitter(_LINE_BYTES_MAX)
+        is_packed = body.content_type == PACKED.content_type
+        self._split = (ItemSplitter if is_packed else LineSplitter)(_LINE_BYTES_MAX).feed
+        self._decode = (_PACKED_LINES if is_packed else _LINES).decode
         self._ready: deque[bytes] = deque()
 
     @property
@@ -381,13 +471,14 @@ class NdjsonLines:
             piece = await self._body.piece()
             if not piece:
                 raise StopAsyncIteration
-            self._ready = self._splitter.feed(piece)
-        return _checked(_LINES.decode(self._ready.popleft()))
+            self._ready.extend(self._split(piece))
+        line = self._decode(self._ready.popleft())
+        return _checked(line) if len(line) == 1 else line
 
 
 def _checked(line: dict[str, object]) -> dict[str, object]:
     """Decode a line of an answer. Raises the exception of a line that is an error and nothing else."""
-    if len(line) == 1 and "error" in line:
+    if "error" in line:
         try:
             problem = msgspec.convert(line["error"], dict[str, object])
         except ValueError:
@@ -403,18 +494,10 @@ def _partly(error: Exception) -> Exception:
     return error
 
 
-def _problem(status: int, content: bytes, body: Mapping[str, object] | None = None) -> Exception:
-    """Return the error of an answer. One about the size of a body says how large its data is, as its caller gave it."""
+def _problem(status: int, content: bytes) -> Exception:
+    """Return the error of an answer."""
     try:
         problem = _LINES.decode(content)
     except ValueError:
         problem = {"detail": content[:200].decode("latin-1")}
-    data = None if body is None else body.get("data")
-    if problem.get("code") == _BODY_TOO_LARGE and isinstance(data, str) and body is not None:
-        size = (
-            len(data) * 3 // 4 - data[-2:].count("=")
-            if body.get("encoding", "base64") == "base64"
-            else len(data.encode())
-        )
-        problem["detail"] = f"the data has {size} bytes. In the call, {problem.get('detail')}"
     return error_from_problem(problem, status)

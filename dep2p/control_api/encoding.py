@@ -8,7 +8,7 @@ import base64
 import binascii
 import json
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, cast
 
 import msgspec
@@ -20,6 +20,7 @@ from dep2p.types import Headers
 ITEM_ABORT: Final = 0xFFFF_FFFF
 """In place of an item's length: the stream failed. The next item is an RFC 9457 problem and the last of the body."""
 LENGTH_BYTES: Final = 4
+_PACK: Final = msgspec.msgpack.Encoder().encode
 
 
 def encode_payload(data: bytes) -> dict[str, object]:
@@ -92,6 +93,22 @@ def encode_line(value: Struct | dict[str, object]) -> bytes:
     """One NDJSON line, ASCII, so that no reader splits it at an exotic line end."""
     fields = fields_of(value) if isinstance(value, Struct) else value
     return json.dumps(fields, separators=(",", ":")).encode("ascii") + b"\n"
+
+
+def encode_packed(value: Struct | dict[str, object]) -> bytes:
+    """One line of a feed as an item of MessagePack, in which a payload stays bytes."""
+    return encode_item(_PACK(value))
+
+
+class LineFormat(Struct, frozen=True):
+    """A form of the lines of a feed."""
+
+    content_type: str
+    encode: Callable[[Struct | dict[str, object]], bytes]
+
+
+NDJSON: Final = LineFormat("application/x-ndjson", encode_line)
+PACKED: Final = LineFormat("application/vnd.dep2p.msgpack-items", encode_packed)
 
 
 def encode_item(item: bytes) -> bytes:

@@ -1,8 +1,8 @@
 """Running, draining, stopping: whether the daemon takes work, and when all of it is done."""
 
 import logging
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import Literal
 
 import trio
@@ -35,18 +35,19 @@ class Lifecycle:
         if self.state != "running":
             raise Problem("D3006", "the daemon is draining and takes no new work")
 
-    @contextmanager
-    def work(self) -> Generator[None, None, None]:
+    def work(self) -> AbstractContextManager[None]:
         """Count a piece of work that a drain waits for. Raises :class:`Problem` D3006 when the daemon takes no new
         work."""
+        return self
+
+    def __enter__(self) -> None:
         self.require_running()
         self._in_flight += 1
-        try:
-            yield
-        finally:
-            self._in_flight -= 1
-            if self._in_flight == 0:
-                self._idle.set()
+
+    def __exit__(self, *_exc: object) -> None:
+        self._in_flight -= 1
+        if self._in_flight == 0:
+            self._idle.set()
 
     async def drain(self) -> None:
         """Take no new work and wait for work in flight, at most the drain timeout; later calls wait too."""

@@ -21,9 +21,9 @@ import pytest
 
 from dep2p import __version__
 from dep2p.cli import tree
-from dep2p.cli.framework.blocking_call import run_blocking
 from dep2p.cli.framework.command import Invocation
 from dep2p.client import ControlError, DaemonUnreachableError, IncomingRequest, Lagged, Notification, Request
+from dep2p.client.link.blocking_shell import run_blocking
 from dep2p.control_api.calls import base64_text
 from dep2p.control_api.encoding import fields_of
 from dep2p.control_api.network import NetworkReport, NetworkSummary

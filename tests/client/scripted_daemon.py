@@ -1,8 +1,9 @@
 """A daemon that answers what a test says, goes away when the test says so, and comes back."""
 
 import json
+from base64 import b64decode
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -10,10 +11,36 @@ from urllib.parse import parse_qs, urlsplit
 
 import anyio
 import anyio.abc
-import h11
+from msgspec import convert, msgpack, to_builtins
 
+from dep2p.client.topics import publish_result
+from dep2p.control_api.link import (
+    FEATURES,
+    AnyOp,
+    FinishOp,
+    NotifyOp,
+    PublishOp,
+    ReplyOp,
+    RequestAnyOp,
+    RequestOp,
+    RouteAnswer,
+    RouteOp,
+)
+from dep2p.control_api.replies import PublishReply, RequestReply
 from dep2p.error_codes import ERRORS
+from dep2p.protocols.control_link.opening import Welcome
+from dep2p.protocols.wire.frame import FINAL, FrameDecoder, FrameType, encode_frame
 
+WELCOME = Welcome(
+    version="0",
+    features=FEATURES,
+    calls_max=64,
+    calls_bytes_max=2**24,
+    frame_bytes_max=2**21,
+    message_bytes_max=2**20,
+    window_bytes=2**30,
+)
+_LOST = (anyio.ClosedResourceError, anyio.BrokenResourceError, anyio.EndOfStream, OSError)
 _Listener = anyio.abc.Listener[anyio.abc.SocketStream]
 Ending = Literal["cut", "stop", "end"]
 
@@ -40,7 +67,7 @@ class Call:
 
 @dataclass
 class Answer:
-    """``lines``: a feed, which stays open. ``cut``: the connection ends in place of an answer."""
+    """``lines``: a feed, which stays open. ``cut``: the call is broken off, as by a lost connection."""
 
     status: int = 200
     fields: dict[str, object] = field(default_factory=dict[str, object])
@@ -103,66 +130,106 @@ class ScriptedDaemon:
 
     async def _connection(self, stream: anyio.abc.SocketStream) -> None:
         self._streams[id(stream)] = stream
-        http = h11.Connection(h11.SERVER)
         try:
-            async with stream:
-                while await self._exchange(http, stream):
-                    http.start_next_cycle()
-        except (anyio.ClosedResourceError, anyio.BrokenResourceError, anyio.EndOfStream, OSError):
-            return
+            async with stream, anyio.create_task_group() as calls:
+                with suppress(*_LOST):
+                    await _Link(self, stream, calls).serve()
+                calls.cancel_scope.cancel()
         finally:
             del self._streams[id(stream)]
 
-    async def _exchange(self, http: h11.Connection, stream: anyio.abc.ByteStream) -> bool:
-        head, body = await _read(http, stream)
-        if head is None:
-            return False
-        target = urlsplit(head.target.decode())
-        params = {name: values[0] for name, values in parse_qs(target.query).items()}
-        call = Call(head.method.decode(), target.path, params, body)
-        self.calls.append(call)
-        answer = self.answer(call)
-        if answer.cut:
-            return False
-        headers = [("content-type", "application/json")]
-        await _send(http, stream, h11.Response(status_code=answer.status, headers=headers))
-        if answer.lines is None:
-            await _send(http, stream, h11.Data(data=json.dumps(answer.fields).encode()))
-        else:
-            lines = b"".join(json.dumps(line).encode() + b"\n" for line in answer.lines)  # in one piece
-            await _send(http, stream, h11.Data(data=lines))
-            await self._leave.wait()
-            if self._ending == "cut":
-                return False
-            if self._ending == "stop":
-                last = json.dumps({"error": problem_fields("D3006", "the daemon stops")}).encode()
-                await _send(http, stream, h11.Data(data=last + b"\n"))
-        await _send(http, stream, h11.EndOfMessage())
-        return http.our_state is h11.DONE and http.their_state is h11.DONE
+
+class _Link:
+    """One link. An operation counts as a call of its HTTP route, and gets the fields that the route would give."""
+
+    def __init__(self, daemon, stream, tasks):
+        self._daemon, self._stream, self._tasks = daemon, stream, tasks
+        self._writing = anyio.Lock()
+        self._uploads = {}
+
+    async def serve(self):
+        head = b""
+        while not head.endswith(b"\r\n\r\n"):
+            head += await self._stream.receive()
+        await self._stream.send(b"HTTP/1.1 101 \r\n\r\n")
+        await self._send(FrameType.RESPONSE, 0, msgpack.encode(WELCOME))
+        decoder = FrameDecoder(WELCOME.frame_bytes_max)
+        while True:
+            for kind, _, number, payload in decoder.feed(await self._stream.receive()):
+                if kind == FrameType.STREAM_DATA:
+                    self._uploads[number].body += payload
+                elif kind == FrameType.STREAM_END:
+                    self._begin(number, self._uploads.pop(number))
+                elif kind == FrameType.REQUEST:
+                    op = msgpack.decode(payload, type=AnyOp)
+                    if isinstance(op, RouteOp) and op.is_streamed:
+                        self._uploads[number] = op
+                    else:
+                        self._begin(number, op)
+
+    def _begin(self, number, op):
+        call = _call(op)
+        self._daemon.calls.append(call)
+        self._tasks.start_soon(self._answer, number, op, self._daemon.answer(call))
+
+    async def _answer(self, number, op, answer):
+        with suppress(*_LOST):
+            if answer.cut:
+                await self._send(FrameType.CANCEL, number)
+            elif answer.lines is not None:
+                await self._feed(number, answer)
+            elif isinstance(op, RouteOp):
+                whole = RouteAnswer(answer.status, "application/json", json.dumps(answer.fields).encode())
+                await self._send(FrameType.RESPONSE, number, msgpack.encode(whole), FINAL)
+            elif answer.status >= 400:
+                await self._send(FrameType.ERROR, number, msgpack.encode(answer.fields))
+            elif number:
+                await self._send(FrameType.RESPONSE, number, msgpack.encode(_reply(op, answer.fields)), FINAL)
+
+    async def _feed(self, number, answer):
+        await self._send(FrameType.RESPONSE, number, msgpack.encode(RouteAnswer(answer.status, "application/x-ndjson")))
+        lines = b"".join(json.dumps(line).encode() + b"\n" for line in answer.lines)  # in one piece
+        await self._send(FrameType.STREAM_DATA, number, lines)
+        await self._daemon._leave.wait()
+        if self._daemon._ending == "stop":
+            last = json.dumps({"error": problem_fields("D3006", "the daemon stops")}).encode()
+            await self._send(FrameType.STREAM_DATA, number, last + b"\n")
+        if self._daemon._ending != "cut":
+            await self._send(FrameType.STREAM_END, number)
+
+    async def _send(self, kind, number, payload=b"", flags=0):
+        async with self._writing:
+            await self._stream.send(encode_frame(kind, payload, flags=flags, req_id=number))
 
 
-async def _read(http: h11.Connection, stream: anyio.abc.ByteStream) -> tuple[h11.Request | None, bytes]:
-    head: h11.Request | None = None
-    body = b""
-    while True:
-        event = http.next_event()
-        if event is h11.NEED_DATA:
-            try:
-                http.receive_data(await stream.receive(65_536))
-            except anyio.EndOfStream:
-                return None, b""
-        elif isinstance(event, h11.Request):
-            head = event
-        elif isinstance(event, h11.Data):
-            body += bytes(event.data)
-        else:
-            return (head, body) if isinstance(event, h11.EndOfMessage) else (None, b"")
+_PATHS = {
+    "request": "/v1/requests",
+    "request_any": "/v1/services/{name}/requests",
+    "notify": "/v1/notifies",
+    "send": "/v1/deliveries",
+    "reply": "/v1/replies/{id}",
+    "publish": "/v1/topics/{topic}/messages",
+    "queue_publish": "/v1/queues/{queue}/messages",
+    "finish": "/v1/queue-consumers/{consumer}/results",
+}
 
 
-async def _send(http: h11.Connection, stream: anyio.abc.ByteStream, event: h11.Event) -> None:
-    data: bytes | None = http.send(event)  # pyright: ignore[reportUnknownMemberType]
-    if data:
-        await stream.send(data)
+def _call(op):
+    if not isinstance(op, RouteOp):
+        fields = to_builtins(op)
+        return Call("POST", _PATHS[fields["op"]].format_map(fields), {}, json.dumps(fields).encode())
+    target = urlsplit(op.target)
+    return Call(op.method, target.path, {name: values[0] for name, values in parse_qs(target.query).items()}, op.body)
+
+
+def _reply(op, fields):
+    if isinstance(op, RequestOp):
+        return b64decode(fields["data"])
+    if isinstance(op, RequestAnyOp):
+        return convert(fields, RequestReply)
+    if isinstance(op, PublishOp):
+        return publish_result(convert(fields, PublishReply))
+    return None if isinstance(op, NotifyOp | ReplyOp | FinishOp) else fields
 
 
 @asynccontextmanager

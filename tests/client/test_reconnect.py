@@ -768,7 +768,7 @@ def test_the_text_that_rejects_a_message_or_a_request_can_always_be_sent(run: Ru
                 return Answer(lines=[_message(1) | {"id": "m1"}])
             if call.path == "/v1/replies":
                 return Answer(lines=[_message(1) | {"id": "r1", "deadline_ms": 10_000}])
-            assert call.json == {"error": "a file named \\udcff " + "é" * 502}
+            assert call.json["error"] == "a file named \\udcff " + "é" * 502
             heard.append(call.path)
             return Answer(202, {"accepted": True})
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+from collections.abc import Callable
 from typing import Final, Protocol, Self
 from urllib.parse import quote
 
@@ -16,6 +17,7 @@ from dep2p.client.reconnection.feeds import Feed
 from dep2p.client.transport import Transport
 from dep2p.control_api.encoding import decode_headers
 from dep2p.control_api.errors import DaemonUnreachableError, FeedEndedError, error_from_problem, unexpected_answer
+from dep2p.control_api.link import FinishOp
 from dep2p.control_api.queues import ConsumerOpened, DeliveredMessage, MessageResult, SettledMessages, SettleMessages
 from dep2p.errors import Dep2pError, NotInFlightError, QueueConsumerClosedError
 from dep2p.gossipsub.topic_types import Lagged
@@ -46,7 +48,12 @@ class Settling:
     Results that come while a call is under way go together in the next call.
     """
 
-    def __init__(self, transport: Transport, opened: ConsumerOpened) -> None:
+    def __init__(
+        self, transport: Transport, opened: ConsumerOpened, has_more: Callable[[], bool] = lambda: False
+    ) -> None:
+        """``has_more``: whether the program will take a further message that is here already."""
+        self._has_more = has_more
+        self._consumer = opened.consumer
         self.read = 0
         """The messages of this connection that the program has taken."""
         self._read_reported = 0
@@ -106,6 +113,14 @@ class Settling:
         self._is_stopped = self._is_stopped or settled.is_stopped
         return settled
 
+    def finish_now(self, message_id: str) -> bool:
+        """Finish a message without waiting for the answer, while further messages wait for the program. Returns False,
+        with nothing done, when `settle` must do it."""
+        if not self._has_more() or self._is_lost or self._is_sending or not self._takes_receipts:
+            return False
+        self._read_reported = self.read
+        return self._transport.tell(FinishOp(self._consumer, [message_id], self.read))
+
     async def settle(self, result: MessageResult, *, durable: bool = False) -> float:
         """Report one result. Returns the seconds that are left, for a touch. Raises NotInFlightError, and
         ``ValueError`` for a malformed result: the daemon would refuse it together with all others of its round."""
@@ -160,6 +175,10 @@ class Settling:
 class ResultTaker(Protocol):
     """Takes the results of messages."""
 
+    def finish_now(self, message_id: str) -> bool:
+        """Finish a message without waiting. Returns False, with nothing done, when `settle` must do it."""
+        ...
+
     async def settle(self, result: MessageResult, *, durable: bool = False) -> float:
         """Report one result. Returns the seconds that are left, for a touch."""
         ...
@@ -177,6 +196,9 @@ class ClientQueueMessage:
         self._scopes: list[anyio.CancelScope] = []
         self.deadline_s: float = anyio.current_time() + message.timeout_s
         """The time, on the event loop's clock (``anyio.current_time()``), at which it goes to another consumer."""
+        self._sure_until_s = self.deadline_s - message.timeout_s / 2
+        """Until then the message is still this consumer's when a result arrives."""
+        self._has_result = False
 
     def __repr__(self) -> str:
         return f"<message {self.id} of {self.queue!r}, channel {self.channel!r}>"
@@ -255,21 +277,33 @@ class ClientQueueMessage:
         return scope
 
     async def finish(self, *, durable: bool = False) -> None:
-        """Report success. With ``durable``, return when the message cannot come back. Raises NotInFlightError."""
-        await self._settling.settle(MessageResult(id=self.id, do="finish"), durable=durable)
+        """Report success. With ``durable``, return when the message cannot come back. Raises NotInFlightError.
+
+        While further messages wait for this loop, a plain finish does not wait for the daemon: results then travel
+        together, within a millisecond or at the program's next wait. If the queue has taken the message away unnoticed
+        (a seek, a lost broker), the log gets the refusal. In an exclusive channel it always waits.
+        """
+        is_sure = not (durable or self._has_result) and anyio.current_time() < self._sure_until_s
+        self._has_result = True
+        if not (is_sure and self._settling.finish_now(self.id)):
+            await self._settling.settle(MessageResult(id=self.id, do="finish"), durable=durable)
+
+    async def _give_back(self, result: MessageResult) -> None:
+        self._has_result = True
+        await self._settling.settle(result)
 
     async def requeue(self, delay_s: float = 0.0, reason: str = "") -> None:
         """Report a failure: deliver the message again, after ``delay_s``. Raises NotInFlightError, and ``ValueError``
         for a delay of more than ten years."""
-        await self._settling.settle(MessageResult(id=self.id, do="requeue", delay_s=max(0.0, delay_s), reason=reason))
+        await self._give_back(MessageResult(id=self.id, do="requeue", delay_s=max(0.0, delay_s), reason=reason))
 
     async def release(self) -> None:
         """Release the message: the attempt does not count. Raises NotInFlightError."""
-        await self._settling.settle(MessageResult(id=self.id, do="release"))
+        await self._give_back(MessageResult(id=self.id, do="release"))
 
     async def reject(self, reason: str = "") -> None:
         """Report that the message can never work: it becomes a dead letter at once. Raises NotInFlightError."""
-        await self._settling.settle(MessageResult(id=self.id, do="reject", reason=reason))
+        await self._give_back(MessageResult(id=self.id, do="reject", reason=reason))
 
     async def touch(self) -> float:
         """Begin the message's time anew, while work goes on. Returns the new ``deadline_s``. Raises
@@ -292,13 +326,16 @@ class ClientMessages:
     consumer; a late result of such a delivery raises NotInFlightError and settles nothing.
     """
 
-    def __init__(self, transport: Transport, feed: Feed, opened: ConsumerOpened, count: int | None) -> None:
+    def __init__(
+        self, transport: Transport, feed: Feed, opened: ConsumerOpened, count: int | None, is_exclusive: bool
+    ) -> None:
         """``count``: the iterator ends after so many messages, which can be settled until the block ends."""
+        self._is_exclusive = is_exclusive
         self._transport = transport
         self._feed = feed
         self._opened = opened
         self._left = count
-        self._settling = Settling(transport, opened)
+        self._settling = Settling(transport, opened, self._has_more)
         self._next: ClientQueueMessage | None = None
         """A message with a read receipt that a cancelled call did not return."""
 
@@ -320,6 +357,9 @@ class ClientMessages:
                 return message
         await self._settling.report_read()
         raise StopAsyncIteration
+
+    def _has_more(self) -> bool:
+        return self._feed.has_line and self._left != 0 and not self._is_exclusive
 
     def _take_next(self) -> ClientQueueMessage | None:
         message, self._next = self._next, None
@@ -347,7 +387,7 @@ class ClientMessages:
                 try:
                     if "consumer" not in line:
                         return convert(line, DeliveredMessage)
-                    self._settling = Settling(self._transport, convert(line, ConsumerOpened))
+                    self._settling = Settling(self._transport, convert(line, ConsumerOpened), self._has_more)
                 except ValueError as error:  # of another version
                     raise FeedEndedError(self._feed.name, unexpected_answer(str(error))) from error
 

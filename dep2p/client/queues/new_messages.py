@@ -7,7 +7,7 @@ from typing import TypedDict, Unpack
 from msgspec import convert
 
 from dep2p.control_api.encoding import encode_headers, fields_of
-from dep2p.control_api.queues import BatchMessage, NewQueueMessage, NewQueueMessages
+from dep2p.control_api.queues import BatchMessage, NewQueueMessages
 from dep2p.protocols.queues.options import MessageOptions
 from dep2p.types import Headers
 
@@ -20,16 +20,12 @@ class _OptionFields(TypedDict):
     headers: dict[str, object]
 
 
-def _fields(
+def option_fields(
     *, key: str = "", tags: Sequence[str] = (), priority: int = 0, delay_s: float = 0.0, headers: Headers | None = None
 ) -> _OptionFields:
+    """Return a caller's options as fields of a call."""
     encoded = encode_headers(headers or {})
     return _OptionFields(key=key, tags=tuple(tags), priority=priority, delay_s=delay_s, headers=encoded)
-
-
-def new_message(body: bytes, timeout_s: float | None, **options: Unpack[MessageOptions]) -> NewQueueMessage:
-    """Return the request for one message."""
-    return NewQueueMessage(body=b64encode(body).decode("ascii"), timeout_s=timeout_s, **_fields(**options))
 
 
 def new_messages(
@@ -37,9 +33,11 @@ def new_messages(
 ) -> NewQueueMessages:
     """Return the request for messages with the same options."""
     texts = tuple(b64encode(body).decode("ascii") for body in bodies)
-    return NewQueueMessages(bodies=texts, timeout_s=timeout_s, **_fields(**options))
+    return NewQueueMessages(bodies=texts, timeout_s=timeout_s, **option_fields(**options))
 
 
 def batch_message(body: bytes, **options: Unpack[MessageOptions]) -> BatchMessage:
     """Make a message of a batch. Raises ``ValueError`` for values out of their bounds."""
-    return convert(fields_of(BatchMessage(body=b64encode(body).decode("ascii"), **_fields(**options))), BatchMessage)
+    return convert(
+        fields_of(BatchMessage(body=b64encode(body).decode("ascii"), **option_fields(**options))), BatchMessage
+    )

@@ -77,6 +77,10 @@ PushHandler = Callable[["ClientPushedMessage"], Awaitable[None]]
 class _SettledByConsumer:
     """Stands where a message's results go: the consumer reports them, not the handler."""
 
+    def finish_now(self, message_id: str) -> bool:
+        del message_id
+        return False
+
     async def settle(self, result: MessageResult, *, durable: bool = False) -> Never:
         del result, durable
         await anyio.lowlevel.checkpoint()

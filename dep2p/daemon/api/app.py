@@ -6,7 +6,9 @@ from functools import cache
 from typing import Final
 
 from dep2p.concurrency.imports import import_in_thread
+from dep2p.control_api.link import QueuePublishOp
 from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.link.server import ControlLink, LinkApi
 from dep2p.daemon.api.route_rights import TOKEN_KEY
 from dep2p.daemon.api.routes import delivery as routes_delivery
 from dep2p.daemon.api.routes import governance as routes_governance
@@ -24,10 +26,12 @@ from dep2p.daemon.api.routes import topics as routes_topics
 from dep2p.daemon.api.routes import trace as routes_trace
 from dep2p.daemon.api.routing import ROUTE_KEY, ApiRoute, find_route
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, HttpResponse, Message, Receive, Scope, Send
+from dep2p.daemon.http.connection import UPGRADE
 from dep2p.daemon.http.host_header import is_loopback_host
 from dep2p.daemon.problems import Problem, problem_response
 from dep2p.daemon.tokens import SECRET_PREFIX, IssuedToken
 from dep2p.node.queue_store import load_queue_modules
+from dep2p.protocols.control_link.opening import LINK_PATH, LINK_PROTOCOL
 
 _logger = logging.getLogger("dep2p.daemon.control")
 
@@ -59,11 +63,20 @@ _ROUTES: Final = [
     *routes_trace.ROUTES,
     *routes_services.ROUTES,
 ]
+_OPERATIONS: Final = {
+    each.kind: each
+    for routes in (routes_messages, routes_topics, routes_delivery, routes_services)
+    for each in routes.OPERATIONS
+}
 
 
 async def _load_queue_routes() -> None:
-    await load_queue_modules()
-    await import_in_thread("dep2p.daemon.api.routes.queues")
+    if QueuePublishOp not in _OPERATIONS:
+        await load_queue_modules()
+        await import_in_thread("dep2p.daemon.api.routes.queues")
+        from dep2p.daemon.api.routes.queues import OPERATIONS
+
+        _OPERATIONS.update({each.kind: each for each in OPERATIONS})
 
 
 @cache
@@ -88,6 +101,7 @@ class ControlApp:
     def __init__(self, control: Control, token: str | None = None) -> None:
         self._control = control
         self._token = None if token is None else token.encode("utf-8")
+        self.link_api: LinkApi = LinkApi(control, self, _OPERATIONS, _load_queue_routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         status = 0
@@ -102,7 +116,10 @@ class ControlApp:
         scope["path"] = scope.get("raw_path", scope["path"].encode("utf-8")).decode("ascii", "backslashreplace")
         try:
             issued = self._check_caller(scope)
-            if issued is None:
+            if _asks_for_link(scope):
+                credentials = [header for header in scope["headers"] if header[0] in (b"host", b"authorization")]
+                scope["extensions"][UPGRADE](ControlLink(self.link_api, issued, credentials))
+            elif issued is None:
                 await self._answer(scope, receive, counted_send)
             else:
                 scope[TOKEN_KEY] = issued
@@ -148,6 +165,13 @@ class ControlApp:
         if self._token is not None and (len(given) != 1 or not hmac.compare_digest(given[0], b"Bearer " + self._token)):
             raise Problem("D1008", "the bearer token is missing or wrong")
         return None
+
+
+def _asks_for_link(scope: Scope) -> bool:
+    if scope["path"] != LINK_PATH or scope["method"] != "GET" or UPGRADE not in scope.get("extensions", ()):
+        return False
+    offered = b",".join(value for name, value in scope["headers"] if name == b"upgrade")
+    return LINK_PROTOCOL.encode() in map(bytes.strip, offered.split(b","))
 
 
 _METHODS = ("GET", "HEAD", "POST", "DELETE")

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 
 import trio
@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
     from dep2p.daemon.nsq.server import NsqServer
 
+_known_peer = lru_cache(maxsize=1_024)(as_peer)
+"""Decoding a peer id takes longer than all other checks of a request together."""
+
 
 @dataclass(eq=False)
 class Control:
@@ -57,6 +60,8 @@ class Control:
     tokens: TokenTable
     requests: Counter[tuple[str, str, int]] = field(default_factory=Counter[tuple[str, str, int]])
     """Answers, by method, route and status."""
+    link_bytes: int = 0
+    """Bytes of the open calls of all control links."""
     started_unix_s: float = field(default_factory=time.time)
     connections: Callable[[], int] = lambda: 0
     """Open control connections."""
@@ -80,7 +85,7 @@ class Control:
 
     def peer(self, text: str, realm: str | None = None) -> PeerId:
         """Return the peer for an id or a member's name. Raises Problem D4004, PeerNotFoundError, NotInRealmError."""
-        return as_peer(self.node.roster.resolve(text, realm))
+        return _known_peer(self.node.roster.resolve(text, realm))
 
 
 @asynccontextmanager

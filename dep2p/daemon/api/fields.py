@@ -10,7 +10,7 @@ import trio
 
 from dep2p.config.values import nearest
 from dep2p.control_api.calls import parse_call
-from dep2p.control_api.encoding import decode_headers
+from dep2p.control_api.encoding import NDJSON, PACKED, LineFormat, decode_headers
 from dep2p.control_api.structs import FieldError, S, convert_fields
 from dep2p.daemon.asgi import HttpRequest, Message
 from dep2p.daemon.bounds import BODY_BYTES_PER_S_MIN, ControlBounds
@@ -95,6 +95,11 @@ def payload_of(call: CarriesPayload, bytes_max: int) -> bytes:
         data = call.payload()
     except FieldError as error:
         raise field_problem(error) from None
+    return checked_size(data, bytes_max)
+
+
+def checked_size(data: bytes, bytes_max: int) -> bytes:
+    """Return the bytes of a message. Raises MessageTooLargeError."""
     if len(data) > bytes_max:
         raise MessageTooLargeError(f"the data has {len(data)} bytes; the most is {bytes_max}")
     return data
@@ -123,13 +128,17 @@ def topic_headers(fields: dict[str, object] | None, limits: Limits) -> MessageHe
 
 def checked_name(text: str) -> str:
     """Check the name of a request, notify, stream or session: 1 to 255 bytes, printable. Raises :class:`Problem`."""
+    if 0 < len(text) <= _NAME_BYTES_MAX and text.isascii() and text.isprintable():
+        return text
     return Fields({"name": text}).name()
 
 
 def within(name: str, value: float | None, *, default: float, high: float, may_be_zero: bool = False) -> float:
     """Check a number of a call: above 0 (or 0 itself when that is allowed) and at most ``high``. Raises
     :class:`Problem`."""
-    return Fields({name: value}).number(name, default, high=high, may_be_low=may_be_zero)
+    if value is not None and 0 < value <= high:
+        return value
+    return default if value is None else Fields({name: value}).number(name, default, high=high, may_be_low=may_be_zero)
 
 
 async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float, holds: str = "") -> bytes:
@@ -150,6 +159,11 @@ async def read_body(request: HttpRequest, bytes_max: int, timeout_s: float, hold
     if scope.cancelled_caught:
         raise Problem("D1009", f"the body did not arrive within {timeout_s + size / BODY_BYTES_PER_S_MIN:g} s")
     return b"".join(pieces)
+
+
+def line_format(request: HttpRequest) -> LineFormat:
+    """Return the form in which the caller wants the lines of a feed with payloads."""
+    return PACKED if request.headers.get("accept") == PACKED.content_type else NDJSON
 
 
 def body_piece(message: Message) -> bytes:

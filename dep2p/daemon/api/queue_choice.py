@@ -13,7 +13,11 @@ if TYPE_CHECKING:
 
 def chosen_queues(control: Control, query: Fields) -> "Queues":
     """Return the queues that the query's ``realm`` and ``peer`` name."""
-    realm, peer = query.optional_text("realm"), query.optional_text("peer")
+    return broker_queues(control, query.optional_text("realm"), query.optional_text("peer"))
+
+
+def broker_queues(control: Control, realm: str | None, peer: str | None) -> "Queues":
+    """Return the queues that these two parameters of a call choose."""
     if peer is None:
         return control.node.queues.of() if realm == "" else control.node.queues.select(realm)
     peers = peer.split(",", NODES_MAX)

@@ -3,8 +3,8 @@
 A route that `RULES` does not name is for the daemon's owner alone. So a new route is closed until a line here opens it.
 """
 
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
 from dep2p.daemon.api.context import Control
@@ -15,6 +15,9 @@ from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import AccessDeniedError, QueueNotFoundError
 from dep2p.protocols.queues.ordering.placement import is_shard_of, queue_of_shard
 from dep2p.protocols.rights.right_set import RightKind
+
+if TYPE_CHECKING:
+    from dep2p.queues.api.queues import Queues
 
 TOKEN_KEY: Final = "dep2p.token"
 """The key of the caller's `IssuedToken` in the ASGI scope. The owner's calls have none."""
@@ -59,20 +62,30 @@ def _in_path(part: str, *kinds: RightKind) -> Rule:
     """Need one of these kinds for the name in the path."""
 
     async def rule(token: IssuedToken, control: Control, request: HttpRequest) -> None:
-        def allows(name: str) -> bool:
-            return any(token.rights.allows(kind, name) for kind in kinds)
-
-        names = [given := _path(request, part)]
-        if part == "queue" and allows(given) != allows(queue_of_shard(given)):
-            names = await _rights_names(control, request, given)
-        for name in names:
-            if not allows(name):
-                token.require(kinds[0], name)
+        name = _path(request, part)
+        if part == "queue":
+            await require_for_queue(token, control, name, kinds, lambda: chosen_queues(control, query_fields(request)))
+        elif not any(token.rights.allows(kind, name) for kind in kinds):
+            token.require(kinds[0], name)
 
     return rule
 
 
-async def _rights_names(control: Control, request: HttpRequest, name: str) -> list[str]:
+async def require_for_queue(
+    token: IssuedToken, control: Control, queue: str, kinds: Sequence[RightKind], broker: Callable[[], "Queues"]
+) -> None:
+    """Need one of these kinds for a queue of ``broker``. A shard has the rights of its distributed queue."""
+
+    def allows(name: str) -> bool:
+        return any(token.rights.allows(kind, name) for kind in kinds)
+
+    is_clear = allows(queue) == allows(queue_of_shard(queue))
+    for name in [queue] if is_clear else await _rights_names(control, broker, queue):
+        if not allows(name):
+            token.require(kinds[0], name)
+
+
+async def _rights_names(control: Control, broker: Callable[[], "Queues"], name: str) -> list[str]:
     """Ask the broker whether a queue whose name has the form of a shard's is one; return the names that need the right.
 
     A shard has one partition, its controllers alone administer it, and its name ends in the id of one of them.
@@ -81,7 +94,7 @@ async def _rights_names(control: Control, request: HttpRequest, name: str) -> li
     if is_shard_of(name, control.node.peer_id):
         return [distributed]
     try:
-        info = await chosen_queues(control, query_fields(request)).info(name)
+        info = await broker().info(name)
     except QueueNotFoundError:
         return [name]
     if isinstance(info.access.administer, str) or info.options.partitions > 1:

@@ -6,7 +6,7 @@ client. Bytes behind a request wait until its answer is complete. RFC 9112 is th
 
 import logging
 import socket
-from typing import Final
+from typing import Final, Protocol
 from urllib.parse import unquote
 
 import h11
@@ -19,6 +19,8 @@ from dep2p.operating_system import peer_state
 PIECES_WRITTEN: Final = "dep2p.pieces_written"
 """The extension of a scope that counts the parts of the answer's body that the socket has. `send` alone does not say
 that: it writes nothing to a client that is gone."""
+UPGRADE: Final = "dep2p.upgrade"
+"""The extension of a scope that takes an `Upgraded`, in place of an answer."""
 
 _logger = logging.getLogger("dep2p.daemon.http")
 _READ_BYTES = 262_144
@@ -26,6 +28,23 @@ _HEAD_BYTES_MAX = 32_768
 _HANGUP_INTERVAL_S = 1.0
 _CLOSE = (b"connection", b"close")
 _BODYLESS_STATUSES = (204, 304)
+
+
+class Upgraded(Protocol):
+    """Another protocol that takes a connection over (RFC 9110, 7.8)."""
+
+    @property
+    def protocol(self) -> str:
+        """Its name in the header Upgrade."""
+        ...
+
+    async def run(self, stream: trio.abc.Stream, unread: bytes) -> None:
+        """Serve the connection to its end. ``unread``: bytes that came behind the request."""
+        ...
+
+    def end_when_idle(self) -> None:
+        """End as soon as no work is under way."""
+        ...
 
 
 class RefusedRequestError(Exception):
@@ -103,6 +122,7 @@ class HttpConnection:
         self._closing = False
         self._head_scope: trio.CancelScope | None = None
         self._exchange: _Exchange | None = None
+        self._upgraded: Upgraded | None = None
 
     async def run(self) -> None:
         """Serve until either side ends the connection. An application at work then is cancelled. Never raises because
@@ -123,6 +143,8 @@ class HttpConnection:
         self._closing = True
         if self._head_scope is not None:
             self._head_scope.cancel()
+        if self._upgraded is not None:
+            self._upgraded.end_when_idle()
 
     async def _serve_next(self, head_timeout_s: float) -> bool:
         """Answer the next request. Returns False when no other may follow it on this connection."""
@@ -175,6 +197,8 @@ class HttpConnection:
         async with trio.open_nursery() as nursery:
             exchange = self._exchange = _Exchange(self, http, request, nursery.cancel_scope)
             scope["extensions"][PIECES_WRITTEN] = lambda: exchange.pieces_written
+            if exchange.body_read.is_set():
+                scope["extensions"][UPGRADE] = self._upgrade
             nursery.start_soon(self._cut_when_hung_up, exchange)
             try:
                 await self._app(scope, exchange.receive, exchange.send)
@@ -184,7 +208,17 @@ class HttpConnection:
                 exchange.answered.set()
             nursery.cancel_scope.cancel()
         self._exchange = None
-        await self.refuse(http, 500, "the application gave no answer")
+        if self._upgraded is None:
+            await self.refuse(http, 500, "the application gave no answer")
+            return
+        headers = [("connection", "upgrade"), ("upgrade", self._upgraded.protocol)]
+        if await self.write(http.send(h11.InformationalResponse(status_code=101, headers=headers))):
+            if self._closing:
+                self._upgraded.end_when_idle()
+            await self._upgraded.run(self._stream, http.trailing_data[0] + self._unread)
+
+    def _upgrade(self, upgraded: Upgraded) -> None:
+        self._upgraded = upgraded
 
     async def refuse(self, http: h11.Connection, status: int, why: str) -> None:
         """Answer without the application, unless an answer has begun."""

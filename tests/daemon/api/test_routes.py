@@ -98,7 +98,7 @@ def test_the_socket_is_for_its_owner_alone(served: Served) -> None:
 
 def test_peers_connect_list_ping_disconnect(served: Served) -> None:
     joined = served.http.post("/v1/peers", json={"addr": ADDR, "timeout_s": 3}).json()
-    assert joined == {"peer": ANN, "addr": ADDR, "direction": "outbound", "realms": ["team"]}
+    assert joined == {"peer": ANN, "addr": ADDR, "direction": "outbound", "realms": ["team"], "id": 1}
     assert served.http.post("/v1/peers", json={"peer": BOB}).status_code == 200
     peers = served.http.get("/v1/peers").json()["peers"]
     assert [(peer["peer"], peer["realms"]) for peer in peers] == [(ANN, ["team"]), (BOB, [])]

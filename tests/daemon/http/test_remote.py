@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -24,13 +25,16 @@ from dep2p.client.tls import TlsTrust
 from dep2p.client.transport import Transport
 from dep2p.config.contexts import certificate_fingerprint
 from dep2p.control_api.errors import ControlError, DaemonUnreachableError
+from dep2p.daemon.api.link.server import ControlLink, LinkApi
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.certificate import load_tls_context, make_certificate
+from dep2p.daemon.http.connection import UPGRADE
 from dep2p.daemon.http.listeners import open_tls
 from dep2p.daemon.http.remote import RemoteControl
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.problems import Problem
+from dep2p.protocols.control_link.opening import LINK_PATH
 
 pytestmark = pytest.mark.real
 TOKEN = "t" * 43
@@ -82,6 +86,10 @@ async def world(directory: Path, bounds: ControlBounds = BOUNDS, *, made: bool =
     found = World(int(listener.socket.getsockname()[1]), certificate_fingerprint(cert), remote, counts)
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["path"] == LINK_PATH:
+            control = SimpleNamespace(bounds=bounds, counts=counts, link_bytes=0)
+            scope["extensions"][UPGRADE](ControlLink(LinkApi(control, app, {}, None), None, []))
+            return
         found.requests.append(scope["path"])
         headers = [(b"content-type", b"application/json")]
         await send({"type": "http.response.start", "status": 200, "headers": headers})

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import trio
 from msgspec.structs import replace
 
-from dep2p.control_api.encoding import encode_headers, encode_line, fields_of
+from dep2p.control_api.encoding import NDJSON, LineFormat, encode_headers, encode_line, fields_of
 from dep2p.control_api.replies import EventLine, MemberEventFields, NotifyLine
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
 from dep2p.daemon.bounds import ControlBounds
@@ -171,14 +171,20 @@ class NotifyFeed:
         return len(self._in_hand)
 
     def subscribe(
-        self, name: str, realm: str | None, rate_per_s: float = 0.0, *, confirms: bool = False
+        self,
+        name: str,
+        realm: str | None,
+        rate_per_s: float = 0.0,
+        *,
+        confirms: bool = False,
+        form: LineFormat = NDJSON,
     ) -> tuple[LineQueue, Callable[[], None]]:
         """Return a queue of the notifies ``name`` of every realm, or of one, and a function that ends it.
 
         ``confirms``: the program says by `confirm` when it has handled a reliable message. Raises NotInRealmError.
         """
         only = None if realm is None else self._node.messaging(realm).realm_id
-        queue = self._subscriptions.open("notifies")
+        queue = self._subscriptions.open("notifies", form)
         if name not in self._names:
             self._names[name] = {}
             try:
@@ -219,7 +225,6 @@ class NotifyFeed:
         Raises HandlerAwayError when no reader is left, HandlerError when the reader rejects it. Readers that are not
         the first one get it as other lines.
         """
-        line = encode_line(notify)
         copied_to = set[LineQueue]()
         while True:
             readers = [
@@ -231,10 +236,12 @@ class NotifyFeed:
                 raise HandlerAwayError
             for other, _ in readers[1:]:
                 if other not in copied_to:
-                    other.put(line)
+                    other.put(other.form.encode(notify))
                     copied_to.add(other)
             queue, reader = readers[0]
-            if await (self._handled(queue, reader, notify) if reader.confirms else queue.deliver(line)):
+            if await (
+                self._handled(queue, reader, notify) if reader.confirms else queue.deliver(queue.form.encode(notify))
+            ):
                 return
 
     async def _handled(self, queue: LineQueue, reader: _Reader, notify: NotifyLine) -> bool:
@@ -242,7 +249,7 @@ class NotifyFeed:
         message_id = secrets.token_hex(8)
         message = self._in_hand[message_id] = reader.in_hand[message_id] = _Unconfirmed()
         try:
-            if not await queue.deliver(encode_line(replace(notify, id=message_id))):
+            if not await queue.deliver(queue.form.encode(replace(notify, id=message_id))):
                 return False
             await self._until_ended(message, queue, notify)
         finally:
@@ -275,7 +282,7 @@ class NotifyFeed:
             extra=fields,
         )
         text = f"a reliable message was not confirmed within {bounds.confirm_timeout_s:g} s"
-        queue.close(encode_line({"error": problem_of(Problem("D5001", text))}))
+        queue.close(queue.form.encode({"error": problem_of(Problem("D5001", text))}))
 
     def _register(self, messaging: MessagingInterface, name: str, rate_per_s: float) -> Callable[[], None]:
         realm_id = messaging.realm_id
@@ -294,9 +301,10 @@ class NotifyFeed:
                 if notification.is_reliable:
                     await self._deliver(notify)
                     return
-                line = encode_line(notify)
+                lines: dict[str, bytes] = {}
                 for queue, reader in readers.items():
                     if reader.reads(realm_id):
-                        queue.put(line)
+                        kind = queue.form.content_type
+                        queue.put(lines.get(kind) or lines.setdefault(kind, queue.form.encode(notify)))
 
         return messaging.on_notify(name, take, concurrency=64, rate_per_s=rate_per_s)

@@ -10,9 +10,9 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from dep2p.control_api.encoding import encode_headers, encode_line
+from dep2p.control_api.encoding import NDJSON, PACKED, LineFormat, encode_headers
 from dep2p.control_api.queues import ConsumerLoss, ConsumerOpened, DeliveredMessage, SettledMessages, SettleMessages
-from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect
+from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
 from dep2p.daemon.api.resources.watched_consumer import WatchedConsumer
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.problems import Problem, problem_of, problem_response
@@ -29,8 +29,6 @@ _logger = logging.getLogger("dep2p.queues")
 _LAST_LINES_S: Final = 5.0
 """Seconds for which the end of a consumer waits until its client has taken the lines on their way."""
 _BATCH_ITEMS: Final = 256
-_LOSS: Final = b'{"loss"'
-"""The beginning of the line of a loss."""
 _WITHOUT_TIMEOUT_S: Final = 1e9
 """Seconds for which a message of a queue without timeouts belongs to its consumer: JSON has no infinity."""
 
@@ -48,6 +46,7 @@ class Consuming(Struct, frozen=True):
     """Whether the client learns by lines of their own (`ConsumerLoss`) what it has lost."""
     sends_receipts: bool = False
     """Whether the client keeps the rule of `ReadReceipts`: after a silence it calls before it takes a message."""
+    form: LineFormat = NDJSON
 
 
 class ConsumerTable:
@@ -92,18 +91,20 @@ class ConsumerTable:
         watched.answered()
         self._counts["queue_results"] += len(results)
         self._counts["queue_results_refused"] += len(settled.refused)
-        refused: dict[str, dict[str, object]] = {}
-        for partition, seq, code in settled.refused:
-            text = message_id(partition, seq)
-            kind = LockLostError if code == QueueCode.LOCK_LOST else NotInFlightError
-            refused[text] = problem_of(
-                kind(
-                    f"the message {text} is not held here any more: its time was over, it was settled, or the "
-                    "connection to its node was lost"
-                )
-            )
+        refused = {message_id(*each[:2]): problem_of(_not_held(*each)) for each in settled.refused}
         timeouts = {message_id(partition, seq): left_ms / 1000 for partition, seq, left_ms in settled.touched}
         return SettledMessages(refused=refused, timeouts_s=timeouts, is_stopped=watched.is_stopped)
+
+    def finish(self, consumer_id: str, results: Sequence[DeliveryResult], read: int | None) -> None:
+        """Apply results that wait for nothing. Raises NotInFlightError for the first message that is not held."""
+        watched = self.find(consumer_id)
+        watched.heard(read, results)
+        refused = watched.consumer.settle(results)
+        watched.answered()
+        self._counts["queue_results"] += len(results)
+        if refused:
+            self._counts["queue_results_refused"] += len(refused)
+            raise _not_held(*refused[0])
 
     def lines(self, consuming: Consuming) -> "ConsumerLines":
         """Return the answer of a consumer."""
@@ -120,6 +121,14 @@ class ConsumerTable:
         del self._consumers[consumer_id]
 
 
+def _not_held(partition: int, seq: int, code: int) -> NotInFlightError:
+    kind = LockLostError if code == QueueCode.LOCK_LOST else NotInFlightError
+    return kind(
+        f"the message {message_id(partition, seq)} is not held here any more: its time was over, it was settled, or "
+        "the connection to its node was lost"
+    )
+
+
 class ConsumerLines:
     """Deliveries as NDJSON. When the client or its connection dies, its messages go to others at once."""
 
@@ -134,6 +143,9 @@ class ConsumerLines:
         self._last = b""
         self._out: list[bytes] = []
         """Lines that are not sent so far: those of one receive, and losses."""
+        self._losses: set[bytes] = set()
+        """The lines of losses behind the last message of `_out`."""
+        self._encode = consuming.form.encode
         self._has_lines = trio.Event()
         self._is_out = trio.Event()
         """Set when the lines that are in `_out` now are out."""
@@ -150,7 +162,7 @@ class ConsumerLines:
 
     async def _serve(self, receive: Receive, send: Send) -> None:
         wanted = self._consuming
-        ending = self._subscriptions.open("queues")
+        ending = self._subscriptions.open("queues", wanted.form)
         try:
             consumer = await wanted.queues.open_consumer(wanted.queue, wanted.channel, wanted.options)
             async with consumer:
@@ -170,16 +182,15 @@ class ConsumerLines:
         self, watched: WatchedConsumer, consumer_id: str, ending: LineQueue, receive: Receive, send: Send
     ) -> None:
         consumer = watched.consumer
-        headers = [(b"content-type", b"application/x-ndjson"), (b"cache-control", b"no-store")]
         self._started = True
-        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        await send(feed_head(self._consuming.form))
         opened = ConsumerOpened(
             consumer=consumer_id,
             queue=consumer.queue,
             channel=consumer.channel,
             takes_receipts=self._consuming.sends_receipts,
         )
-        first = encode_line(reply_fields(opened))
+        first = self._encode(reply_fields(opened))
         await send({"type": "http.response.body", "body": first, "more_body": True})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_on_disconnect, receive, nursery.cancel_scope)
@@ -201,30 +212,29 @@ class ConsumerLines:
                     lines = [_line(each, self._consuming) for each in taken]
                     self._counts["queue_deliveries"] += len(lines)
                     self._out += lines
+                    self._losses.clear()
                     self._has_lines.set()
                     await self._is_out.wait()
                     if not left:
                         consumer.set_ready(0)
                         await trio.sleep_forever()
             except Dep2pError as error:
-                await self._end(encode_line({"error": problem_of(error)}), nursery.cancel_scope)
+                await self._end(self._encode({"error": problem_of(error)}), nursery.cancel_scope)
 
     def _report_loss(self, loss: ConsumerLoss) -> None:
         """Send a loss behind the lines before it, unless the same one waits already behind all messages."""
-        line = encode_line(reply_fields(loss))
-        for waiting in reversed(self._out):
-            if waiting == line:
-                return
-            if not waiting.startswith(_LOSS):
-                break
-        self._out.append(line)
-        self._has_lines.set()
+        line = self._encode(reply_fields(loss))
+        if line not in self._losses:
+            self._losses.add(line)
+            self._out.append(line)
+            self._has_lines.set()
 
     async def _write_all(self, send: Send) -> None:
         """Send lines in their order. The next messages are received when all lines are out."""
         while True:
             await self._has_lines.wait()
             out, self._out = self._out, []
+            self._losses.clear()
             self._sending, self._is_out = self._is_out, trio.Event()
             self._has_lines = trio.Event()
             await send({"type": "http.response.body", "body": b"".join(out), "more_body": True})
@@ -256,7 +266,7 @@ class ConsumerLines:
         )
         fields = {"queue": watched.consumer.queue, "channel": watched.consumer.channel, "released": released}
         _logger.warning("a consumer let messages time out unread", extra=fields)
-        await self._end(encode_line({"error": problem_of(Problem("D5230", text))}), scope)
+        await self._end(self._encode({"error": problem_of(Problem("D5230", text))}), scope)
 
 
 def _line(delivery: MessageDelivery, consuming: Consuming) -> bytes:
@@ -272,8 +282,10 @@ def _line(delivery: MessageDelivery, consuming: Consuming) -> bytes:
         key=attributes.key,
         tags=attributes.tags,
         priority=attributes.priority,
-        headers=encode_headers(attributes.headers),
+        headers=encode_headers(attributes.headers) if attributes.headers else {},
     )
+    if consuming.form is PACKED:
+        return PACKED.encode(message)
     fields = reply_fields(message)
     # Read receipts are younger than the field `body`: a client that sends them needs no second copy of it.
-    return encode_line(fields if consuming.sends_receipts else with_old_fields(fields))
+    return NDJSON.encode(fields if consuming.sends_receipts else with_old_fields(fields))

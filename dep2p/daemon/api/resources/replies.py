@@ -1,12 +1,14 @@
 """Requests of members that a control client answers."""
 
+import itertools
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 import trio
+from outcome import Error, Value
 
-from dep2p.control_api.encoding import encode_headers, encode_line
+from dep2p.control_api.encoding import NDJSON, LineFormat, encode_headers
 from dep2p.control_api.replies import RequestLine
 from dep2p.daemon.api.resources.exclusive_names import ExclusiveNames
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
@@ -18,22 +20,7 @@ from dep2p.messaging.handlers import HandlerGoneError
 from dep2p.messaging.offered_services import OfferedService
 
 _DEADLINE_MS_MAX = 86_400_000
-_GRACE_S = 1.0
-"""Seconds behind its deadline after which a request that has not ended is given up."""
 _GONE = "the program that answers went away"
-
-
-@dataclass(slots=True, eq=False)
-class _PendingReply:
-    answered: trio.Event = field(default_factory=trio.Event)
-    data: bytes = b""
-    error: str | None = None
-    is_gone: bool = False
-    """Whether the program went away without an answer."""
-
-    def answer(self, data: bytes, error: str | None) -> None:
-        self.data, self.error = data, error
-        self.answered.set()
 
 
 @dataclass(slots=True, eq=False)
@@ -41,7 +28,9 @@ class _Answering:
     """The one program that answers a name."""
 
     queue: LineQueue
-    pending: dict[str, _PendingReply] = field(default_factory=dict[str, _PendingReply])
+    secret: str = field(default_factory=lambda: secrets.token_hex(8))
+    """The beginning of the ids of its requests, so that no other program can answer one."""
+    numbers: Iterator[int] = field(default_factory=itertools.count)
     ended: bool = False
 
 
@@ -56,7 +45,7 @@ class PendingReplies:
         self._subscriptions = subscriptions
         self._bounds = bounds
         self._names = ExclusiveNames("answers requests")
-        self._pending: dict[str, _PendingReply] = {}
+        self._pending: dict[str, tuple[_Answering, trio.lowlevel.Task]] = {}
 
     @property
     def pending_count(self) -> int:
@@ -70,11 +59,12 @@ class PendingReplies:
         concurrency: int,
         rate_per_s: float = 0.0,
         service: OfferedService | None = None,
+        form: LineFormat = NDJSON,
     ) -> tuple[LineQueue, Callable[[], None]]:
         """Return a queue of requests ``name``, and a function that ends it; those of a ``service`` are shared with
         other programs. Raises :class:`Problem` D5012, NotInRealmError."""
         free = await self._names.claim(name) if service is None else lambda: True
-        mine = _Answering(self._subscriptions.open("replies"))
+        mine = _Answering(self._subscriptions.open("replies", form))
         try:
             unregister = self._node.handle(
                 realm, lambda m: self._register(m, name, mine, concurrency, rate_per_s, service)
@@ -93,9 +83,10 @@ class PendingReplies:
             self._subscriptions.forget(mine.queue)
             if free():
                 unregister()
-            for pending in list(mine.pending.values()):
-                pending.is_gone = True
-                pending.answered.set()
+            for request_id, (answering, task) in list(self._pending.items()):
+                if answering is mine:
+                    del self._pending[request_id]
+                    trio.lowlevel.reschedule(task, Error(HandlerGoneError(_GONE, has_begun=True)))
 
         return mine.queue, end
 
@@ -108,21 +99,21 @@ class PendingReplies:
         rate_per_s: float,
         service: OfferedService | None,
     ) -> Callable[[], None]:
-        realm_id = messaging.realm_id
+        realm_id, now = messaging.realm_id, trio.lowlevel.current_clock().current_time
 
         async def serve(request: IncomingCall) -> bytes:
             if mine.ended:  # the request waited for its turn meanwhile
                 raise HandlerGoneError(_GONE, has_begun=False)
-            left_ms = (request.deadline_s - trio.current_time()) * 1000
-            request_id = secrets.token_hex(8)
-            line = encode_line(
+            left_ms = (request.deadline_s - now()) * 1000
+            request_id = f"{mine.secret}{next(mine.numbers):x}"
+            line = mine.queue.form.encode(
                 RequestLine(
                     id=request_id,
                     peer=request.peer,
                     name=request.name,
                     realm_id=realm_id,
                     data=bytes(request.body),
-                    headers=encode_headers(dict(request.headers)),
+                    headers=encode_headers(request.headers) if request.headers else {},
                     deadline_ms=int(max(0, min(left_ms, _DEADLINE_MS_MAX))),
                     idempotent=request.idempotent,
                 )
@@ -130,29 +121,22 @@ class PendingReplies:
             if not mine.queue.has_room(line):
                 # Unlike notifies, no request may be dropped in silence: its caller waits.
                 raise HandlerError("the program that answers is too slow")
-            pending = _PendingReply()
-            self._pending[request_id] = mine.pending[request_id] = pending
+            self._pending[request_id] = mine, trio.lowlevel.current_task()
             mine.queue.put(line)
-            try:
-                # The node ends a request at its deadline, by a TIMEOUT: a second timer here would race it.
-                with trio.move_on_at(request.deadline_s + _GRACE_S):
-                    await pending.answered.wait()
-            finally:
-                self._pending.pop(request_id, None)
-                mine.pending.pop(request_id, None)
-            if not pending.answered.is_set():
-                raise HandlerError("the program that answers gave none in time")
-            if pending.is_gone:
-                raise HandlerGoneError(_GONE, has_begun=True)
-            if pending.error is not None:
-                raise HandlerError(pending.error)
-            return pending.data
+
+            def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
+                del self._pending[request_id]
+                return trio.lowlevel.Abort.SUCCEEDED
+
+            # The node cancels this wait at the request's deadline.
+            answer: bytes = await trio.lowlevel.wait_task_rescheduled(abort)
+            return answer
 
         return messaging.on_request(name, serve, concurrency=concurrency, rate_per_s=rate_per_s, service=service)
 
     def answer(self, request_id: str, data: bytes, error: str | None) -> None:
         """Give the answer of a request, or the text of an error. Raises :class:`Problem` D5011."""
         pending = self._pending.pop(request_id, None)
-        if pending is None or pending.answered.is_set():
+        if pending is None:
             raise Problem("D5011", f"no request {request_id[:40]!r} waits for an answer")
-        pending.answer(data, error)
+        trio.lowlevel.reschedule(pending[1], Value(data) if error is None else Error(HandlerError(error)))

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 import trio
 
-from dep2p.control_api.encoding import encode_line
-from dep2p.daemon.asgi import Receive, Scope, Send
+from dep2p.control_api.encoding import NDJSON, LineFormat
+from dep2p.daemon.asgi import Message, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import PIECES_WRITTEN
 from dep2p.daemon.problems import Problem, problem_of
@@ -30,7 +30,11 @@ class _Tracked:
 class LineQueue:
     """Lines on their way to one reader. A full queue drops the oldest, and the reader learns how many."""
 
-    def __init__(self, items_max: int, bytes_max: int, on_lagged: Callable[[], None]) -> None:
+    def __init__(
+        self, items_max: int, bytes_max: int, on_lagged: Callable[[], None], form: LineFormat = NDJSON
+    ) -> None:
+        self.form = form
+        """The form of all its lines."""
         self._lines: deque[bytes | _Tracked] = deque()
         self._bytes = 0
         self._items_max = items_max
@@ -39,8 +43,8 @@ class LineQueue:
         self._on_lagged = on_lagged
         self._closed = False
         self._writing: list[_Tracked] = []
-        self._wake = trio.Event()
-        self._room = trio.Event()
+        self._wake = trio.lowlevel.ParkingLot()
+        self._room = trio.lowlevel.ParkingLot()
 
     @property
     def queued_bytes(self) -> int:
@@ -74,13 +78,14 @@ class LineQueue:
     def _add(self, line: bytes | _Tracked, size: int) -> None:
         self._lines.append(line)
         self._bytes += size
-        self._wake.set()
+        if self._wake:
+            self._wake.unpark_all()
 
     async def deliver(self, line: bytes) -> bool:
         """Add a line when there is room for it. Return true when it was written, false when the reader is gone."""
         while not self._closed:
             if self._lines and not self.has_room(line):
-                await self._room.wait()
+                await self._room.park()
                 continue
             tracked = _Tracked(line)
             self._add(tracked, len(line))
@@ -96,8 +101,8 @@ class LineQueue:
                 self._lines.append(last)
                 self._bytes += len(last)
             self._closed = True
-            self._wake.set()
-            self._room.set()
+            self._wake.unpark_all()
+            self._room.unpark_all()
 
     def end(self) -> None:
         """Close, and give up the lines that the reader did not get."""
@@ -118,11 +123,10 @@ class LineQueue:
         while not self._lines:
             if self._closed:
                 return b""
-            self._wake = trio.Event()
-            await self._wake.wait()
+            await self._wake.park()
         batch: list[bytes] = []
         if self._lagged:
-            batch.append(encode_line({"lagged": self._lagged}))
+            batch.append(self.form.encode({"lagged": self._lagged}))
             self._lagged = 0
         size = 0
         while self._lines and size < _BATCH_BYTES:
@@ -133,8 +137,8 @@ class LineQueue:
             size += len(line)
             batch.append(line)
         self._bytes -= size
-        self._room.set()
-        self._room = trio.Event()
+        if self._room:
+            self._room.unpark_all()
         return b"".join(batch)
 
 
@@ -147,7 +151,7 @@ class SubscriptionRegistry:
         self._open: dict[LineQueue, str] = {}
         self._is_over = False
 
-    def open(self, kind: str) -> LineQueue:
+    def open(self, kind: str, form: LineFormat = NDJSON) -> LineQueue:
         """Return a queue for a new reader. Raises :class:`Problem` D3008 when there are too many, D3006 when the daemon
         stops."""
         if self._is_over:
@@ -159,7 +163,7 @@ class SubscriptionRegistry:
         def on_lagged() -> None:
             self._counts[name] += 1
 
-        queue = LineQueue(self._bounds.subscription_items_max, self._bounds.subscription_bytes_max, on_lagged)
+        queue = LineQueue(self._bounds.subscription_items_max, self._bounds.subscription_bytes_max, on_lagged, form)
         self._open[queue] = kind
         return queue
 
@@ -175,9 +179,8 @@ class SubscriptionRegistry:
     def end_all(self) -> None:
         """End all subscriptions, and take no new ones: the daemon stops."""
         self._is_over = True
-        last = encode_line({"error": problem_of(Problem("D3006", "the daemon stops"))})
         for queue in list(self._open):
-            queue.close(last)
+            queue.close(queue.form.encode({"error": problem_of(Problem("D3006", "the daemon stops"))}))
 
 
 class LinesResponse:
@@ -190,8 +193,7 @@ class LinesResponse:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             pieces_written: Callable[[], int] = scope["extensions"][PIECES_WRITTEN]
-            headers = [(b"content-type", b"application/x-ndjson"), (b"cache-control", b"no-store")]
-            await send({"type": "http.response.start", "status": 200, "headers": headers})
+            await send(feed_head(self._queue.form))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cancel_on_disconnect, receive, nursery.cancel_scope)
                 while lines := await self._queue.take():
@@ -203,6 +205,12 @@ class LinesResponse:
             await send({"type": "http.response.body", "body": b"", "more_body": False})
         finally:
             self._on_end()
+
+
+def feed_head(form: LineFormat = NDJSON) -> Message:
+    """Return the beginning of an answer of lines."""
+    headers = [(b"content-type", form.content_type.encode()), (b"cache-control", b"no-store")]
+    return {"type": "http.response.start", "status": 200, "headers": headers}
 
 
 async def cancel_on_disconnect(receive: Receive, scope: trio.CancelScope) -> None:

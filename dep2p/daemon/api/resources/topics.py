@@ -10,9 +10,10 @@ from typing import TypedDict
 import trio
 from msgspec import UNSET, Struct, structs
 
-from dep2p.control_api.encoding import encode_headers, encode_line
+from dep2p.control_api.encoding import NDJSON, PACKED, LineFormat, encode_headers, encode_line
+from dep2p.control_api.link import TopicRow
 from dep2p.control_api.replies import TopicJoined, TopicLine
-from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect
+from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import NodeInterface, TopicInterface, TopicMessages
@@ -22,7 +23,9 @@ from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.topic_types import Lagged, MatchedTopicsFull, OnFull, TopicMessage, TopicQuestion
 from dep2p.types import RealmId
 
-_BATCH_BYTES = 262_144
+_BATCH_BYTES = 131_072
+_ROW_BYTES = 200
+"""Bytes of a row besides its body and headers, about."""
 
 
 class Reading(Struct, frozen=True):
@@ -38,6 +41,7 @@ class Reading(Struct, frozen=True):
     """The readers that share the messages with it."""
     handle: str | None
     """The client's handle, whose own publishes it does not get."""
+    form: LineFormat = NDJSON
 
 
 @dataclass(slots=True, eq=False)
@@ -217,7 +221,7 @@ class TopicLines:
 
     async def _serve(self, receive: Receive, send: Send) -> None:
         reading = self._reading
-        ending = self._subscriptions.open("topics")
+        ending = self._subscriptions.open("topics", reading.form)
         try:
             async with self._table.subscribed(reading) as messages:
                 await self._send_all(messages, ending, receive, send)
@@ -225,16 +229,16 @@ class TopicLines:
             self._subscriptions.forget(ending)
 
     async def _send_all(self, messages: TopicMessages, ending: LineQueue, receive: Receive, send: Send) -> None:
-        headers = [(b"content-type", b"application/x-ndjson"), (b"cache-control", b"no-store")]
+        form = self._reading.form
         self._started = True
-        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        await send(feed_head(form))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_on_disconnect, receive, nursery.cancel_scope)
             nursery.start_soon(self._close_at_end, ending, messages)
             async for lines in self._batches(messages):
                 await send({"type": "http.response.body", "body": lines, "more_body": True})
             nursery.cancel_scope.cancel()
-        last = self._last or encode_line({"error": problem_of(Problem("D4003", "the node left the topic's realm"))})
+        last = self._last or form.encode({"error": problem_of(Problem("D4003", "the node left the topic's realm"))})
         await send({"type": "http.response.body", "body": last, "more_body": False})
 
     async def _close_at_end(self, ending: LineQueue, messages: TopicMessages) -> None:
@@ -242,24 +246,50 @@ class TopicLines:
         messages.close()
 
     async def _batches(self, messages: TopicMessages) -> AsyncIterator[bytes]:
-        batch: list[bytes] = []
+        encode, has_rows = self._reading.form.encode, self._reading.form is PACKED
+        lines: list[bytes] = []
+        rows: list[TopicRow] = []
         size = 0
         async for item in messages:
-            if isinstance(item, MatchedTopicsFull):
-                line = encode_line({"topics_not_joined": item.topics, "topics_max": item.topics_max})
-            elif isinstance(item, Lagged):
-                self._counts["lagged_topics"] += item.count
-                line = encode_line({"lagged": item.count})
+            if has_rows and type(item) is TopicMessage:
+                body, headers = item.body, item.headers.encoded
+                rows.append(
+                    (
+                        item.topic,
+                        body,
+                        item.sender,
+                        item.seqno,
+                        item.id,
+                        item.received_from,
+                        headers,
+                        item.received_at_s,
+                    )
+                )
+                size += len(body) + len(headers) + _ROW_BYTES
             else:
-                line = encode_line(_topic_line(item))
-            batch.append(line)
-            size += len(line)
-            if not len(messages) or size >= _BATCH_BYTES:
-                yield b"".join(batch)
-                batch.clear()
+                lines += [*_row_lines(rows), encode(self._line(item))]
+                size += len(lines[-1])
+            if size >= _BATCH_BYTES or not len(messages):
+                yield b"".join([*lines, *_row_lines(rows)])
+                lines.clear()
                 size = 0
-        if batch:
-            yield b"".join(batch)
+        if size:
+            yield b"".join([*lines, *_row_lines(rows)])
+
+    def _line(self, item: TopicMessage | Lagged) -> TopicLine | dict[str, object]:
+        if isinstance(item, MatchedTopicsFull):
+            return {"topics_not_joined": item.topics, "topics_max": item.topics_max}
+        if isinstance(item, Lagged):
+            self._counts["lagged_topics"] += item.count
+            return {"lagged": item.count}
+        return _topic_line(item)
+
+
+def _row_lines(rows: list[TopicRow]) -> list[bytes]:
+    """Take all rows out, and return their one line; no line without rows."""
+    lines = [PACKED.encode({"rows": rows})] if rows else []
+    rows.clear()
+    return lines
 
 
 def _topic_line(message: TopicMessage) -> TopicLine:

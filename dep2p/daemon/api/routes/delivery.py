@@ -4,6 +4,7 @@ import trio
 
 from dep2p.control_api.calls import DropFromOutbox, FlushOutbox, PublishCall, ReplayLost, SendReliably
 from dep2p.control_api.encoding import encode_line
+from dep2p.control_api.link import SendOp
 from dep2p.control_api.replies import (
     DeliveryLine,
     DeliveryReceipt,
@@ -15,6 +16,7 @@ from dep2p.control_api.replies import (
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     checked_name,
+    checked_size,
     headers_of,
     payload_of,
     query_fields,
@@ -22,6 +24,7 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
+from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
@@ -29,6 +32,7 @@ from dep2p.daemon.problems import json_response
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.service import TTL_MAX_S
 from dep2p.gossipsub.topic_types import Acknowledgement, Lagged
+from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
 
 
@@ -40,20 +44,26 @@ def _ttl_s(ttl_s: float | None) -> float | None:
     return None if ttl_s is None else within("ttl_s", ttl_s, default=0.0, high=TTL_MAX_S)
 
 
-async def send(control: Control, request: HttpRequest) -> ASGIApp:
+async def send_reliably(control: Control, op: SendOp) -> DeliveryReceipt:
     """Accept one message. With ``wait_s`` also wait so long for its end, and fail unless it is acknowledged."""
-    call = await read_call(request, control.bounds, SendReliably)
-    peer, name, headers = control.peer(call.peer, call.realm), checked_name(call.name), headers_of(call.headers)
-    data = payload_of(call, control.config.limits.message_bytes_max)
-    wait_s = _wait_s(control, call.wait_s)
-    ttl_s = _ttl_s(call.ttl_s)
-    delivery = control.node.delivery(call.realm)
+    peer, name, headers = control.peer(op.peer, op.realm), checked_name(op.name), headers_of(op.headers)
+    body = checked_size(op.body, control.config.limits.message_bytes_max)
+    wait_s, ttl_s = _wait_s(control, op.wait_s), _ttl_s(op.ttl_s)
+    delivery = control.node.delivery(op.realm)
     with control.lifecycle.work():
-        receipt = await delivery.send(peer, name, data, headers=headers, wait=call.when_full == "wait", ttl_s=ttl_s)
+        receipt = await delivery.send(peer, name, body, headers=headers, wait=op.wait, ttl_s=ttl_s)
         control.receipts.add(receipt)
         with trio.move_on_after(wait_s):
             await receipt.wait()
-    return json_response(_receipt(receipt), 202)
+    return _receipt(receipt)
+
+
+async def send(control: Control, request: HttpRequest) -> ASGIApp:
+    """Accept one message. With ``wait_s`` also wait so long for its end, and fail unless it is acknowledged."""
+    call = await read_call(request, control.bounds, SendReliably)
+    data, wait = payload_of(call, control.config.limits.message_bytes_max), call.when_full == "wait"
+    op = SendOp(call.peer, call.name, data, call.headers, call.realm, wait, call.ttl_s, call.wait_s)
+    return json_response(await send_reliably(control, op), 202)
 
 
 def _receipt(receipt: Receipt) -> DeliveryReceipt:
@@ -199,4 +209,7 @@ ROUTES: list[ApiRoute] = [
     ApiRoute("POST", "/v1/outbox/flush", flush),
     ApiRoute("POST", "/v1/outbox/drop", drop),
     ApiRoute("POST", "/v1/outbox/replay", replay),
+]
+OPERATIONS: list[LinkOperation | ImmediateOperation] = [
+    LinkOperation(SendOp, ("POST", "/v1/deliveries"), needs(RightKind.REQUEST, lambda op: [op.name]), send_reliably),
 ]

@@ -4,18 +4,22 @@ import time
 from collections.abc import Mapping
 
 from dep2p.control_api.calls import ConfirmNotify, GiveReply, MessageMember, RequestMember, ServeRequests
+from dep2p.control_api.link import NotifyOp, ReplyOp, RequestOp
 from dep2p.control_api.replies import AcceptedReply, BroadcastReply, MemberResult, RequestReply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     Fields,
     checked_name,
+    checked_size,
     headers_of,
+    line_format,
     payload_of,
     query_fields,
     read_call,
     within,
     wrong_field,
 )
+from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
@@ -50,48 +54,66 @@ def _targets(control: Control, call: MessageMember) -> list[PeerId]:
     return [peer for peer in up if rights.allows(peer, RightKind.SERVE, call.name)]
 
 
+def _timeout_s(control: Control, timeout_s: float | None) -> float:
+    usual_s, most_s = control.config.limits.request_timeout_s, control.bounds.timeout_max_s
+    return within("timeout_s", timeout_s, default=usual_s, high=most_s)
+
+
+async def request_member(control: Control, op: RequestOp) -> bytes:
+    """Ask one member."""
+    peer, name, headers = control.peer(op.peer, op.realm), checked_name(op.name), headers_of(op.headers)
+    body, timeout_s = checked_size(op.body, control.config.limits.message_bytes_max), _timeout_s(control, op.timeout_s)
+    messaging = control.node.messaging(op.realm)
+    with control.lifecycle.work():
+        return await messaging.request(peer, name, body, timeout_s=timeout_s, idempotent=op.idempotent, headers=headers)
+
+
 async def request(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Ask one member, or all of them."""
     call = await read_call(incoming, control.bounds, RequestMember)
-    peer, name, headers = _target(control, call), checked_name(call.name), headers_of(call.headers)
-    data = payload_of(call, control.config.limits.message_bytes_max)
-    usual_s, most_s = control.config.limits.request_timeout_s, control.bounds.timeout_max_s
-    timeout_s = within("timeout_s", call.timeout_s, default=usual_s, high=most_s)
-    messaging = control.node.messaging(call.realm)
-    started_s = time.perf_counter()
+    peer, data = _target(control, call), payload_of(call, control.config.limits.message_bytes_max)
+    if peer is not None:
+        started_s = time.perf_counter()
+        op = RequestOp(peer, call.name, data, call.timeout_s, call.idempotent, call.headers, call.realm)
+        answer = await request_member(control, op)
+        elapsed_ms = round((time.perf_counter() - started_s) * 1000, 3)
+        return json_response(RequestReply(peer=peer, data=answer, elapsed_ms=elapsed_ms))
+    name, headers, timeout_s = checked_name(call.name), headers_of(call.headers), _timeout_s(control, call.timeout_s)
     with control.lifecycle.work():
-        if peer is None:
-            results = await messaging.broadcast_request(
-                _targets(control, call),
-                name,
-                data,
-                concurrency=call.concurrency,
-                timeout_s=timeout_s,
-                idempotent=call.idempotent,
-                headers=headers,
-            )
-            return json_response(_broadcast(results))
-        answer = await messaging.request(
-            peer, name, data, timeout_s=timeout_s, idempotent=call.idempotent, headers=headers
+        results = await control.node.messaging(call.realm).broadcast_request(
+            _targets(control, call),
+            name,
+            data,
+            concurrency=call.concurrency,
+            timeout_s=timeout_s,
+            idempotent=call.idempotent,
+            headers=headers,
         )
-    elapsed_ms = round((time.perf_counter() - started_s) * 1000, 3)
-    return json_response(RequestReply(peer=peer, data=answer, elapsed_ms=elapsed_ms))
+    return json_response(_broadcast(results))
+
+
+async def notify_member(control: Control, op: NotifyOp) -> None:
+    """Send to one member, without an answer."""
+    peer, name, headers = control.peer(op.peer, op.realm), checked_name(op.name), headers_of(op.headers)
+    body = checked_size(op.body, control.config.limits.message_bytes_max)
+    messaging = control.node.messaging(op.realm)
+    with control.lifecycle.work():
+        await messaging.notify(peer, name, body, headers=headers)
 
 
 async def notify(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Send to one member, or to all of them, without an answer."""
     call = await read_call(incoming, control.bounds, MessageMember)
-    peer, name, headers = _target(control, call), checked_name(call.name), headers_of(call.headers)
-    data = payload_of(call, control.config.limits.message_bytes_max)
-    messaging = control.node.messaging(call.realm)
+    peer, data = _target(control, call), payload_of(call, control.config.limits.message_bytes_max)
+    if peer is not None:
+        await notify_member(control, NotifyOp(peer, call.name, data, call.headers, call.realm))
+        return json_response(AcceptedReply(), 202)
+    name, headers = checked_name(call.name), headers_of(call.headers)
     with control.lifecycle.work():
-        if peer is None:
-            results = await messaging.broadcast_notify(
-                _targets(control, call), name, data, concurrency=call.concurrency, headers=headers
-            )
-            return json_response(_broadcast(results), 202)
-        await messaging.notify(peer, name, data, headers=headers)
-    return json_response(AcceptedReply(), 202)
+        results = await control.node.messaging(call.realm).broadcast_notify(
+            _targets(control, call), name, data, concurrency=call.concurrency, headers=headers
+        )
+    return json_response(_broadcast(results), 202)
 
 
 def _broadcast(results: Mapping[PeerId, bytes | Dep2pError | None]) -> BroadcastReply:
@@ -112,7 +134,8 @@ async def listen(control: Control, incoming: HttpRequest) -> ASGIApp:
     name, realm = query.name(), query.optional_text("realm")
     rate_per_s, confirms = _rate(query), query.flag("confirm")
     query.finish()
-    return LinesResponse(*control.notifies.subscribe(name, realm, rate_per_s, confirms=confirms))
+    form = line_format(incoming)
+    return LinesResponse(*control.notifies.subscribe(name, realm, rate_per_s, confirms=confirms, form=form))
 
 
 async def confirm(control: Control, incoming: HttpRequest) -> ASGIApp:
@@ -148,8 +171,9 @@ async def reply(control: Control, incoming: HttpRequest) -> ASGIApp:
         raise wrong_field("concurrency", f"is out of range: 1 to {most}")
     control.lifecycle.require_running()
     service = _service(name, call)
+    form = line_format(incoming)
     return LinesResponse(
-        *(await control.replies.subscribe(name, call.realm, call.concurrency, call.rate_per_s, service))
+        *(await control.replies.subscribe(name, call.realm, call.concurrency, call.rate_per_s, service, form))
     )
 
 
@@ -169,6 +193,13 @@ def _service(name: str, call: ServeRequests) -> OfferedService | None:
         raise wrong_field("group", str(error)) from None
 
 
+def give_reply(control: Control, op: ReplyOp) -> None:
+    """Take the answer of one request, or the text of an error; also while draining, since that ends work in flight."""
+    if op.error is not None:
+        _check_error(op.error)
+    control.replies.answer(op.id, checked_size(op.body, control.config.limits.message_bytes_max), op.error)
+
+
 async def answer(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Take the answer of one request, or the text of an error; also while draining, since that ends work in flight."""
     call = await read_call(incoming, control.bounds, GiveReply)
@@ -177,9 +208,7 @@ async def answer(control: Control, incoming: HttpRequest) -> ASGIApp:
         data = payload_of(call, control.config.limits.message_bytes_max)
     elif call.data is not None:
         raise wrong_field("data", "an error has none: give one of the two")
-    else:
-        _check_error(call.error)
-    control.replies.answer(path_text(incoming, "id"), data, call.error)
+    give_reply(control, ReplyOp(path_text(incoming, "id"), data, call.error))
     return json_response(AcceptedReply(), 202)
 
 
@@ -190,4 +219,9 @@ ROUTES: list[ApiRoute] = [
     ApiRoute("POST", "/v1/notifies/{id}", confirm),
     ApiRoute("POST", "/v1/replies", reply),
     ApiRoute("POST", "/v1/replies/{id}", answer),
+]
+OPERATIONS: list[LinkOperation | ImmediateOperation] = [
+    LinkOperation(RequestOp, ("POST", "/v1/requests"), needs(RightKind.REQUEST, lambda op: [op.name]), request_member),
+    LinkOperation(NotifyOp, ("POST", "/v1/notifies"), needs(RightKind.REQUEST, lambda op: [op.name]), notify_member),
+    ImmediateOperation(ReplyOp, ("POST", "/v1/replies/{id}"), RightKind.SERVE, give_reply),
 ]

@@ -6,6 +6,7 @@ import msgspec
 
 from dep2p.control_api.calls import RequestAny
 from dep2p.control_api.encoding import fields_of
+from dep2p.control_api.link import RequestAnyOp
 from dep2p.control_api.replies import (
     RequestReply,
     ServiceAnswer,
@@ -15,11 +16,13 @@ from dep2p.control_api.replies import (
     ServiceSummary,
 )
 from dep2p.daemon.api.context import Control
-from dep2p.daemon.api.fields import checked_name, headers_of, payload_of, query_fields, read_call, within
+from dep2p.daemon.api.fields import checked_name, checked_size, headers_of, payload_of, query_fields, read_call, within
+from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response, problem_of
 from dep2p.errors import Dep2pError
+from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.options import AnyOptions
 from dep2p.services.service import ServiceMember, ServiceMemberInfo
 from dep2p.types import PeerId
@@ -50,26 +53,35 @@ def _summary(member: ServiceMember) -> ServiceSummary:
     )
 
 
+async def request_service(control: Control, op: RequestAnyOp) -> RequestReply:
+    """Ask any member that offers the service."""
+    name, body = checked_name(op.name), checked_size(op.body, control.config.limits.message_bytes_max)
+    usual_s, most_s = control.config.limits.request_timeout_s, control.bounds.timeout_max_s
+    options: AnyOptions = {
+        "timeout_s": within("timeout_s", op.timeout_s, default=usual_s, high=most_s),
+        "idempotent": op.idempotent,
+        "headers": headers_of(op.headers),
+        "group": op.group,
+        "version": op.version,
+        "schema": op.schema,
+    }
+    services = control.node.services(op.realm).services
+    started_s = time.perf_counter()
+    with control.lifecycle.work():
+        answer = await services.request_any(name, body, options)
+    return RequestReply(
+        peer=answer.peer, data=answer.data, elapsed_ms=round((time.perf_counter() - started_s) * 1000, 3)
+    )
+
+
 async def request_any(control: Control, request: HttpRequest) -> ASGIApp:
     """Ask any member that offers the service."""
     call = await read_call(request, control.bounds, RequestAny)
-    name, headers = checked_name(path_text(request, "name")), headers_of(call.headers)
-    data = payload_of(call, control.config.limits.message_bytes_max)
-    usual_s, most_s = control.config.limits.request_timeout_s, control.bounds.timeout_max_s
-    options: AnyOptions = {
-        "timeout_s": within("timeout_s", call.timeout_s, default=usual_s, high=most_s),
-        "idempotent": call.idempotent,
-        "headers": headers,
-        "group": call.group,
-        "version": call.version,
-        "schema": call.schema,
-    }
-    services = control.node.services(call.realm).services
-    started_s = time.perf_counter()
-    with control.lifecycle.work():
-        answer = await services.request_any(name, data, options)
-    elapsed_ms = round((time.perf_counter() - started_s) * 1000, 3)
-    return json_response(RequestReply(peer=answer.peer, data=answer.data, elapsed_ms=elapsed_ms))
+    name, data = path_text(request, "name"), payload_of(call, control.config.limits.message_bytes_max)
+    op = RequestAnyOp(
+        name, data, call.timeout_s, call.idempotent, call.headers, call.realm, call.group, call.version, call.schema
+    )
+    return json_response(await request_service(control, op))
 
 
 async def info(control: Control, request: HttpRequest) -> ASGIApp:
@@ -97,4 +109,12 @@ ROUTES: list[ApiRoute] = [
     ApiRoute("GET", "/v1/services", listing),
     ApiRoute("POST", "/v1/services/{name}/requests", request_any, path_names=("name",)),
     ApiRoute("GET", "/v1/services/{name}", info, path_names=("name",)),
+]
+OPERATIONS: list[LinkOperation | ImmediateOperation] = [
+    LinkOperation(
+        RequestAnyOp,
+        ("POST", "/v1/services/{name}/requests"),
+        needs(RightKind.REQUEST, lambda op: [op.name]),
+        request_service,
+    ),
 ]

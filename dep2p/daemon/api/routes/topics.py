@@ -8,13 +8,16 @@ import trio
 from dep2p.control_api.calls import PublishCall, PublishedLine
 from dep2p.control_api.encoding import ItemSplitter, ItemTooLargeError, LineSplitter
 from dep2p.control_api.gathers import AnswerCall, AnswerOutcomeReply, GatherCall
+from dep2p.control_api.link import BatchOutcome, PublishBatchOp, PublishOp, TopicBodies
 from dep2p.control_api.replies import PublishManyReply, PublishReply, TopicList
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     Fields,
     as_peer,
     body_piece,
+    checked_size,
     json_object,
+    line_format,
     parse_line,
     payload_of,
     query_fields,
@@ -23,16 +26,18 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
+from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
 from dep2p.daemon.api.resources.gathers import GatherLines
 from dep2p.daemon.api.resources.topics import Reading
 from dep2p.daemon.api.routes.delivery import publish_reliably
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
-from dep2p.daemon.problems import Problem, json_response, problem_response
+from dep2p.daemon.node_interface import PubSubInterface
+from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
 from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders, ReplyWanted
 from dep2p.gossipsub.patterns import has_wildcard
-from dep2p.gossipsub.topic_types import OnFull, OnNoPeers
+from dep2p.gossipsub.topic_types import OnFull, OnNoPeers, PublishResult
 from dep2p.protocols.messaging.answers import (
     GATHER_TIMEOUT_S,
     GATHER_TIMEOUT_S_MAX,
@@ -41,6 +46,7 @@ from dep2p.protocols.messaging.answers import (
     GatherOptions,
 )
 from dep2p.protocols.realm.statement import TopicGroup, check_group
+from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.publish_all import PublishTally
 
 _Item = tuple[bytes, MessageHeaders | None]
@@ -66,6 +72,10 @@ def _topic(control: Control, request: HttpRequest, segments: int) -> str:
         topic = unquote(parts[3], errors="strict")
     except UnicodeDecodeError:
         raise Problem("D1005", "the topic is not UTF-8", field="topic") from None
+    return _checked_topic(control, topic)
+
+
+def _checked_topic(control: Control, topic: str) -> str:
     size = len(topic.encode())
     if not 1 <= size <= control.bounds.topic_bytes_max:
         most = control.bounds.topic_bytes_max
@@ -80,6 +90,52 @@ def _place(fields: Fields, public: bool) -> tuple[str | None, bool]:
     return realm, public
 
 
+def _network(control: Control, to: PublishOp | TopicBodies) -> PubSubInterface:
+    """Check the topic of a publish, and return its network."""
+    if to.public and to.realm is not None:
+        raise wrong_field("public", _NO_REALM)
+    _check_no_pattern(_checked_topic(control, to.topic), to.public)
+    return control.node.pubsub(to.realm, public=to.public)
+
+
+async def publish_one(control: Control, op: PublishOp) -> PublishResult:
+    """Publish one message."""
+    limits = control.config.limits
+    body, headers = checked_size(op.body, limits.message_bytes_max), topic_headers(op.headers, limits)
+    with control.lifecycle.work():
+        return await _network(control, op).publish(
+            op.topic,
+            body,
+            wait=op.wait,
+            on_no_peers=op.on_no_peers,
+            origin=control.topics.handle(op.handle),
+            headers=headers,
+        )
+
+
+async def publish_batch(control: Control, op: PublishBatchOp) -> BatchOutcome:
+    """Publish messages in order. One that fails does not stop the others."""
+    limits = control.config.limits
+    failed = 0
+    first: Dep2pError | None = None
+    with control.lifecycle.work():
+        for part in op.parts:
+            topic, on_no_peers = part.topic, part.on_no_peers
+            try:
+                publish, headers = _network(control, part).publish, topic_headers(part.headers, limits)
+            except Dep2pError as error:
+                failed, first = failed + len(part.bodies), first or error
+                continue
+            for body in part.bodies:
+                try:
+                    if len(body) > limits.message_bytes_max:
+                        checked_size(body, limits.message_bytes_max)
+                    await publish(topic, body, wait=True, on_no_peers=on_no_peers, headers=headers)
+                except Dep2pError as error:
+                    failed, first = failed + 1, first or error
+    return BatchOutcome(failed, None if first is None else problem_of(first))
+
+
 async def publish(control: Control, request: HttpRequest) -> ASGIApp:
     """Publish one message in JSON, or any number: a body of items, or of JSON lines, streamed and held back."""
     topic = _topic(control, request, _DETAIL_SEGMENTS + 1)
@@ -88,23 +144,17 @@ async def publish(control: Control, request: HttpRequest) -> ASGIApp:
         return await _publish_many(control, request, topic, kind)
     call = await read_call(request, control.bounds, PublishCall)
     data = payload_of(call, control.config.limits.message_bytes_max)
-    headers = topic_headers(call.headers, control.config.limits)
-    if call.public and call.realm is not None:
-        raise wrong_field("public", _NO_REALM)
-    _check_no_pattern(topic, call.public)
     if call.reliable:
+        topic_headers(call.headers, control.config.limits)
+        _check_no_pattern(topic, call.public)
         if call.public:
             raise wrong_field("reliable", "needs a realm: the public network has no acknowledgements")
         return json_response(await publish_reliably(control, topic, data, call), 202)
     for name in ("critical_peers", "wait_for", "wait_s", "ttl_s"):
         if getattr(call, name) is not None:
             raise wrong_field(name, "goes with reliable")
-    with control.lifecycle.work():
-        pubsub = control.node.pubsub(call.realm, public=call.public)
-        origin = control.topics.handle(call.handle)
-        result = await pubsub.publish(
-            topic, data, wait=call.wait, on_no_peers=call.on_no_peers, origin=origin, headers=headers
-        )
+    op = PublishOp(topic, data, call.wait, call.on_no_peers, call.headers, call.realm, call.public, call.handle)
+    result = await publish_one(control, op)
     answer = PublishReply(
         id=result.id.hex(),
         sent_to=tuple(result.sent_to),
@@ -249,7 +299,9 @@ async def read(control: Control, request: HttpRequest) -> ASGIApp:
     query.finish()
     _check_group(topic, group, public)
     buffer_bytes = min(buffer_bytes, most_bytes)
-    return control.topics.read(Reading(topic, realm, public, buffer, buffer_bytes, on_full, group, handle))
+    return control.topics.read(
+        Reading(topic, realm, public, buffer, buffer_bytes, on_full, group, handle, line_format(request))
+    )
 
 
 def _check_group(topic: str, group: str | None, public: bool) -> None:
@@ -337,4 +389,11 @@ ROUTES: list[ApiRoute] = [
     ApiRoute("POST", "/v1/topics/{topic}/gathers", gather, path_names=("topic",)),
     ApiRoute("POST", "/v1/answers", answer),
     ApiRoute("GET", "/v1/topics/{topic}", look, path_names=("topic",)),
+]
+_PUBLISH = ("POST", "/v1/topics/{topic}/messages")
+OPERATIONS: list[LinkOperation | ImmediateOperation] = [
+    LinkOperation(PublishOp, _PUBLISH, needs(RightKind.PUBLISH, lambda op: [op.topic]), publish_one),
+    LinkOperation(
+        PublishBatchOp, _PUBLISH, needs(RightKind.PUBLISH, lambda op: {each.topic for each in op.parts}), publish_batch
+    ),
 ]

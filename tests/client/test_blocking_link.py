@@ -9,15 +9,15 @@ from pathlib import Path
 import anyio
 import pytest
 
-from dep2p.cli.framework.blocking_call import BlockingPool, run_blocking
-from dep2p.client.http import HttpPool
-from dep2p.client.transport import Transport
+from dep2p.client.link.blocking_shell import BlockingLink, run_blocking
+from dep2p.client.transport import Transport, link_of_this_loop
 from dep2p.control_api.replies import ShutdownState
 from dep2p.errors import Dep2pError
 
 pytestmark = pytest.mark.real
 
 GOOD = b'HTTP/1.1 200 OK\r\ncontent-length: 20\r\n\r\n{"state":"stopping"}'
+NO_LINK = b'HTTP/1.1 404 \r\ncontent-length: 16\r\n\r\n{"code":"D1006"}'
 
 
 @pytest.fixture
@@ -28,38 +28,40 @@ def listener() -> Iterator[socket.socket]:
         yield bound
 
 
-def both_outcomes(listener: socket.socket, timeout_s: float = 60.0) -> list[str]:
-    async def ask(pool: type[HttpPool]) -> str:
-        transport = Transport(Path(listener.getsockname()), None, None, pool=pool)
+def outcomes(listener, timeout_s=60.0):
+    """The outcomes of one call: blocking, on asyncio, and on trio."""
+
+    async def ask(make_link):
+        transport = Transport(Path(listener.getsockname()), None, None, make_link=make_link)
         try:
             return (await transport.ask("GET", "/", ShutdownState, timeout_s=timeout_s)).state
         except Dep2pError as error:
             return f"{type(error).__name__}: {error}"
         finally:
-            if pool is HttpPool:
-                await transport.aclose()
+            await transport.aclose()
 
-    return [run_blocking(ask(BlockingPool)), anyio.run(ask, HttpPool)]
+    in_loops = [anyio.run(ask, link_of_this_loop, backend=backend) for backend in ("asyncio", "trio")]
+    return [run_blocking(ask(BlockingLink)), *in_loops]
 
 
 @pytest.mark.parametrize(
     "answer", [GOOD, GOOD[:-1], GOOD.replace(b"200", b"503"), GOOD.replace(b"{", b"["), b"", b"SSH\r\n\r\n"]
 )
-def test_answers_are_read_alike(answer: bytes, listener: socket.socket) -> None:
+def test_answers_of_a_daemon_without_links_are_read_alike(answer, listener):
     listener.listen()
     with ThreadPoolExecutor() as threads:
-        outcomes = threads.submit(both_outcomes, listener)
-        for _ in range(2):
+        found = threads.submit(outcomes, listener)
+        for reply in [NO_LINK, answer] * 3:
             with listener.accept()[0] as connection:
                 connection.recv(4_096)
-                connection.sendall(answer)
-        blocking, usual = outcomes.result()
-    assert blocking == usual and (usual == "stopping") == (answer == GOOD)
+                connection.sendall(reply)
+        (outcome,) = set(found.result())
+    assert (outcome == "stopping") == (answer == GOOD)
 
 
-def test_a_dead_and_a_silent_daemon_are_explained_alike(listener: socket.socket) -> None:
-    blocking, usual = both_outcomes(listener)
-    assert blocking == usual and "nothing listens" in usual
+def test_a_dead_and_a_silent_daemon_are_explained_alike(listener):
+    (outcome,) = set(outcomes(listener))
+    assert "nothing listens" in outcome
     listener.listen()
-    blocking, usual = both_outcomes(listener, 0.05)
-    assert blocking == usual and "does not answer" in usual
+    (outcome,) = set(outcomes(listener, 0.05))
+    assert "does not answer" in outcome

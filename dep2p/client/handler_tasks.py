@@ -1,0 +1,121 @@
+"""One task for each request, which is cancelled at the request's deadline.
+
+On asyncio these are plain tasks with one timer for all: a task and a cancel scope of anyio cost more than all else
+that a client does for a request.
+"""
+
+import math
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Protocol, TypeVarTuple
+
+import anyio
+import anyio.abc
+
+from dep2p.client.background import runs_in_trio, tasks
+
+if TYPE_CHECKING:
+    pass
+
+Arguments = TypeVarTuple("Arguments")
+
+
+class HandlerTasks(Protocol):
+    """The tasks of one handler. ``len`` counts those that run."""
+
+    @property
+    def time(self) -> Callable[[], float]:
+        """The event loop's clock."""
+        ...
+
+    def __len__(self) -> int: ...
+
+    def start(
+        self, deadline_s: float, work: Callable[[*Arguments], Coroutine[object, object, None]], *arguments: *Arguments
+    ) -> None:
+        """Run ``work``, which handles its own exceptions, until it ends or its time is over."""
+        ...
+
+
+@asynccontextmanager
+async def handler_tasks() -> AsyncGenerator[HandlerTasks, None]:
+    """Yield the tasks of a handler; the block's end cancels them, and waits for them."""
+    if runs_in_trio():
+        async with tasks() as group:
+            yield _GroupTasks(group)
+        return
+    running = _AsyncioTasks()
+    try:
+        yield running
+    finally:
+        with anyio.CancelScope(shield=True):
+            await running.aclose()
+
+
+class _GroupTasks:
+    def __init__(self, group: anyio.abc.TaskGroup) -> None:
+        self.time: Callable[[], float] = anyio.current_time
+        self._group = group
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def start(
+        self, deadline_s: float, work: Callable[[*Arguments], Coroutine[object, object, None]], *arguments: *Arguments
+    ) -> None:
+        async def run() -> None:
+            try:
+                with anyio.CancelScope(deadline=deadline_s):
+                    await work(*arguments)
+            finally:
+                self._count -= 1
+
+        self._count += 1
+        self._group.start_soon(run)
+
+
+class _AsyncioTasks:
+    def __init__(self) -> None:
+        import asyncio  # a trio program does not load it
+
+        self._loop = asyncio.get_running_loop()
+        self.time: Callable[[], float] = self._loop.time
+        self._deadlines: dict[asyncio.Task[None], float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+
+    def __len__(self) -> int:
+        return len(self._deadlines)
+
+    def start(
+        self, deadline_s: float, work: Callable[[*Arguments], Coroutine[object, object, None]], *arguments: *Arguments
+    ) -> None:
+        task = self._loop.create_task(work(*arguments))
+        self._deadlines[task] = deadline_s
+        task.add_done_callback(self._deadlines.pop)
+        if deadline_s < self._timer_at:
+            self._set_timer(deadline_s)
+
+    def _set_timer(self, at: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = at
+        self._timer = None if at == math.inf else self._loop.call_at(at, self._cancel_late)
+
+    def _cancel_late(self) -> None:
+        now = self.time()
+        for task, deadline_s in self._deadlines.items():
+            if deadline_s <= now:
+                self._deadlines[task] = math.inf
+                task.cancel()
+        self._set_timer(min(self._deadlines.values(), default=math.inf))
+
+    async def aclose(self) -> None:
+        import asyncio
+
+        self._set_timer(math.inf)
+        for task in self._deadlines:
+            task.cancel()
+        if self._deadlines:
+            await asyncio.wait(list(self._deadlines))

@@ -1,0 +1,134 @@
+"""A control link without an event loop, for one call after the other.
+
+Its socket blocks, so the client's coroutines never yield over it, and `run_blocking` runs them to their end.
+"""
+
+import math
+import socket
+import time
+from collections.abc import Awaitable
+from typing import Final, TypeVar
+
+from dep2p.client.link.address import BACKLOG_PAUSE_S, CONNECT_TIMEOUT_S, DaemonAddress, unix_family
+from dep2p.client.link.shell import LinkShell
+from dep2p.protocols.control_link.caller import LinkLostError, Waiting
+
+_READ_BYTES: Final = 65_536
+_WRITE_TIMEOUT_MAX_S: Final = 3_600.0
+
+T = TypeVar("T")
+
+
+def run_blocking(work: Awaitable[T]) -> T:
+    """Run calls over a `BlockingLink` to their end. Raises RuntimeError when they wait for an event loop."""
+    steps = work.__await__()
+    try:
+        next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    steps.close()
+    raise RuntimeError("this call needs an event loop")
+
+
+class BlockingLink(LinkShell):
+    """The link of one thread. It reads and writes only while a call waits."""
+
+    def __init__(self, opening: bytes, timeout_s: float) -> None:
+        super().__init__(opening, timeout_s, time.monotonic)
+        self._socket: socket.socket | None = None
+        self._timer = math.inf
+
+    async def _connect(self, address: DaemonAddress) -> None:
+        if address.socket is not None:
+            self._socket = socket.socket(unix_family())
+            self._socket.settimeout(CONNECT_TIMEOUT_S)
+            _connect_unix(self._socket, str(address.socket))
+            return
+        self._socket = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+        if address.tls is not None:
+            with address.tls.verifying(address.host):
+                self._socket = secured = address.tls.context().wrap_socket(self._socket, server_hostname=address.host)
+            address.tls.check_fingerprint(secured.getpeercert(binary_form=True), address.host)
+
+    async def park(self, waiting: Waiting) -> None:
+        waiting.waiter = self
+        while waiting.waiter is not None:
+            self.write_now()
+            if self._socket is not None and not self._read(self._timer - time.monotonic()):
+                self.on_timer()
+
+    def _read(self, timeout_s: float) -> bool:
+        """Read once; return False when nothing came in time."""
+        assert self._socket is not None
+        try:
+            self._socket.settimeout(max(0.0, timeout_s))
+            try:
+                data = self._socket.recv(_READ_BYTES)
+            except OSError as error:
+                if _would_block(error):
+                    return False
+                data = b""
+            self.on_data(data)
+        except BaseException:
+            self._abandon()
+            raise
+        return True
+
+    def _write(self, data: bytes) -> None:
+        if self._socket is None:
+            return
+        try:
+            self._socket.settimeout(min(_WRITE_TIMEOUT_MAX_S, max(0.001, self.core.next_deadline() - time.monotonic())))
+            self._socket.sendall(data)
+        except TimeoutError as error:
+            self.close(error)
+        except OSError:
+            return  # the next read has the daemon's last frames, and then the end
+        except BaseException:
+            self._abandon()
+            raise
+
+    def _abandon(self) -> None:
+        """End the link after Ctrl-C: a frame may be half read or written. The daemon cancels what was open."""
+        self.core.close(LinkLostError("a call was interrupted"))
+        self._disconnect()
+
+    def _wake(self, waiters: list[object]) -> None:
+        """Do nothing: `park` sees that the core has taken its token."""
+
+    def _write_soon(self) -> None:
+        self.write_now()
+
+    def _set_timer(self, at: float) -> None:
+        self._timer = at
+
+    def _disconnect(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    async def catch_up(self) -> None:
+        while self._socket is not None and self._read(0.0):
+            pass
+
+    async def _disconnected(self) -> None:
+        """Do nothing: closing a socket does not wait."""
+
+
+def _would_block(error: OSError) -> bool:
+    """Whether a read found nothing in time. The name of TLS's error saves all other programs the import of ssl."""
+    is_timeout = isinstance(error, TimeoutError) and error.errno is None
+    return is_timeout or isinstance(error, BlockingIOError) or type(error).__name__ == "SSLWantReadError"
+
+
+def _connect_unix(connection: socket.socket, path: str) -> None:
+    until_s = time.monotonic() + CONNECT_TIMEOUT_S
+    while True:
+        try:
+            return connection.connect(path)
+        except BlockingIOError:  # the listener's backlog is full
+            if time.monotonic() > until_s:
+                raise TimeoutError from None
+            time.sleep(BACKLOG_PAUSE_S)

@@ -1,0 +1,80 @@
+"""Says why a daemon cannot be reached, as far as its client can see."""
+
+import errno
+import os
+from pathlib import Path
+
+from dep2p.concurrency.exception_groups import first_error
+from dep2p.control_api.errors import DaemonUnreachableError
+from dep2p.protocols.control_link.caller import LinkLostError
+
+
+def unreachable(where: str, socket: Path | None, error: OSError, *, was_sent: bool) -> DaemonUnreachableError:
+    """Return the error of a call that failed with ``error``. ``where``: the daemon's address, for people."""
+    if isinstance(error, LinkLostError):
+        return DaemonUnreachableError(f"the daemon at {where} went away during the call", was_sent=was_sent)
+    if isinstance(error, TimeoutError) and error.errno is None:
+        cause, hint = _silence(socket)
+        return DaemonUnreachableError(f"the daemon at {where} does not answer: {cause}", hint, was_sent=was_sent)
+    return DaemonUnreachableError(f"cannot reach the daemon at {where}: {_cause(socket, error)}", was_sent=was_sent)
+
+
+def _cause(socket: Path | None, error: BaseException) -> str:
+    found: BaseException = error
+    while (not isinstance(found, OSError) or found.errno is None) and (found.__cause__ or found.__context__):
+        found = first_error(found.__cause__ or found.__context__ or found)
+    number = found.errno if isinstance(found, OSError) else None
+    if socket is not None and not os.path.exists(socket):
+        return "no such socket; no daemon runs for that data directory" + _lock_holder(socket)
+    if number == errno.ECONNREFUSED:
+        return "nothing listens there any more" + _lock_holder(socket)
+    if number in (errno.EACCES, errno.EPERM):
+        return "it belongs to another user"
+    return str(found)
+
+
+def _silence(socket: Path | None) -> tuple[str, str]:
+    """Return why a daemon that accepts connections does not answer, as far as the client can see, and what to
+    do."""
+    pid = _lock_pid(socket)
+    if pid is None:
+        return "it took the call and gave no answer in time", "Try again; if it stays so, look at the daemon's log."
+    if _process_state(pid) in ("T", "t"):
+        return f"its process {pid} is stopped (SIGSTOP or a debugger)", f"Let it go on: kill -CONT {pid}"
+    return (
+        f"its process {pid} runs, but gave no answer in time",
+        f"Try again and look at its log; if it hangs: kill -9 {pid}, and start it again.",
+    )
+
+
+def _lock_pid(socket: Path | None) -> int | None:
+    if socket is None:
+        return None
+    try:
+        return int((socket.parent / "daemon.lock").read_text("ascii").split()[0])
+    except (OSError, ValueError, IndexError):
+        return None
+
+
+def _lock_holder(socket: Path | None) -> str:
+    pid = _lock_pid(socket)
+    if pid is None:
+        return ""
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return f" (stale lock of pid {pid})"
+    except OSError:
+        return f" (the lock names pid {pid}, of another user)"
+    if _process_state(pid) == "Z":
+        return f" (stale lock of pid {pid}, which has ended)"
+    return f" (the lock names pid {pid}, which runs: it may still be starting or stopping)"
+
+
+def _process_state(pid: int) -> str:
+    """Return Linux's letter: R, S, D run, T is stopped, Z has ended; empty where the client cannot see it."""
+    try:
+        # The first word after the name in parentheses, which may have any characters.
+        return Path(f"/proc/{pid}/stat").read_text("latin-1").rpartition(")")[2].split()[0]
+    except (OSError, IndexError):
+        return ""

@@ -1,0 +1,257 @@
+"""The part of a link's shell that is the same for every way to wait."""
+
+import logging
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import anyio
+
+from dep2p.client.link.address import DaemonAddress
+from dep2p.control_api.errors import error_from_problem
+from dep2p.outside_text import one_line
+from dep2p.protocols.control_link.caller import Exchange, LinkCaller, LinkLostError, Waiting
+from dep2p.protocols.control_link.opening import PIECE_BYTES_MAX
+
+_logger = logging.getLogger("dep2p.client")
+
+IDLE_S: Final = 20.0
+"""Seconds after which a link without calls is closed. Shorter than the daemon's own time, so that no call meets a link
+that the daemon has just closed."""
+QUIET_S: Final = 0.05
+"""Seconds without a read after which a call first looks whether the link has ended: the program may have blocked its
+event loop while the daemon restarted."""
+CLOSE_TIMEOUT_S: Final = 1.0
+WAITING_BYTES_MAX: Final = 1_048_576
+"""Unwritten bytes from which on new calls queue."""
+_DELAY_MAX_S: Final = 0.001
+"""A frame waits for others only when the last write is more recent than this."""
+
+
+class LinkShell(ABC):
+    """One connection to a daemon, for any number of calls at once."""
+
+    def __init__(self, opening: bytes, timeout_s: float, time: Callable[[], float]) -> None:
+        """``opening``: the HTTP request, which the daemon has ``timeout_s`` to answer."""
+        self.time = time
+        self.heard_s: float = time()
+        """When the link was last known to be alive."""
+        self.core: LinkCaller = LinkCaller(opening, self.heard_s + timeout_s, error_from_problem)
+        self._written_s = -math.inf
+        self._timer_at = math.inf
+        self._will_write = False
+        self._opened: anyio.Event | None = None
+        self.was_connected: bool = False
+
+    # What a shell provides
+
+    @abstractmethod
+    async def _connect(self, address: DaemonAddress) -> None:
+        """Connect, and feed the link from then on. Raises OSError, and ControlError D1011 for a wrong certificate."""
+
+    @abstractmethod
+    def park(self, waiting: Waiting) -> Awaitable[object]:
+        """Return the wait until the core wakes ``waiting``."""
+
+    @abstractmethod
+    def _wake(self, waiters: list[object]) -> None:
+        """Wake tasks by the tokens that `park` has stored."""
+
+    @abstractmethod
+    def _write(self, data: bytes) -> None:
+        """Write without waiting."""
+
+    @abstractmethod
+    def _write_soon(self) -> None:
+        """Call `write_now` when the tasks that can run now have run."""
+
+    @abstractmethod
+    def _set_timer(self, at: float) -> None:
+        """Call `on_timer` at this time, and not at the one before."""
+
+    @abstractmethod
+    def _disconnect(self) -> None:
+        """Close the connection behind what was written. Idempotent."""
+
+    @abstractmethod
+    async def catch_up(self) -> None:
+        """Read what has arrived, without waiting for more."""
+
+    @abstractmethod
+    async def _disconnected(self) -> None:
+        """Wait for `_disconnect` for a moment, then cut the connection. Cancellation does not stop it."""
+
+    # Opening and closing
+
+    async def open(self, address: DaemonAddress) -> None:
+        """Connect and wait for the daemon's answer. Raises OSError, TimeoutError, ControlError."""
+        opening = self.core.opening
+        try:
+            await self._connect(address)
+            self.was_connected = True
+            self.write_now()
+            self._watch(min(opening.deadline, self.time() + IDLE_S))
+            while not opening.is_over:
+                await self.park(opening)
+            if opening.error is not None:
+                raise opening.error
+        except BaseException:
+            opening.waiter = None
+            await self.aclose()
+            raise
+        finally:
+            if self._opened is not None:
+                self._opened.set()
+
+    async def until_opened(self, timeout_s: float) -> None:
+        """Wait until another task has opened the link or failed to, or until the time is over."""
+        self._opened = self._opened or anyio.Event()
+        with anyio.move_on_after(timeout_s):
+            await self._opened.wait()
+
+    def is_ready(self) -> bool:
+        """Whether a call may start at once, without a `check`."""
+        core = self.core
+        is_open = core.welcome is not None and core.error is None and not core.is_suspect
+        return is_open and self.time() - self.heard_s <= QUIET_S
+
+    @property
+    def takes_calls(self) -> bool:
+        """Whether a new call should use this link."""
+        return self.core.error is None and not self.core.is_suspect
+
+    async def check(self) -> None:
+        """Find out whether a quiet link is still open."""
+        await self.catch_up()
+        if self.core.is_idle and self.time() - max(self.heard_s, self._written_s) >= IDLE_S:
+            self.close(LinkLostError("the link was idle"))
+
+    def close(self, error: Exception) -> None:
+        """End the link, and its calls with ``error``. Idempotent."""
+        if self.was_connected:
+            self.write_now()
+        self.core.close(error)
+        self._act()
+
+    async def aclose(self) -> None:
+        """End the link, and wait until its connection is closed."""
+        self.close(LinkLostError("the client has ended"))
+        await self._disconnected()
+
+    # Calls
+
+    def start(self, payload: bytes, timeout_s: float) -> Exchange:
+        """Begin a call. The caller must `cancel` it unless it is over."""
+        core, now = self.core, self.time()
+        exchange = core.start(payload, now + timeout_s)
+        if exchange.deadline < self._timer_at:
+            self._watch(exchange.deadline)
+        if core.awaited == 1 and core.last_frames <= 1:
+            self.write_now()
+        elif not self._will_write:
+            self._will_write = True
+            self._write_soon()
+        return exchange
+
+    def tell(self, payload: bytes, *, is_last: bool = False) -> None:
+        """Make a call that wants no answer. ``is_last``: no other one follows at once."""
+        self.core.tell(payload)
+        if is_last or self.time() - self._written_s > _DELAY_MAX_S:
+            self.write_now()
+        elif not self._will_write:
+            self._will_write = True
+            self._write_soon()
+
+    def cancel(self, exchange: Exchange) -> None:
+        """End a call that its caller leaves."""
+        if not exchange.is_over:
+            self.core.cancel(exchange)
+            self._act()
+            self.write_now()
+
+    async def answer(self, exchange: Exchange) -> bytes:
+        """Return the payload of a call's RESPONSE. Raises the call's error."""
+        while exchange.answer is None:
+            if exchange.error is not None:
+                raise exchange.error
+            await self.park(exchange)
+        return exchange.answer
+
+    async def piece(self, exchange: Exchange) -> bytes:
+        """Return the next part of a streamed answer; b"" at its end. Cancelling it loses nothing."""
+        while not exchange.pieces:
+            if exchange.error is not None:
+                raise exchange.error
+            if exchange.is_over:
+                return b""
+            await self.park(exchange)
+        piece = self.core.take_piece(exchange)
+        if not exchange.unacked:
+            self.write_now()
+        return piece
+
+    async def send_piece(self, exchange: Exchange, piece: bytes) -> bool:
+        """Send a part of a streamed body when there is credit; b"" ends it. Returns False when the call is over."""
+        upload = exchange.upload = exchange.upload or Waiting()
+        for start in range(0, len(piece) or 1, PIECE_BYTES_MAX):
+            while exchange.credit <= 0 and not exchange.is_over:
+                await self.park(upload)
+            if exchange.is_over:
+                return False
+            self.core.send_piece(exchange, piece[start : start + PIECE_BYTES_MAX])
+            self.write_now()
+        return True
+
+    # What a shell calls
+
+    def write_now(self) -> None:
+        """Write all frames that wait."""
+        self._will_write = False
+        if self.core.output and self.core.error is None:
+            self._written_s = self.time()
+            self._write(self.core.take_output())
+
+    def on_data(self, data: bytes) -> None:
+        """Take bytes from the daemon; b"" at the end of the connection."""
+        self.heard_s = self.time()
+        if data:
+            self.core.feed(data)
+        else:
+            self.core.feed_eof()
+        self._act()
+
+    def on_pause(self, is_paused: bool) -> None:
+        """Note whether more than `WAITING_BYTES_MAX` wait for the socket."""
+        self.core.pause(is_paused)
+        self._act()
+
+    def on_timer(self) -> None:
+        """End calls whose time is over, and an idle link."""
+        core, now = self.core, self.time()
+        self._timer_at = math.inf
+        core.on_deadline(now)
+        if core.is_idle and core.opening.is_over and now - max(self.heard_s, self._written_s) >= IDLE_S:
+            core.close(LinkLostError("the link was idle"))
+        self._act()
+        if core.error is None:
+            self._watch(min(core.next_deadline(), now + IDLE_S))
+
+    def _watch(self, at: float) -> None:
+        if self.core.error is None:
+            self._timer_at = at
+            self._set_timer(at)
+
+    def _act(self) -> None:
+        """Do what the core has left to do."""
+        core = self.core
+        if core.woken:
+            woken, core.woken = core.woken, []
+            self._wake(woken)
+        while core.notices:
+            _logger.warning("the daemon refused an answer or a result: %s", one_line(str(core.notices.pop(0))))
+        if core.error is not None:
+            self._disconnect()
+        elif core.output and not self._will_write:
+            self._will_write = True
+            self._write_soon()

@@ -1,0 +1,162 @@
+"""Publishes that do not wait for each answer. One batch is with the daemon while the next one fills, so order holds."""
+
+import logging
+import time
+from collections.abc import Callable
+from types import TracebackType
+from typing import Final, Self
+
+import anyio
+import anyio.lowlevel
+from msgspec.msgpack import Decoder, encode
+
+from dep2p.client.background import Background
+from dep2p.client.transport import Transport
+from dep2p.control_api.calls import Fields
+from dep2p.control_api.errors import error_from_problem
+from dep2p.control_api.link import BatchOutcome, PublishBatchOp, TopicBodies
+from dep2p.errors import Dep2pError
+from dep2p.gossipsub.topic_types import OnNoPeers
+from dep2p.outside_text import one_line
+
+_logger = logging.getLogger("dep2p.client")
+_ITEMS_MAX: Final = 1_024
+_BYTES_MAX: Final = 262_144
+_PART_BYTES: Final = 96
+"""Bytes of a part besides its topic and headers, at most."""
+_LINGER_S: Final = 0.002
+"""Seconds after which a task that only publishes lets the sender run."""
+_BATCH_TIMEOUT_S: Final = 3_600.0
+"""The daemon holds a batch while the publish rate is used up or a neighbour's queue is full."""
+_LAST_BATCH_S: Final = 2.0
+"""Seconds for the rest of the buffer when the client's block ends by an error or is cancelled."""
+_OUTCOME: Final = Decoder(BatchOutcome).decode
+
+Options = tuple[OnNoPeers, Fields | None, str | None, bool]
+"""The last four fields of `TopicBodies`."""
+
+
+class PublishBuffer:
+    """The messages of `Client.publish_buffered`. The end of its block flushes it."""
+
+    def __init__(self, transport: Transport, background: Background) -> None:
+        self._transport = transport
+        self._background = background
+        self.is_busy: bool = False
+        """Whether messages are in the buffer or with the daemon."""
+        self._parts: list[TopicBodies] = []
+        self._last: tuple[str, Options] | None = None
+        self._last_headers = b""
+        self._items = self._bytes = 0
+        self._full_batches: list[tuple[list[TopicBodies], int]] = []
+        self._added = self._done = 0
+        self._yield_at = 0.0
+        self._progress: anyio.Event | None = None
+        self._failed = 0
+        self._error: Exception | None = None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is None:
+            await self.flush()
+            return
+        if self.is_busy and issubclass(kind, Exception):
+            with anyio.move_on_after(_LAST_BATCH_S):
+                await self.sent()
+        if unsure := self._failed + self._added - self._done:
+            why = "the client's block ended" if self._error is None else one_line(str(self._error))
+            _logger.warning("%d buffered messages may not have been published: %s", unsure, why)
+
+    def add(self, topic: str, body: bytes, options: Options) -> bool:
+        """Take a message. Returns False when the caller must `make_room`. Raises the error of an earlier message."""
+        if self._error is not None:
+            self._raise()
+        size = len(body)
+        if self._items >= _ITEMS_MAX or self._bytes + size > _BYTES_MAX:
+            self._close_batch()
+        if (topic, options) == self._last and options[1] is None:
+            self._parts[-1].bodies.append(body)
+        else:
+            size += self._begin_part(topic, body, options)
+        self._items += 1
+        self._bytes += size
+        self._added += 1
+        if not self.is_busy:
+            self.is_busy = True
+            self._background.start(self._send_all)
+            return False
+        return not self._full_batches and time.monotonic() < self._yield_at
+
+    def _begin_part(self, topic: str, body: bytes, options: Options) -> int:
+        """Add a message whose topic or headers may differ from the last one's; return the bytes that this costs."""
+        headers = b"" if options[1] is None else encode(options[1])  # also tells 1 from True
+        if (topic, options) == self._last and headers == self._last_headers:
+            self._parts[-1].bodies.append(body)
+            return 0
+        self._parts.append(TopicBodies(topic, [body], *options))
+        self._last, self._last_headers = (topic, options), headers
+        return len(topic) + len(headers) + _PART_BYTES
+
+    def _close_batch(self) -> None:
+        if self._items:
+            self._full_batches.append((self._parts, self._items))
+        self._parts, self._last, self._items, self._bytes = [], None, 0, 0
+
+    async def make_room(self) -> None:
+        """Let the sender run, and wait while a full batch waits for it."""
+        await anyio.lowlevel.checkpoint()
+        while self._full_batches:
+            await self._changed()
+        self._yield_at = time.monotonic() + _LINGER_S
+
+    async def sent(self) -> None:
+        """Wait until the daemon has answered for all messages so far."""
+        until = self._added
+        while self._done < until:
+            await self._changed()
+
+    async def flush(self) -> None:
+        """Do as `sent`, and raise the error of the first message that failed."""
+        await self.sent()
+        if self._error is not None:
+            self._raise()
+
+    def _raise(self) -> None:
+        error, failed, self._error, self._failed = self._error, self._failed, None, 0
+        assert error is not None
+        error.args = (f"{error}; buffered messages that failed: {failed}",)
+        raise error
+
+    async def _changed(self) -> None:
+        self._progress = self._progress or anyio.Event()
+        await self._progress.wait()
+
+    def _notify(self) -> None:
+        if self._progress is not None:
+            self._progress.set()
+            self._progress = None
+
+    async def _send_all(self, has_started: Callable[[], None]) -> None:
+        has_started()
+        while self._done < self._added:
+            if not self._full_batches:
+                self._close_batch()
+            parts, items = self._full_batches.pop(0)
+            self._notify()
+            try:
+                outcome = await self._transport.perform(PublishBatchOp(parts), _OUTCOME, _BATCH_TIMEOUT_S)
+                if outcome.first_error is not None:
+                    self._fail(error_from_problem(outcome.first_error), outcome.failed)
+            except Dep2pError as error:
+                self._fail(error, items)
+            self._done += items
+        self.is_busy = False
+        self._notify()
+
+    def _fail(self, error: Exception, items: int) -> None:
+        self._error = self._error or error
+        self._failed += items

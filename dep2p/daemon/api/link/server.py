@@ -1,0 +1,345 @@
+"""One control link of the daemon: reads the client's frames, and runs its calls side by side."""
+
+import contextlib
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+import trio
+
+from dep2p._version import __version__
+from dep2p.concurrency.exception_groups import first_error
+from dep2p.concurrency.stream_writer import StreamWriter
+from dep2p.control_api.link import FEATURES, AnyOp, Op, RouteOp
+from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation
+from dep2p.daemon.api.link.route_call import RouteCall
+from dep2p.daemon.asgi import ASGIApp
+from dep2p.daemon.problems import Problem, problem_of
+from dep2p.daemon.tokens import IssuedToken
+from dep2p.errors import AccessDeniedError, ProtocolError
+from dep2p.messaging.worker_pool import Workers
+from dep2p.outside_text import one_line
+from dep2p.protocols.control_link.opening import LINK_PROTOCOL, Welcome
+from dep2p.protocols.wire.frame import FINAL, HEADER, VERSION, Frame, FrameDecoder, FrameType
+
+_logger = logging.getLogger("dep2p.daemon.control")
+_REQUEST: Final = int(FrameType.REQUEST)
+_RESPONSE: Final = int(FrameType.RESPONSE)
+_DATA: Final = int(FrameType.STREAM_DATA)
+_FURTHER: Final = frozenset({FrameType.STREAM_DATA, FrameType.STREAM_END, FrameType.ACK})
+_DECODE: Final[Callable[[bytes], Op]] = msgspec.msgpack.Decoder(AnyOp).decode
+_ENCODE: Final = msgspec.msgpack.Encoder().encode
+_READ_BYTES: Final = 65_536
+_OP_BYTES: Final = 65_536
+"""Bytes of a call besides its body."""
+_UNREAD_BYTES_MAX: Final = 1_048_576
+"""Bytes that wait for the client, from which on none of its frames is read."""
+_LOCAL_WINDOW_BYTES: Final = 262_144
+_NETWORK_WINDOW_BYTES: Final = 2_097_152
+
+
+@dataclass(frozen=True, slots=True)
+class LinkApi:
+    """The control API, as a link calls it."""
+
+    control: Control
+    routes: ASGIApp
+    operations: Mapping[type[Op], LinkOperation | ImmediateOperation]
+    load_operations: Callable[[], Awaitable[None]]
+    """Adds the operations of queues, which load at their first call."""
+
+
+class _Call:
+    """One open call, and the work of a worker."""
+
+    __slots__ = ("_link", "is_cancelled", "number", "op", "route", "scope", "size")
+
+    def __init__(self, link: "ControlLink", number: int, op: Op, size: int) -> None:
+        self._link = link
+        self.number = number
+        self.op = op
+        self.size = size
+        self.route = RouteCall(self, op, link.window_bytes, link.stall_timeout_s) if type(op) is RouteOp else None
+        self.scope: trio.CancelScope | None = None
+        self.is_cancelled = False
+
+    async def run(self) -> None:
+        if not self.is_cancelled:
+            await self._link.run_call(self)
+
+    def cancel(self) -> None:
+        self.is_cancelled = True
+        if self.scope is not None:
+            self.scope.cancel()
+
+    def put(self, kind: int, payload: bytes) -> None:
+        if not self.is_cancelled:
+            self._link.put(kind, self.number, payload)
+
+    def end(self, kind: int, payload: bytes, flags: int) -> None:
+        self._link.end(self, kind, payload, flags)
+
+    def break_off(self) -> None:
+        self.end(FrameType.CANCEL, b"", 0)
+        self.cancel()
+
+    async def written(self) -> None:
+        await self._link.written()
+
+
+class ControlLink:
+    """The calls of one client. Frames that break the protocol end this link and nothing else."""
+
+    protocol = LINK_PROTOCOL
+
+    def __init__(self, api: LinkApi, token: IssuedToken | None, credentials: Sequence[tuple[bytes, bytes]]) -> None:
+        """``token``: None for the daemon's owner. ``credentials``: the headers by which routes know the caller."""
+        self._api = api
+        self._control = api.control
+        self._token = token
+        self._credentials = credentials
+        bounds = api.control.bounds
+        self.window_bytes: int = _NETWORK_WINDOW_BYTES
+        self.stall_timeout_s: float = bounds.write_stall_timeout_s
+        self._frame_bytes_max = bounds.json_bytes_max + _OP_BYTES
+        self._calls_bytes_max = max(bounds.link_calls_bytes_max, 2 * self._frame_bytes_max)
+        self._decoder = FrameDecoder(self._frame_bytes_max)
+        self._workers = Workers()
+        self._calls: dict[int, _Call] = {}
+        self._calls_bytes = 0
+        self._awaited = 0
+        """Open calls that are no routes."""
+        self._last_frames = 0
+        self._reads = 0
+        self._reading = trio.CancelScope()
+        self._goodbye: Problem | None = None
+        self._is_ending = False
+        self._writer: StreamWriter
+
+    async def run(self, stream: trio.abc.Stream, unread: bytes) -> None:
+        """Serve until either side ends the link, which cancels its open calls. Raises what the stream raises."""
+        if isinstance(stream, trio.SocketStream) and stream.socket.family not in (socket.AF_INET, socket.AF_INET6):
+            self.window_bytes = _LOCAL_WINDOW_BYTES
+        bounds = self._control.bounds
+        self._writer = StreamWriter(stream, lambda: None)
+        welcome = Welcome(
+            version=__version__,
+            features=FEATURES,
+            calls_max=bounds.link_calls_max,
+            calls_bytes_max=self._calls_bytes_max,
+            frame_bytes_max=self._frame_bytes_max,
+            message_bytes_max=bounds.message_bytes_max,
+            window_bytes=self.window_bytes,
+        )
+        self.put(_RESPONSE, 0, _ENCODE(welcome))
+        async with trio.open_nursery() as link:
+            link.start_soon(self._write, link.cancel_scope)
+            await self._serve(stream, unread)
+            if self._goodbye is not None:
+                self.put(FrameType.ERROR, 0, _ENCODE(problem_of(self._goodbye)), FINAL)
+                with trio.move_on_after(bounds.linger_timeout_s):
+                    await self._writer.written()
+            link.cancel_scope.cancel()
+
+    def end_when_idle(self) -> None:
+        """End the link as soon as no call is open: the daemon stops."""
+        self._is_ending = True
+        if not self._calls:
+            self._say_goodbye(Problem("D3006", "the daemon stops"))
+
+    def _say_goodbye(self, why: Problem) -> None:
+        self._goodbye = self._goodbye or why
+        self._reading.cancel()
+
+    async def _write(self, link: trio.CancelScope) -> None:
+        try:
+            await self._writer.run(self.stall_timeout_s)
+        except trio.TooSlowError:
+            link.cancel()
+        except trio.BrokenResourceError:
+            # The client is gone. Its last frames are still read, since they may have answers and results.
+            link.deadline = trio.current_time() + self._control.bounds.linger_timeout_s
+
+    async def _serve(self, stream: trio.abc.Stream, unread: bytes) -> None:
+        token = self._token
+        with contextlib.nullcontext() if token is None else self._control.tokens.in_use(token) as use, self._reading:
+            async with trio.open_nursery() as calls:
+                self._workers.serve_in(calls)
+                calls.start_soon(self._end_if_unused)
+                try:
+                    await self._read(stream, unread)
+                except ProtocolError as error:
+                    self._control.counts["link_protocol_errors"] += 1
+                    _logger.warning("a client broke the protocol of its link: %s", one_line(str(error)))
+                    self._goodbye = Problem("D1005", f"the link ends: {error}")
+                finally:
+                    for call in list(self._calls.values()):
+                        self._forget(call)  # the goodbye answers all of them
+                calls.cancel_scope.cancel()
+        if token is not None and use is not None and use.cancelled_caught:
+            self._goodbye = Problem("D1008", f"the token {token.name!r} was revoked or expired during the call")
+
+    async def _end_if_unused(self) -> None:
+        while True:
+            reads, was_idle = self._reads, not self._calls
+            await trio.sleep(self._control.bounds.keep_alive_timeout_s)
+            if was_idle and reads == self._reads:
+                self._say_goodbye(Problem("D3006", "the daemon closed a link without calls"))
+
+    # Frames of the client
+
+    async def _read(self, stream: trio.abc.Stream, data: bytes | bytearray) -> None:
+        """Read until the client sends no more. Raises ProtocolError."""
+        while True:
+            frames = self._decoder.feed(data)
+            self._reads += 1
+            self._last_frames = len(frames)
+            for frame in frames:
+                if frame[0] == _REQUEST:
+                    self._begin(frame[2], frame[3])
+                else:
+                    self._take(frame)
+            if self._decoder.error is not None:
+                raise self._decoder.error
+            if self._writer.waiting_bytes > _UNREAD_BYTES_MAX:
+                await self._writer.written()
+            if not (data := await stream.receive_some(_READ_BYTES)):
+                return
+
+    def _begin(self, number: int, payload: bytes) -> None:
+        if number in self._calls:
+            raise ProtocolError(f"call {number} is open already")
+        try:
+            op = _DECODE(payload)
+        except (msgspec.ValidationError, UnicodeError) as error:
+            self._refuse(number, Problem("D1005", f"a call: {str(error)[:200]}"))
+            return
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ProtocolError(f"a call is not MessagePack: {error}") from None
+        operation = self._api.operations.get(type(op))
+        if isinstance(operation, ImmediateOperation):
+            self._run_at_once(number, operation, op)
+        elif not number:
+            self._refuse(number, Problem("D1005", f"the operation {op.__struct_config__.tag} needs a request id"))
+        else:
+            self._open(_Call(self, number, op, len(payload)))
+
+    def _open(self, call: _Call) -> None:
+        control = self._control
+        if len(self._calls) >= control.bounds.link_calls_max or self._calls_bytes + call.size > self._calls_bytes_max:
+            raise ProtocolError("more calls are open than the welcome allows")
+        if control.link_bytes + call.size > control.bounds.connections_max * control.bounds.json_bytes_max:
+            control.counts["link_calls_refused"] += 1
+            self._refuse(call.number, Problem("D3008", f"open calls of all clients hold {control.link_bytes} bytes"))
+            return
+        self._calls[call.number] = call
+        self._calls_bytes += call.size
+        control.link_bytes += call.size
+        self._awaited += call.route is None
+        self._workers.start(call)
+
+    def _take(self, frame: Frame) -> None:
+        if frame.type != FrameType.CANCEL and frame.type not in _FURTHER:
+            raise ProtocolError(f"a client sends no frame of type 0x{frame.type:02x}")
+        call = self._calls.get(frame.req_id)
+        if call is None:
+            return  # the frame crossed the call's end
+        if frame.type == FrameType.CANCEL:
+            self._forget(call)
+            call.cancel()
+        elif call.route is not None:
+            call.route.take(frame.type, frame.payload)
+        else:
+            raise ProtocolError(f"call {frame.req_id} has no stream")
+
+    # Calls
+
+    def _run_at_once(self, number: int, operation: ImmediateOperation, op: Op) -> None:
+        try:
+            self._perform_at_once(operation, op)
+        except Exception as error:
+            self.put(FrameType.ERROR, number, self._failure(operation, error))
+            return
+        self._count(operation, 200)
+        if number:
+            self.put(_RESPONSE, number, _ENCODE(None), FINAL)
+
+    def _perform_at_once(self, operation: ImmediateOperation, op: Op) -> None:
+        if self._token is not None and not self._token.rights.allows_some(operation.right):
+            self._control.counts["token_denied"] += 1
+            self._token.require(operation.right)
+        operation.perform(self._control, op)
+
+    async def run_call(self, call: _Call) -> None:
+        """Carry out a call, and answer it."""
+        if call.route is not None:
+            await call.route.run(self._api.routes, self._credentials)
+            return
+        op = call.op
+        if (operation := self._api.operations.get(type(op))) is None:
+            await self._api.load_operations()
+            operation = self._api.operations[type(op)]
+        try:
+            if isinstance(operation, ImmediateOperation):  # it has only now been loaded
+                self._perform_at_once(operation, op)
+                reply = _ENCODE(None)
+            else:
+                if self._token is not None:
+                    await self._authorize(self._token, operation, op)
+                reply = _ENCODE(await operation.perform(self._control, op))
+        except Exception as error:
+            self.end(call, FrameType.ERROR, self._failure(operation, error), 0)
+        else:
+            self._count(operation, 200)
+            self.end(call, _RESPONSE, reply, FINAL)
+
+    async def _authorize(self, token: IssuedToken, operation: LinkOperation, op: Op) -> None:
+        try:
+            await operation.rule(token, self._control, op)
+        except AccessDeniedError:
+            self._control.counts["token_denied"] += 1
+            raise
+
+    def _failure(self, operation: LinkOperation | ImmediateOperation, error: Exception) -> bytes:
+        """Count a call that failed, and return the payload of its ERROR frame."""
+        problem = problem_of(first_error(error))
+        self._count(operation, int(str(problem["status"])))
+        return _ENCODE(problem)
+
+    def _refuse(self, number: int, problem: Problem) -> None:
+        self.put(FrameType.ERROR, number, _ENCODE(problem_of(problem)))
+
+    def _count(self, operation: LinkOperation | ImmediateOperation, status: int) -> None:
+        self._control.requests[(*operation.route, status)] += 1
+
+    def _forget(self, call: _Call) -> None:
+        del self._calls[call.number]
+        self._calls_bytes -= call.size
+        self._control.link_bytes -= call.size
+        self._awaited -= call.route is None
+        if self._is_ending:
+            self.end_when_idle()
+
+    # Frames for the client
+
+    def end(self, call: _Call, kind: int, payload: bytes, flags: int) -> None:
+        """Send the last frame of a call, unless it was cancelled."""
+        if self._calls.get(call.number) is call:
+            self._forget(call)
+            self.put(kind, call.number, payload, flags)
+
+    def put(self, kind: int, number: int, payload: bytes, flags: int = 0) -> None:
+        """Send a frame: at once if it is likely to stay alone, else with the others of this step."""
+        frame = HEADER.pack(VERSION, kind, flags, number, len(payload)) + payload
+        if kind == _DATA or (self._last_frames <= 1 and not self._awaited):
+            self._writer.put_now(frame)
+        else:
+            self._writer.put(frame)
+
+    async def written(self) -> None:
+        """Return when the socket has all frames so far."""
+        await self._writer.written()

@@ -1,0 +1,327 @@
+"""The client's end of a control link: calls in, bytes out, and the reverse. Sans-I/O.
+
+Each call is an `Exchange` with a request id. The daemon's `Welcome` bounds the open calls; further ones queue here. A
+streamed body has credit in each direction, so a feed that the program does not read holds up no other call.
+
+A shell parks a task by storing its own token in a `Waiting`. The core moves the tokens of tasks that can go on to
+`woken`, and the shell wakes them.
+"""
+
+import math
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from dep2p.errors import Dep2pError, ProtocolError
+from dep2p.protocols.control_link.opening import SWITCHED, HttpAnswer, Welcome
+from dep2p.protocols.wire.frame import FINAL, HEADER, REQ_ID_MAX, VERSION, FrameDecoder, FrameType
+
+_REQUEST: Final = int(FrameType.REQUEST)
+_RESPONSE: Final = int(FrameType.RESPONSE)
+_ERROR: Final = int(FrameType.ERROR)
+_DATA: Final = int(FrameType.STREAM_DATA)
+_END: Final = int(FrameType.STREAM_END)
+_CANCEL: Final = int(FrameType.CANCEL)
+_CREDIT: Final = int(FrameType.ACK)
+_ANSWER_BYTES_MAX: Final = 2**31
+_PROBLEM: Final = msgspec.msgpack.Decoder(dict[str, object])
+
+
+class LinkLostError(ConnectionError):
+    """The link ended, or the daemon broke a call off, before the call had its whole answer."""
+
+
+class Waiting:
+    """The place of one parked task."""
+
+    __slots__ = ("waiter",)
+
+    def __init__(self) -> None:
+        self.waiter: object | None = None
+
+
+class Exchange(Waiting):
+    """One call. Its reader waits in the exchange itself, and the sender of its body in `upload`."""
+
+    __slots__ = (
+        "answer",
+        "credit",
+        "deadline",
+        "error",
+        "heard",
+        "id",
+        "is_over",
+        "payload",
+        "pieces",
+        "size",
+        "unacked",
+        "upload",
+    )
+
+    def __init__(self, payload: bytes, deadline: float) -> None:
+        self.waiter = None
+        self.payload = payload
+        self.size: int = len(payload)
+        self.deadline = deadline
+        self.id: int = 0
+        """0 until the call is sent."""
+        self.heard: int = 0
+        """The number of reads of the link when the call was sent."""
+        self.answer: bytes | None = None
+        """The payload of the RESPONSE frame."""
+        self.error: Exception | None = None
+        self.is_over: bool = False
+        self.pieces: deque[bytes] | None = None
+        """The unread parts of a streamed answer."""
+        self.unacked: int = 0
+        self.upload: Waiting | None = None
+        self.credit: int = 0
+
+
+class LinkCaller:
+    """The calls of one link. The caller has checked each payload against the welcome's ``frame_bytes_max``."""
+
+    def __init__(self, opening: bytes, deadline: float, error_of: Callable[[Mapping[str, object]], Dep2pError]) -> None:
+        """``opening``: the HTTP request, which the daemon has until ``deadline`` to answer. ``error_of`` makes the
+        exception for a problem of the daemon."""
+        self._error_of = error_of
+        self.output: list[bytes] = [opening]
+        """Bytes for the daemon. The shell takes them by `take_output`."""
+        self.woken: list[object] = []
+        self.notices: list[Dep2pError] = []
+        """The daemon's refusals of calls that wanted no answer. The shell takes them."""
+        self.opening: Exchange = Exchange(b"", deadline)
+        """Is over when the link is open, has failed, or was answered by plain `http`."""
+        self.http: HttpAnswer = HttpAnswer()
+        self.welcome: Welcome | None = None
+        self.error: Exception | None = None
+        """The reason why the link has ended."""
+        self.is_suspect: bool = False
+        """Whether a call timed out without one byte from the daemon: the path may be dead."""
+        self.awaited: int = 0
+        """Calls that were sent and have no RESPONSE yet."""
+        self.last_frames: int = 0
+        """Frames of the last read."""
+        self._decoder = FrameDecoder(_ANSWER_BYTES_MAX)
+        self._open: dict[int, Exchange] = {}
+        self._open_bytes = 0
+        self._queued: dict[Exchange, None] = {}
+        self._last_id = 0
+        self._reads = 0
+        self._is_paused = False
+        self._calls_max = self._calls_bytes_max = self._window_bytes = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is open or queued."""
+        return not (self._open or self._queued)
+
+    def take_output(self) -> bytes:
+        """Return all bytes that wait, for one write."""
+        data = b"".join(self.output)
+        self.output.clear()
+        return data
+
+    # Calls
+
+    def start(self, payload: bytes, deadline: float) -> Exchange:
+        """Begin a call on an open link; it fails with TimeoutError at ``deadline``."""
+        exchange = Exchange(payload, deadline)
+        if self.error is not None:
+            exchange.is_over, exchange.error = True, self.error
+        elif self._queued or not self._has_room(exchange):
+            self._queued[exchange] = None
+        else:
+            self._send(exchange)
+        return exchange
+
+    def tell(self, payload: bytes) -> None:
+        """Make a call that wants no answer."""
+        self.output.append(HEADER.pack(VERSION, _REQUEST, 0, 0, len(payload)) + payload)
+
+    def cancel(self, exchange: Exchange) -> None:
+        """End a call that its caller has left."""
+        exchange.waiter = None
+        if not exchange.is_over:
+            self._give_up(exchange, LinkLostError("the call was cancelled"))
+
+    def send_piece(self, exchange: Exchange, piece: bytes) -> None:
+        """Send a part of a streamed body, for which the exchange has some credit; b"" ends the body."""
+        exchange.credit -= len(piece)
+        self._put(_DATA if piece else _END, exchange.id, piece)
+
+    def take_piece(self, exchange: Exchange) -> bytes:
+        """Return a part of a streamed answer, which the exchange has, and give the daemon credit for it."""
+        assert exchange.pieces
+        piece = exchange.pieces.popleft()
+        exchange.unacked += len(piece)
+        if 2 * exchange.unacked >= self._window_bytes and not exchange.is_over:
+            self._put(_CREDIT, exchange.id, exchange.unacked.to_bytes(4, "big"))
+            exchange.unacked = 0
+        return piece
+
+    def pause(self, is_paused: bool) -> None:
+        """Note whether the connection's buffer is full: calls queue until it is not."""
+        self._is_paused = is_paused
+        self._send_queued()
+
+    def _has_room(self, exchange: Exchange) -> bool:
+        fits = self._open_bytes + exchange.size <= self._calls_bytes_max
+        return fits and len(self._open) < self._calls_max and not self._is_paused
+
+    def _send(self, exchange: Exchange) -> None:
+        number = self._last_id % REQ_ID_MAX + 1
+        while number in self._open:
+            number = number % REQ_ID_MAX + 1
+        self._last_id = exchange.id = number
+        exchange.heard, exchange.credit = self._reads, self._window_bytes
+        self._open[number] = exchange
+        self._open_bytes += exchange.size
+        self.awaited += 1
+        self.output.append(HEADER.pack(VERSION, _REQUEST, 0, number, exchange.size) + exchange.payload)
+        exchange.payload = b""
+
+    def _send_queued(self) -> None:
+        while self._queued and self._has_room(exchange := next(iter(self._queued))):
+            del self._queued[exchange]
+            self._send(exchange)
+            self._wake(exchange.upload)
+
+    def _put(self, kind: int, number: int, payload: bytes = b"") -> None:
+        self.output += (HEADER.pack(VERSION, kind, 0, number, len(payload)), payload)
+
+    def _give_up(self, exchange: Exchange, error: Exception) -> None:
+        if exchange.id:
+            self._put(_CANCEL, exchange.id)
+        self._end(exchange, error)
+        self._send_queued()
+
+    def _end(self, exchange: Exchange, error: Exception | None) -> None:
+        if exchange.id:
+            del self._open[exchange.id]
+            self._open_bytes -= exchange.size
+            self.awaited -= exchange.answer is None
+        else:
+            self._queued.pop(exchange, None)
+        exchange.is_over, exchange.error = True, error
+        self._wake(exchange)
+        if exchange.upload is not None:
+            self._wake(exchange.upload)
+
+    def _wake(self, waiting: Waiting | None) -> None:
+        if waiting is not None and waiting.waiter is not None:
+            self.woken.append(waiting.waiter)
+            waiting.waiter = None
+
+    # The daemon's bytes
+
+    def feed(self, data: bytes) -> None:
+        """Take received bytes. Bytes that break the protocol end the link."""
+        self._reads += 1
+        try:
+            if self.error is None and (self.http.status == SWITCHED or (data := self._read_http(data))):
+                self._read_frames(data)
+        except ProtocolError as error:
+            self.close(LinkLostError(str(error)))
+        except (ValueError, RecursionError) as error:
+            self.close(LinkLostError(f"a malformed frame: {error}"))
+
+    def _read_http(self, data: bytes) -> bytes:
+        """Return the bytes behind the answer that opens the link."""
+        if not self.http.feed(data):
+            return b""
+        if self.http.status == SWITCHED:
+            return bytes(self.http.body)
+        self._end(self.opening, None)
+        self.close(LinkLostError("the daemon opened no link"))
+        return b""
+
+    def _read_frames(self, data: bytes) -> None:
+        frames = self._decoder.feed(data)
+        self.last_frames = len(frames)
+        calls = self._open
+        for kind, flags, number, payload in frames:
+            exchange = calls.get(number)
+            if exchange is None:  # else the frame crossed a CANCEL
+                if not number and self.error is None:
+                    self._read_own(kind, flags, payload)
+            elif kind == _RESPONSE and exchange.answer is None:
+                self.awaited -= 1
+                exchange.answer = payload
+                if flags & FINAL:
+                    self._end(exchange, None)
+                else:
+                    exchange.pieces = deque()
+                    self._wake(exchange)
+            else:
+                self._read_further(exchange, kind, payload)
+        if self._decoder.error is not None:
+            raise self._decoder.error
+        if self._queued:
+            self._send_queued()
+
+    def _read_further(self, exchange: Exchange, kind: int, payload: bytes) -> None:
+        if kind == _DATA and exchange.pieces is not None:
+            if payload:
+                exchange.pieces.append(payload)
+                self._wake(exchange)
+        elif kind == _END and exchange.pieces is not None:
+            self._end(exchange, None)
+        elif kind == _CREDIT:
+            exchange.credit += int.from_bytes(payload[:4], "big")
+            self._wake(exchange.upload)
+        elif kind == _ERROR:
+            self._end(exchange, self._error_of(_PROBLEM.decode(payload)))
+        elif kind == _CANCEL:
+            self._end(exchange, LinkLostError("the daemon broke the call off"))
+        else:
+            raise ProtocolError(f"a frame of type 0x{kind:02x} that the call does not expect")
+
+    def _read_own(self, kind: int, flags: int, payload: bytes) -> None:
+        """Take a frame about the link itself."""
+        if kind == _RESPONSE and self.welcome is None:
+            welcome = self.welcome = msgspec.msgpack.decode(payload, type=Welcome)
+            self._calls_max, self._calls_bytes_max = welcome.calls_max, welcome.calls_bytes_max
+            self._window_bytes = welcome.window_bytes
+            self._end(self.opening, None)
+        elif kind == _ERROR and flags & FINAL:
+            problem = _PROBLEM.decode(payload)
+            for exchange in [*self._open.values(), *self._queued]:  # each its own, so that tracebacks do not pile up
+                self._end(exchange, self._error_of(problem))
+            self.close(self._error_of(problem))
+        elif kind == _ERROR:
+            self.notices.append(self._error_of(_PROBLEM.decode(payload)))
+        else:
+            raise ProtocolError(f"a frame of type 0x{kind:02x} without a call")
+
+    def feed_eof(self) -> None:
+        """Note that the daemon sends no more."""
+        if self.error is None and self.http.ends_with_connection:
+            self._end(self.opening, None)
+        self.close(LinkLostError("the daemon closed the link"))
+
+    def close(self, error: Exception) -> None:
+        """End the link, and every call with ``error``. Idempotent."""
+        if self.error is None:
+            self.error = error
+            for exchange in [self.opening, *self._open.values(), *self._queued]:
+                if not exchange.is_over:
+                    self._end(exchange, error)
+
+    # Time
+
+    def next_deadline(self) -> float:
+        """Return the earliest deadline; it takes a look at every call."""
+        calls = (self.opening, *self._open.values(), *self._queued)
+        return min((each.deadline for each in calls if not each.is_over), default=math.inf)
+
+    def on_deadline(self, now: float) -> None:
+        """End the calls whose time is over with TimeoutError."""
+        if not self.opening.is_over and self.opening.deadline <= now:
+            self.close(TimeoutError())
+        for exchange in [*self._queued, *self._open.values()]:
+            if exchange.deadline <= now:
+                self.is_suspect = self.is_suspect or (exchange.id > 0 and exchange.heard == self._reads)
+                self._give_up(exchange, TimeoutError())

@@ -1,0 +1,96 @@
+"""The opening of a control link: the client's HTTP request, the daemon's answer, and its first frame."""
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from dep2p._version import __version__
+from dep2p.errors import ProtocolError
+
+LINK_PATH: Final = "/v1/link"
+LINK_PROTOCOL: Final = "dep2p-link/1"
+"""The value of the header Upgrade."""
+PIECE_BYTES_MAX: Final = 262_144
+"""Bytes of one STREAM_DATA frame at most."""
+SWITCHED: Final = 101
+_HEAD_BYTES_MAX: Final = 32_768
+_BODY_BYTES_MAX: Final = 268_435_456
+_STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d{3})")
+_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,12})", re.IGNORECASE)
+
+Header = tuple[str, str]
+
+
+class Welcome(Struct, frozen=True, kw_only=True):
+    """The daemon's first frame."""
+
+    version: str
+    features: tuple[str, ...]
+    calls_max: int
+    """Calls that may be open on the link."""
+    calls_bytes_max: int
+    """Bytes of the REQUEST payloads of all open calls."""
+    frame_bytes_max: int
+    """Bytes of one payload from the client."""
+    message_bytes_max: int
+    """Bytes of one message's body, for the error about a larger frame."""
+    window_bytes: int
+    """Credit with which each direction of a streamed call begins."""
+
+
+def upgrade_request(headers: Iterable[Header], features: Iterable[str]) -> bytes:
+    """Return the request for a link. Raises ``ValueError`` for a header that HTTP cannot carry."""
+    own = [
+        ("connection", "upgrade"),
+        ("upgrade", LINK_PROTOCOL),
+        ("dep2p-version", __version__),
+        ("dep2p-features", ",".join(features)),
+    ]
+    return _head(f"GET {LINK_PATH} HTTP/1.1", [*headers, *own])
+
+
+def plain_request(method: str, target: str, headers: Iterable[Header], body: bytes) -> bytes:
+    """Return one whole request for a daemon without links. HTTP/1.0, so that the answer has no chunks."""
+    return _head(f"{method} {target} HTTP/1.0", [*headers, ("content-length", str(len(body)))]) + body
+
+
+def _head(first: str, headers: Iterable[Header]) -> bytes:
+    lines = [first, *(f"{name}: {value}" for name, value in headers)]
+    if not all(line.isascii() and line.isprintable() for line in lines):
+        raise ValueError("a token or a host name has a character that HTTP does not allow")
+    return "\r\n".join([*lines, "", ""]).encode("ascii")
+
+
+class HttpAnswer:
+    """Reads one answer of HTTP. After status 101, `body` has the first bytes of the link."""
+
+    def __init__(self) -> None:
+        self.status: int = 0
+        self.body: bytearray = bytearray()
+        self._length: int | None = None
+
+    def feed(self, data: bytes) -> bool:
+        """Take received bytes; return whether the answer is whole. Raises ProtocolError."""
+        self.body += data
+        if not self.status:
+            end = self.body.find(b"\r\n\r\n")
+            if end < 0:
+                if len(self.body) > _HEAD_BYTES_MAX:
+                    raise ProtocolError("the answer is not HTTP")
+                return False
+            head = bytes(self.body[:end])
+            if (status := _STATUS.match(head)) is None or int(status[1]) < 100:
+                raise ProtocolError("the answer is not HTTP")
+            del self.body[: end + 4]
+            self.status = int(status[1])
+            self._length = int(length[1]) if (length := _LENGTH.search(head)) else None
+        if len(self.body) > _BODY_BYTES_MAX:
+            raise ProtocolError(f"the answer has more than {_BODY_BYTES_MAX} bytes")
+        return self.status == SWITCHED or (self._length is not None and len(self.body) >= self._length)
+
+    @property
+    def ends_with_connection(self) -> bool:
+        """Whether the end of the connection makes the answer whole."""
+        return self.status > SWITCHED and self._length is None
