@@ -69,6 +69,7 @@ _SENDS: Final = (
     "broadcast_notify",
     "send",
     "publish",
+    "publish_buffered",
     "publish_many",
     "publish_once",
     "publish_from",
@@ -107,8 +108,9 @@ class MessageSpans:
             for owner in (kind, *map(pkgutil.resolve_name, parts)):
                 for name in wrappers.keys() & dir(owner):
                     method = getattr(owner, name)
-                    undo.callback(setattr, owner, name, method)
-                    setattr(owner, name, wrappers[name](method))
+                    if callable(method):  # a deprecated name is not, and calls the method that has the span
+                        undo.callback(setattr, owner, name, method)
+                        setattr(owner, name, wrappers[name](method))
             yield
 
     def request(self, name: str) -> AbstractContextManager[dict[str, str]]:
