@@ -1,6 +1,7 @@
 """`python -m bench gate BASE`: CPU time of the hot paths in this tree and in another commit, in alternate rounds."""
 
 import math
+import shutil
 import tempfile
 from collections.abc import Sequence
 from functools import partial
@@ -19,6 +20,8 @@ _CHANCE = 0.01
 _STARTS = 3
 """Sets of new processes: the layout of its memory alone makes a process faster or slower by some percent."""
 _ROOT = Path(__file__).parents[1]
+_PROGRAM = "bench/sides/node.py"
+"""The calls and the handler that are measured. Both trees run this tree's, so that they do the same work."""
 
 
 def change_interval(now: Sequence[float], before: Sequence[float]) -> tuple[float, float] | None:
@@ -48,6 +51,7 @@ async def gate(base: str, run: Run) -> list[Result]:
     (_ROOT / ".run").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="dep2p-gate-", dir=_ROOT / ".run") as other:  # on the same disk
         export_commit(base, Path(other))
+        shutil.copyfile(_ROOT / _PROGRAM, Path(other) / _PROGRAM)
         for _ in range(min(_STARTS, run.effort.rounds)):
             async with Crew() as ours, Crew(root=Path(other)) as theirs:
                 now, before = await _works(run, ours), await _works(run, theirs)

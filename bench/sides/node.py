@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+import trio
+
 from bench.sides.interface import Arrivals, DialTimes, Send
 from dep2p.limits import Limits
 from dep2p.messaging.service import MessageStream, Notification, Request
@@ -19,6 +21,7 @@ from dep2p.types import PeerId
 _REQUEST = "bench/request"
 _NOTIFY = "bench/notify"
 _BULK = "bench/bulk"
+_TIMEOUT_S = 60.0
 _LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 
 
@@ -40,7 +43,7 @@ class NodeClient:
 
     async def request(self, data: bytes) -> bytes:
         """One request over the pooled link."""
-        return await self.node.request(self.peer, _REQUEST, data)
+        return await self.node.request(self.peer, _REQUEST, data, timeout_s=_TIMEOUT_S)
 
     @asynccontextmanager
     async def open_notify(self) -> AsyncGenerator[Send, None]:
@@ -82,6 +85,7 @@ class NodeSide:
 
             @node.on_request(_REQUEST, concurrency=256)
             async def echo(request: Request) -> bytes:
+                await trio.lowlevel.checkpoint()  # as a handler that reads a file or a database does
                 return request.body
 
             @node.on_notify(_NOTIFY)
