@@ -10,6 +10,7 @@ from pathlib import Path
 
 import trio
 
+from bench.apps.benchmark import apps
 from bench.distance.benchmark import distance
 from bench.footprint import footprint
 from bench.gate import gate
@@ -42,6 +43,7 @@ from bench.upgrade.benchmark import upgrade
 from dep2p.concurrency.exception_groups import leaves
 
 BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
+    "apps": (apps, "requests, publishes and a queue from asyncio and blocking programs, against nats-py"),
     "request": (request, "100 B there and back, 1 and 64 in flight, against the py-libp2p helper and raw TCP"),
     "notify": (notify, "100 B one way, against an unbatched py-libp2p stream"),
     "rights": (rights, "requests, notifies and pub/sub with rights by pattern, and sealed, against an open realm"),

@@ -148,7 +148,7 @@ def redis(port: int = 0, *, follows: Server | None = None) -> Server:
 def _nats_program() -> str:
     program = shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin")
     if program is None:
-        raise NotInstalledError("NATS is not installed here: apt-get install nats-server")
+        raise missing("NATS")
     return program
 
 
@@ -158,9 +158,10 @@ def nats_can_sync() -> bool:
     return [int(each) for each in re.findall(r"\d+", version)[:2]] >= [2, 10]
 
 
-def nats(settings: str = "") -> Server:
-    """A new server with JetStream, not started. ``settings``: further lines of its configuration."""
-    sync = ", sync_interval: always" if nats_can_sync() else ""
+def nats(settings: str = "", *, syncs: bool = True) -> Server:
+    """A new server with JetStream, not started. ``settings``: further lines of its configuration. ``syncs``: whether
+    it waits for the disk, if it can."""
+    sync = ", sync_interval: always" if syncs and nats_can_sync() else ""
     folder, port = Path(tempfile.mkdtemp(prefix="dep2p-nats-", dir="/tmp")), free_port()
     (folder / "conf").write_text(f'listen: "127.0.0.1:{port}"\njetstream {{store_dir: "{folder}"{sync}}}\n{settings}\n')
     return Server(f"nats://127.0.0.1:{port}", [_nats_program(), "-c", str(folder / "conf")], port, folder)

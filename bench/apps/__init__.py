@@ -1,0 +1,1 @@
+"""Ordinary Python programs, beside the same programs on nats-py: `python -m bench apps`."""

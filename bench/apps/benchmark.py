@@ -1,0 +1,85 @@
+"""apps/WAY/WORK: what an ordinary program gets, beside the same program on nats-py and nats-server.
+
+One-way work ends when the far program has handled all of it. The queue has one node between producers and worker, as
+JetStream has one server. Ours waits for the disk; JetStream, with its default settings, does not.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final
+
+from bench.harness import servers
+from bench.harness.compare import Pair, Run, alternate
+from bench.harness.processes import Crew, WorkerError
+from bench.harness.report import Result, Sample
+from bench.messaging.daemon import ready_daemon
+from dep2p.realm.credentials import Realm
+
+_WORKER: Final = "bench.apps.worker"
+_WORKS: Final = {
+    "request/1": ("request", 1),
+    "request/64": ("request", 64),
+    "publish": ("publish", 1),
+    "queue": ("put", 64),
+}
+"""The call of each work, and the tasks that make it."""
+_TARGETS: Final = {"daemon": {"request/1": 0.4, "request/64": 0.5, "publish": 0.25, "queue": 0.5}}
+_DAEMON_OPTIONS: Final = (
+    *("--listen", "/ip4/127.0.0.1/tcp/0"),
+    *("--set", "node.port_mapping=off"),
+    *("--set", "limits.pubsub_publish_per_s=0"),
+)
+
+
+async def apps(run: Run) -> list[Result]:
+    """Measure each work in each way. Raises WorkerError."""
+    results: list[Result] = []
+    async with AsyncExitStack() as stack, run.crew() as crew:
+        nats = await _on_nats(crew, stack)
+        ways = {way: await start(crew, stack) for way, start in _WAYS.items()}
+        for work in _WORKS:
+            measures = [partial(_measure, pair, work, run.effort.seconds) for pair in (nats, *ways.values())]
+            theirs, *ours = await alternate(run, crew, measures)
+            results += [
+                Result(f"apps/{way}/{work}", "1/s", "nats-py", samples, theirs, target=_TARGETS[way][work])
+                for way, samples in zip(ways, ours, strict=True)
+            ]
+    return sorted(results, key=lambda result: result.name.split("/")[1])
+
+
+async def _measure(pair: Pair, work: str, seconds: float) -> Sample:
+    call, tasks = _WORKS[work]
+    before_s = pair.cpu_s()
+    done = await pair.client.call("repeat", call=call, tasks=tasks, seconds=seconds)
+    if call != "request":
+        done |= await pair.server.call("reach", count=int(done["count"]))
+    cpu_us = (pair.cpu_s() - before_s) / done["count"] * 1e6
+    return Sample(done["count"] / (done["ended_s"] - done["began_s"]), cpu_us=cpu_us)
+
+
+async def _pair(crew: Crew, way: str, places: tuple[str, str], pids: tuple[int, ...]) -> Pair:
+    """Start both programs. ``places``: where the server and the caller connect; the queue is at the server's."""
+    server, client = [await crew.start(way, role, _WORKER) for role in ("server", "client")]
+    address = await server.call_text("serve", place=places[0])
+    await client.call("connect", place=places[1], server=address, broker=places[0])
+    return Pair(server, client, pids)
+
+
+async def _on_nats(crew: Crew, stack: AsyncExitStack) -> Pair:
+    try:
+        broker = servers.nats(syncs=False)
+    except servers.NotInstalledError as error:
+        raise WorkerError(str(error)) from None
+    stack.callback(broker.remove)
+    broker.start()
+    return await _pair(crew, "nats", (broker.url, broker.url), (broker.pid,))
+
+
+async def _on_daemons(crew: Crew, stack: AsyncExitStack) -> Pair:
+    realm = Realm.generate("bench")
+    first, second = [await stack.enter_async_context(ready_daemon(realm, *_DAEMON_OPTIONS)) for _ in range(2)]
+    return await _pair(crew, "daemon", (first[1], second[1]), (first[0], second[0]))
+
+
+_WAYS: Final[dict[str, Callable[[Crew, AsyncExitStack], Awaitable[Pair]]]] = {"daemon": _on_daemons}

@@ -1,0 +1,151 @@
+"""The same two asyncio programs on dep2p and on NATS: one serves and counts, the other one calls.
+
+Each call is the one that the documents show first, with a timeout. Nothing is batched by hand.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
+
+if TYPE_CHECKING:
+    from nats.aio.msg import Msg
+
+    from dep2p.client import Client, Request
+
+TIMEOUT_S: Final = 20.0
+IN_FLIGHT: Final = 256
+"""Messages that the queue's worker may hold."""
+
+
+@dataclass(frozen=True, slots=True)
+class Calls:
+    """The calls of one program."""
+
+    request: Callable[[bytes], Awaitable[object]]
+    publish: Callable[[bytes], Awaitable[object]]
+    put: Callable[[bytes], Awaitable[object]]
+    flush: Callable[[], Awaitable[object]]
+
+
+class Program(Protocol):
+    """One way to reach the other program."""
+
+    arrived: int
+    """Messages of the topic and of the queue that this program has handled."""
+
+    async def serve(self, place: str) -> str:
+        """Answer requests, read the topic and work on the queue; return the caller's ``server``."""
+        ...
+
+    async def connect(self, place: str, server: str, broker: str) -> Calls:
+        """Return the calls. ``broker``: the place of the queue."""
+        ...
+
+
+async def look_up(body: bytes) -> bytes:
+    """The work that each handler awaits."""
+    return body
+
+
+class OnDaemon:
+    """`Client` and a daemon; a place is the daemon's data directory."""
+
+    def __init__(self, stack: AsyncExitStack) -> None:
+        self.arrived = 0
+        self._stack = stack
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def _open(self, place: str) -> "Client":
+        from dep2p.client import Client
+
+        return await self._stack.enter_async_context(Client.open(data_dir=place))
+
+    async def serve(self, place: str) -> str:
+        client = await self._open(place)
+
+        @client.on_request("echo")
+        async def echo(request: "Request") -> bytes:  # pyright: ignore[reportUnusedFunction]
+            return await look_up(request.body)
+
+        await client.queues.create("jobs")
+        await client.handlers_ready()
+        self._start(self._read(client))
+        self._start(self._work(client))
+        return (await client.listen_addrs())[0]
+
+    def _start(self, work: Coroutine[object, object, None]) -> None:
+        self._tasks.append(asyncio.create_task(work))
+
+    async def _read(self, client: "Client") -> None:
+        from dep2p.client import Lagged
+
+        async with client.subscribe("events", on_full="pause") as messages:
+            async for message in messages:
+                self.arrived += not isinstance(message, Lagged)
+
+    async def _work(self, client: "Client") -> None:
+        async with client.queues.consume("jobs", "workers", max_in_flight=IN_FLIGHT) as messages:
+            async for message in messages:
+                await message.finish()
+                self.arrived += 1
+
+    async def connect(self, place: str, server: str, broker: str) -> Calls:
+        client, queues = await self._open(place), (await self._open(broker)).queues
+        peer = await self._meet(client, server)
+        return Calls(
+            lambda body: client.request(peer, "echo", body, timeout_s=TIMEOUT_S),
+            lambda body: client.publish_buffered("events", body),
+            lambda body: queues.publish("jobs", body, timeout_s=TIMEOUT_S),
+            client.flush,
+        )
+
+    async def _meet(self, client: "Client", server: str) -> str:
+        """Connect to the server's node, and wait until its subscription is known; return its id."""
+        peer = (await client.connect(server)).peer
+        topic = await client.join("events")
+        while peer not in await topic.mesh():  # noqa: ASYNC110  # the mesh has no event
+            await asyncio.sleep(0.05)
+        return peer
+
+
+class OnNats:
+    """nats-py, and JetStream for the queue; a place is the server's URL."""
+
+    def __init__(self, _stack: AsyncExitStack) -> None:
+        self.arrived = 0
+
+    async def serve(self, place: str) -> str:
+        import nats
+
+        connection = await nats.connect(place)
+
+        async def echo(message: "Msg") -> None:
+            await message.respond(await look_up(message.data))
+
+        async def count(_message: "Msg") -> None:
+            self.arrived += 1
+
+        await connection.subscribe("echo", cb=echo)
+        await connection.subscribe("events", cb=count, pending_msgs_limit=10**7, pending_bytes_limit=2**31)
+        stream = connection.jetstream()
+        await stream.add_stream(name="jobs", subjects=["jobs"], retention="workqueue")
+        await stream.subscribe("jobs", durable="workers", cb=count)  # it acknowledges when the callback returns
+        await connection.flush()
+        return ""
+
+    async def connect(self, place: str, server: str, broker: str) -> Calls:
+        import nats
+
+        connection = await nats.connect(place)
+        stream = connection.jetstream()
+        return Calls(
+            lambda body: connection.request("echo", body, timeout=TIMEOUT_S),
+            lambda body: connection.publish("events", body),
+            lambda body: stream.publish("jobs", body, timeout=TIMEOUT_S),
+            connection.flush,
+        )
+
+
+PROGRAMS: Final[dict[str, Callable[[AsyncExitStack], Program]]] = {"daemon": OnDaemon, "nats": OnNats}

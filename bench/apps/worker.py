@@ -1,0 +1,74 @@
+"""One program of `python -m bench apps`, driven by JSON lines."""
+
+import asyncio
+import cProfile
+import json
+import os
+import sys
+import time
+from contextlib import AsyncExitStack
+from typing import Final
+
+from bench.apps.programs import PROGRAMS, Calls, Program
+
+_BODY_BYTES: Final = 100
+
+
+class AppCommands:
+    """The commands of a program. Times are those of `time.monotonic`, which all processes of a machine share."""
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+        self._calls: Calls | None = None
+
+    async def hello(self) -> None:
+        """Say that the program has started."""
+
+    async def serve(self, place: str) -> dict[str, str]:
+        """Begin to serve."""
+        return {"text": await self._program.serve(place)}
+
+    async def connect(self, place: str, server: str, broker: str) -> None:
+        """Prepare the calls."""
+        self._calls = await self._program.connect(place, server, broker)
+
+    async def repeat(self, call: str, tasks: int, seconds: float) -> dict[str, float]:
+        """Make one of the `Calls` again and again, in so many tasks."""
+        assert self._calls is not None
+        make, body = getattr(self._calls, call), os.urandom(_BODY_BYTES)
+        count, began_s = 0, time.monotonic()
+
+        async def one_after_another() -> None:
+            nonlocal count
+            while time.monotonic() < began_s + seconds or not count:
+                await make(body)
+                count += 1
+
+        await asyncio.gather(*[one_after_another() for _ in range(tasks)])
+        if call == "publish":
+            await self._calls.flush()
+        return {"count": count, "began_s": began_s, "ended_s": time.monotonic()}
+
+    async def reach(self, count: int) -> dict[str, float]:
+        """Wait until so many further messages have been handled."""
+        while self._program.arrived < count:  # noqa: ASYNC110  # an event would cost each message
+            await asyncio.sleep(0.002)
+        self._program.arrived -= count
+        return {"ended_s": time.monotonic()}
+
+
+async def _serve(way: str) -> None:
+    commands = AppCommands(PROGRAMS[way](AsyncExitStack()))
+    profile = cProfile.Profile() if sys.argv[2:3] == ["--profile"] else None
+    if profile is not None:
+        profile.enable()
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        call = json.loads(line)
+        print(json.dumps(await getattr(commands, call["command"])(**call["arguments"]) or {}), flush=True)
+    if profile is not None:
+        profile.dump_stats(sys.argv[3])
+    os._exit(0)  # a goodbye to the other processes would only take time
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve(sys.argv[1]))
