@@ -72,10 +72,11 @@ tour: setup services  ## make the moving picture of the README anew
 docs: setup  ## the documents as a site for `dep2p docs`; fails on a broken link
 	$(PY) packaging/docs_site.py --strict
 
-release: docs  ## wheel, source archive, Debian package, bill of materials and hashes in dist/
+release: setup  ## wheels, source archive, Debian package, bill of materials and hashes in dist/
 	$(PY) packaging/release.py
 
 release-check: release  ## as root: install each of them in a clean room, and use it
+	packaging/check_installs.sh
 	packaging/clean_room.sh
 
 clean:  ## remove what the set-up made

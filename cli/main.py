@@ -17,8 +17,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
         if (config := daemon_config(args)) is not None:
             sys.exit(start_daemon(config))
-    from dep2p.cli.tree import run
+    try:
+        from dep2p.cli.tree import run
+    except ModuleNotFoundError as error:  # dep2p-client without its extra
+        from dep2p.cli.framework.errors import describe, show
 
+        show(failure := describe(error), json="--json" in args)
+        sys.exit(failure.exit_code)
     sys.exit(run(args))
 
 

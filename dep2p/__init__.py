@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from dep2p._version import __version__
+from dep2p.distributions import explain_missing_node
 from dep2p.lazy_names import lazy_names
 
 if TYPE_CHECKING:
@@ -687,3 +688,4 @@ _HOMES = {
 
 if not TYPE_CHECKING:  # else checkers would accept any name at all
     __getattr__ = lazy_names(__name__, _HOMES)
+explain_missing_node()

@@ -1,7 +1,7 @@
 """The calls that differ between Linux, macOS and Windows.
 
 The node runs on the first two, so it uses what they share directly. The client and its commands also run on Windows,
-and take from here whatever Windows lacks. `tests/packaging/test_platforms.py` holds both rules.
+and take from here whatever Windows lacks. The tests in `tests/packaging/` hold both rules.
 """
 
 import contextlib

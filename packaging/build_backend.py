@@ -24,27 +24,26 @@ Settings = dict[str, str] | None
 _PLAIN_BUILD = '[build-system]\nrequires = ["setuptools>=77"]\nbuild-backend = "setuptools.build_meta"\n\n'
 
 
-def stage(tree: Path, project: Path, files: dict[str, Path]) -> None:
-    """Make ``tree`` a plain setuptools project, of the pyproject.toml in ``project`` and the package's ``files``."""
+def stage(tree: Path, project: str, files: dict[str, Path]) -> None:
+    """Make ``tree`` a plain setuptools project, of the pyproject.toml ``project`` and the package's ``files``."""
     for name, source in files.items():
         (tree / "src" / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source, tree / "src" / name)
     for name in ("README.md", "LICENSE"):
         shutil.copyfile(ROOT / name, tree / name)
-    settings = (project / "pyproject.toml").read_text("utf-8")
-    (tree / "pyproject.toml").write_text(re.sub(r"(?s)\[build-system\].*?\n\n", _PLAIN_BUILD, settings), "utf-8")
+    (tree / "pyproject.toml").write_text(re.sub(r"(?s)\[build-system\].*?\n\n", _PLAIN_BUILD, project), "utf-8")
 
 
 class Backend:
     """The hooks of PEP 517 for one distribution."""
 
-    def __init__(self, project: Path, files: Callable[[], dict[str, Path]]) -> None:
+    def __init__(self, project: Callable[[], str], files: Callable[[], dict[str, Path]]) -> None:
         self._project = project
         self._files = files
 
     def get_requires_for_build_wheel(self, config_settings: Settings = None) -> list[str]:
         """Return the generator of the site, in the version that development uses."""
-        development = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["dependency-groups"]["dev"]
+        development = tomllib.loads(source_tree.node_project())["dependency-groups"]["dev"]
         return [each for each in development if each.startswith("zensical")]
 
     get_requires_for_build_sdist = get_requires_for_build_editable = get_requires_for_build_wheel
@@ -62,7 +61,7 @@ class Backend:
     def _build(self, hook: Callable[[str], str], out: str, settings: Settings) -> str:
         out = os.path.abspath(out)
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-            stage(Path(folder), self._project, self._files())
+            stage(Path(folder), self._project(), self._files())
             docs_site.build(Path(folder, "src/dep2p", docs_site.ARCHIVE), strict="strict-docs" in (settings or {}))
             return hook(out)
 
@@ -75,5 +74,4 @@ def build_editable(wheel_directory: str, config_settings: Settings = None, metad
     return build_meta.build_editable(wheel_directory)
 
 
-_node = Backend(ROOT, source_tree.package_files)
-__getattr__ = _node.__getattribute__
+__getattr__ = Backend(source_tree.node_project, source_tree.package_files).__getattribute__

@@ -1,7 +1,8 @@
 """Builds a release of the files that git tracks: ``make release``.
 
-Source archive, wheel, Debian package, bill of materials and their hashes. All times are that of the last commit, so
-that two builds of one commit in equal environments have the same bytes.
+Source archive, the wheels of node and client, wheels of the dependencies that publish none, Debian package, bill of
+materials and their hashes. All times are that of the last commit, so that two builds of one commit in equal
+environments have the same bytes. That does not hold for a compiled dependency.
 """
 
 import argparse
@@ -49,7 +50,23 @@ def repack(source: Path, target: Path, time_s: int) -> None:
             new.addfile(member, old.extractfile(member))
 
 
-def release(out: Path, *, with_deb: bool) -> None:
+def sha256(path: Path) -> str:
+    """Return the digest of a file."""
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def missing_wheels(out: Path) -> list[Path]:
+    """Build a wheel of each dependency that publishes none for this Python and machine. Needs the package index."""
+    published = {digest for _, digests in sbom.locked().values() for digest in digests}
+    with tempfile.TemporaryDirectory() as folder:
+        pins = Path(folder, "requirements.txt")
+        pins.write_text(sbom.runtime_requirements())
+        subprocess.run([sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-r", pins, "-w", folder], check=True)
+        built = [path for path in sorted(Path(folder).glob("*.whl")) if sha256(path) not in published]
+        return [Path(shutil.copyfile(path, out / path.name)) for path in built]
+
+
+def release(out: Path, *, with_deb: bool, with_dependencies: bool) -> None:
     """Write the files of a release into ``out``."""
     os.umask(0o022)
     time_s = int(os.environ.setdefault("SOURCE_DATE_EPOCH", git("log", "-1", "--format=%ct").strip()))
@@ -57,22 +74,24 @@ def release(out: Path, *, with_deb: bool) -> None:
     source, wheel, bill, pins = files = [
         out / f"dep2p-{__version__}{end}" for end in (".tar.gz", "-py3-none-any.whl", ".cdx.json", "-requirements.txt")
     ]
+    files.append(client := out / f"dep2p_client-{__version__}-py3-none-any.whl")
     with tempfile.TemporaryDirectory() as folder:
         tree = Path(folder)
         copy_sources(tree)
-        # The wheel is built from the source archive, which proves that the archive is complete.
-        subprocess.run(
-            [sys.executable, "-m", "build", "--no-isolation", "-Cstrict-docs", tree],
-            check=True,
-            stdout=subprocess.DEVNULL,
-        )
+        # A wheel is built from its source archive, which proves that the archive is complete.
+        build = [sys.executable, "-m", "build", "--no-isolation", "-Cstrict-docs", "--outdir", tree / "dist"]
+        for project in (tree, tree / "packaging/client"):
+            subprocess.run([*build, project], check=True, stdout=subprocess.DEVNULL)
         repack(tree / "dist" / source.name, source, time_s)
-        shutil.copyfile(tree / "dist" / wheel.name, wheel)
+        for each in (wheel, client):
+            shutil.copyfile(tree / "dist" / each.name, each)
     bill.write_text(json.dumps(sbom.bill(), indent=1) + "\n")
-    pins.write_text(sbom.runtime_requirements())
+    built = missing_wheels(out) if with_dependencies else []
+    files += built
+    pins.write_text(sbom.runtime_requirements({sbom.normal(path.name.split("-")[0]): sha256(path) for path in built}))
     if with_deb:
         files.append(debian_package.build(wheel, out))
-    sums = "".join(f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in files)
+    sums = "".join(f"{sha256(path)}  {path.name}\n" for path in files)
     (out / "SHA256SUMS").write_text(sums)
     print(sums, end="")
 
@@ -81,5 +100,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("out", nargs="?", type=Path, default=ROOT / "dist")
     parser.add_argument("--no-deb", action="store_true", help="leave the Debian package out")
+    parser.add_argument("--no-dependencies", action="store_true", help="build no wheels of dependencies")
     options = parser.parse_args()
-    release(options.out, with_deb=not options.no_deb)
+    release(options.out, with_deb=not options.no_deb, with_dependencies=not options.no_dependencies)

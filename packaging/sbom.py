@@ -59,12 +59,14 @@ def dependencies() -> dict[str, dict[str, None]]:
     return depends
 
 
-def runtime_requirements() -> str:
-    """The part of requirements.lock that an installation needs, for pip."""
-    needed = dependencies()
+def runtime_requirements(built: dict[str, str] | None = None) -> str:
+    """The part of requirements.lock that an installation needs, for pip. ``built``: the hashes of our own wheels."""
+    needed, pins = dependencies(), locked()
+    for name, digest in (built or {}).items():
+        pins[name][1].append(digest)
     return "".join(
         " \\\n    --hash=sha256:".join([f"{name}=={version}", *digests]) + "\n"
-        for name, (version, digests) in locked().items()
+        for name, (version, digests) in pins.items()
         if name in needed
     )
 

@@ -8,6 +8,7 @@ from typing import Final, TextIO
 
 from dep2p.concurrency.exception_groups import first_error
 from dep2p.control_api.errors import ControlError, code_of
+from dep2p.distributions import NotInstalledError, explained
 from dep2p.error_codes import (
     ERRORS,
     EXIT_FAILED,
@@ -98,6 +99,8 @@ def describe(error: BaseException) -> ErrorReport:
         return _failure(detail, error.code, tries, cause=cause, status=error.status)
     if isinstance(error, Dep2pError):
         return _failure(str(error) or type(error).__name__, code_of(error))
+    if isinstance(error, ModuleNotFoundError) and isinstance(missing := explained(error), NotInstalledError):
+        return _failure(f"this command needs {missing.name}, which is not installed", "D6025", (missing.remedy,))
     if isinstance(error, OSError) and error.errno == errno.EBADF and not error.filename:
         return _failure("standard input or output is closed", "D6006", ("give it a file, a pipe or /dev/null",))
     if isinstance(error, OSError):

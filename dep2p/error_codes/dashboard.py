@@ -40,8 +40,16 @@ DASHBOARD_ROWS: Final = (
     ErrorInfo(
         "D6024",
         "the documents are not built",
-        "A release has them as a site; a checkout has them as Markdown in docs/.",
+        "Each installation builds them as a site; a checkout has them as Markdown in docs/.",
         "Run `make docs` in the checkout.",
+        500,
+        EXIT_NOT_FOUND,
+    ),
+    ErrorInfo(
+        "D6025",
+        "the command needs another package",
+        "dep2p-client has no node, and has the command line only with its extra `cli`.",
+        "Install dep2p-client[cli] for commands that talk to a daemon, or the package dep2p for all commands.",
         500,
         EXIT_NOT_FOUND,
     ),

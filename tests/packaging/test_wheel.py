@@ -1,4 +1,4 @@
-"""The wheel holds every module of the checkout, and only under dep2p/."""
+"""The wheel holds every module of the checkout, and only under dep2p/, also where links are plain files."""
 
 import re
 import shutil
@@ -26,10 +26,13 @@ def checkout_modules() -> set[str]:
 
 @pytest.mark.real
 def test_wheel_contents(tmp_path: Path) -> None:
-    # A copy, since setuptools ships whatever an earlier build left in build/lib.
     tree = tmp_path / "tree"
-    leftovers = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "node_modules", "__pycache__")
+    leftovers = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "node_modules", "__pycache__", "*.zip")
     shutil.copytree(ROOT, tree, symlinks=True, ignore=leftovers)
+    for link in [path for path in tree.rglob("*") if path.is_symlink()]:
+        target = str(link.readlink())
+        link.unlink()
+        link.write_text(target)  # as git on Windows and pip with a zip archive leave it
     command = [sys.executable, "-m", "build", "--wheel", "--no-isolation", str(tree)]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -40,6 +43,6 @@ def test_wheel_contents(tmp_path: Path) -> None:
         "dep2p",
         "dist-info",
     }
-    assert "dep2p/py.typed" in names
+    assert {"dep2p/py.typed", "dep2p/cli/commands/docs/site.zip"} <= names
     pages = (ROOT / "dep2p/daemon/dashboard/static").rglob("*.*")
     assert {path.relative_to(ROOT).as_posix() for path in pages} <= names

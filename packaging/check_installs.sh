@@ -1,0 +1,60 @@
+#!/usr/bin/env bash
+# Installs a release in each way that pip offers, outside this checkout, and uses each: `make release-check`.
+# Needs the package index. The client is tried on each Python of PYTHONS, such as "python3.11 python3.14".
+set -euo pipefail
+checkout=$(realpath "$(dirname "$0")/..")
+dist=$(realpath "${1:-dist}")
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+(cd "$dist" && sha256sum --quiet --check SHA256SUMS)
+cd "$work"
+
+# Runs the lines of the how-to that begin with $1, among the files of the release.
+as_documented() {
+    lines=$(grep "^$1" "$checkout/docs/howto/install.md")
+    (cd "$dist" && sh -ec "$lines" >/dev/null)
+}
+# Fails unless the command in the folder $1 serves the documents.
+serves_documents() {
+    exec 3< <(exec "$1/dep2p" -q docs)
+    server=$!
+    read -r url <&3
+    python3 -c 'import sys, urllib.request as r; r.build_opener(r.ProxyHandler({})).open(sys.argv[1])' "$url" || url=
+    kill "$server"
+    test -n "$url"
+}
+# Uses the node in the folder $1, which $2 has installed, with the client of the Python $3.
+use() {
+    serves_documents "$1"
+    PATH=$work/$1:$PATH sh "$checkout/packaging/use.sh" "${3:-venv/bin/python}" "$checkout/packaging/use_client.py"
+    echo "ok: $2"
+}
+
+python3 -m venv venv
+export PATH=$work/venv/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1
+PIP_ONLY_BINARY=:all: as_documented 'pip install --no-deps'  # so nothing is compiled
+pip check
+use venv/bin "the wheel, with the tested versions and no compiler"
+
+for python in ${PYTHONS:-python3}; do
+    "$python" -m venv --clear client
+    PIP_ONLY_BINARY=:all: PATH=$work/client/bin:$PATH as_documented 'pip install ./dep2p_client'
+    test "$(client/bin/pip freeze | wc -l)" -le 10
+    use venv/bin "dep2p-client on $python" client/bin/python
+    client/bin/pip install -q --only-binary :all: "$(echo "$dist"/dep2p_client-*.whl)[cli]"
+    sh "$checkout/packaging/use.sh" client/bin/dep2p top queues | grep -q '^jobs'
+    serves_documents client/bin
+done
+
+git -C "$checkout" archive --prefix dep2p/ -o "$work/source.zip" HEAD
+for source in "$dist"/*.tar.gz source.zip "git+file://$checkout@$(git -C "$checkout" rev-parse HEAD)"; do
+    pip install -q --no-deps --force-reinstall "$source"
+    use venv/bin "${source##*/}"
+done
+
+# These two take the newest versions that pyproject.toml allows.
+pip install -q pipx uv
+PIPX_HOME=$work/pipx PIPX_BIN_DIR=$work/pipx/bin PIPX_MAN_DIR=$work/pipx/man as_documented 'pipx install'
+use pipx/bin pipx
+UV_TOOL_DIR=$work/uv/tools UV_TOOL_BIN_DIR=$work/uv/bin as_documented 'uv tool install'
+use uv/bin "uv tool"

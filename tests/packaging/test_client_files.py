@@ -1,0 +1,51 @@
+"""The files of dep2p-client are complete, and each distribution uses only names that its platforms have."""
+
+import ast
+import importlib.util
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+SYSTEM_MODULES = set("asyncio errno fcntl grp mmap os pwd resource select signal socket sys termios time".split())
+_spec = importlib.util.spec_from_file_location("source_tree", ROOT / "packaging/source_tree.py")
+source_tree = importlib.util.module_from_spec(_spec)
+_spec.loader.exec_module(source_tree)
+
+
+def modules(files):
+    return {source_tree.module_name(name): path for name, path in files.items() if name.endswith(".py")}
+
+
+def test_no_module_of_the_client_loads_one_that_its_wheel_lacks():
+    client = modules(source_tree.client_files())
+    left_out = modules(source_tree.package_files()).keys() - client.keys()
+    assert "dep2p.client.client" in client and {"dep2p.node", "dep2p.storage", "dep2p.host"} <= left_out
+    for name, path in client.items():
+        lacking = left_out & set(source_tree.imports(ast.parse(path.read_bytes()).body))
+        assert not lacking, name
+
+
+def test_each_dependency_of_the_client_has_the_range_of_the_node():
+    project = source_tree.tomllib.loads(source_tree.client_project())["project"]
+    for each in (project["dependencies"], *project["optional-dependencies"].values()):
+        assert all(">=" in requirement for requirement in each), each
+
+
+@pytest.mark.real
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("platform", "files"), [("darwin", "package_files"), ("win32", "client_files")])
+def test_the_sources_type_check_for_another_platform(platform, files, tmp_path):
+    """Only the files that import the system's modules, without following imports: `make check` has the rest."""
+    chosen = [
+        f"--module={name}"
+        for name, path in modules(getattr(source_tree, files)()).items()
+        if SYSTEM_MODULES & set(source_tree.imports(ast.walk(ast.parse(path.read_bytes()))))
+    ]
+    options = [f"--platform={platform}", f"--cache-dir={tmp_path}", "--config-file=", "--follow-imports=skip"]
+    done = subprocess.run([sys.executable, "-m", "mypy", *options, *chosen], cwd=ROOT, capture_output=True, text=True)
+    assert f"{len(chosen)} source files" in done.stdout, done.stdout + done.stderr
+    # Other errors come from the imports that are not followed.
+    assert [line for line in done.stdout.splitlines() if "Module" in line and "[attr-defined]" in line] == []
