@@ -22,10 +22,6 @@ if TYPE_CHECKING:
         LedgerReport,
         RemovedMember,
     )
-    from dep2p.control_api.network import (
-        NetworkReport,
-        NetworkSummary,
-    )
     from dep2p.control_api.queues import BackupSummary, PublishedMessage
     from dep2p.control_api.replies import (
         ConnectedPeer,
@@ -178,6 +174,10 @@ if TYPE_CHECKING:
         RequestOptions,
         SendOptions,
     )
+    from dep2p.protocols.netcheck.report import (
+        NetworkReport,
+        NetworkSummary,
+    )
     from dep2p.protocols.queues.admin import (
         ChannelConsumers,
         ChannelLocks,
@@ -287,7 +287,7 @@ if TYPE_CHECKING:
         OpenSession,
         Session,
     )
-    from dep2p.storage.app_outbox import (
+    from dep2p.sql.app_outbox import (
         create_outbox,
         publish_in,
     )
@@ -559,8 +559,8 @@ _HOMES = {
     "MessageTooLargeError": "dep2p.errors",
     "Messages": "dep2p.queues.consumer",
     "Messaging": "dep2p.messaging.service",
-    "NetworkReport": "dep2p.control_api.network",
-    "NetworkSummary": "dep2p.control_api.network",
+    "NetworkReport": "dep2p.protocols.netcheck.report",
+    "NetworkSummary": "dep2p.protocols.netcheck.report",
     "NoHandlerError": "dep2p.errors",
     "NoPeersSubscribedError": "dep2p.errors",
     "Node": "dep2p.node.node",
@@ -682,8 +682,8 @@ _HOMES = {
     "Verdict": "dep2p.gossipsub.events",
     "WireError": "dep2p.errors",
     "WrongTypeError": "dep2p.arguments",
-    "create_outbox": "dep2p.storage.app_outbox",
-    "publish_in": "dep2p.storage.app_outbox",
+    "create_outbox": "dep2p.sql.app_outbox",
+    "publish_in": "dep2p.sql.app_outbox",
 }
 
 if not TYPE_CHECKING:  # else checkers would accept any name at all

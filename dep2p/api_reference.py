@@ -45,7 +45,7 @@ PAGES: Final[Mapping[str, tuple[str, str, tuple[str, ...]]]] = {
         "[consumers.md](../../howto/consumers.md).",
         (
             "queues",
-            "storage.app_outbox",
+            "sql.app_outbox",
             "node.queues_api",
             "client.queue_consumer",
             "client.queues",

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
         RemovedMember,
     )
     from dep2p.control_api.monitor import MonitorQuery, MonitorView
-    from dep2p.control_api.network import NetworkReport, NetworkSummary
     from dep2p.control_api.queues import BackupSummary, PublishedMessage, QueuedMany
     from dep2p.control_api.replies import (
         Configuration,
@@ -133,6 +132,7 @@ if TYPE_CHECKING:
     from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
     from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
     from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
+    from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
     from dep2p.protocols.queues.admin import (
         ChannelConsumers,
         ChannelLocks,
@@ -157,7 +157,7 @@ if TYPE_CHECKING:
     from dep2p.protocols.services.options import AnyOptions, ServiceOptions
     from dep2p.protocols.sessions.wire import Push
     from dep2p.protocols.timing.backoff import Backoff
-    from dep2p.storage.app_outbox import create_outbox, publish_in
+    from dep2p.sql.app_outbox import create_outbox, publish_in
 
 __all__ = [
     "AccessDeniedError",

@@ -7,8 +7,8 @@ from dep2p.client.models import realm_text
 from dep2p.client.transport import Transport
 from dep2p.control_api.calls import CheckNetwork
 from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
-from dep2p.control_api.network import NetworkReport, NetworkSummary
 from dep2p.control_api.replies import DaemonStatus
+from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
 
 if TYPE_CHECKING:
     from dep2p.realm.credentials import RealmChoice

@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from dep2p.control_api.encoding import decode_payload
-from dep2p.control_api.structs import FieldError, S, convert_fields
+from dep2p.encoding.structs import FieldError, S, convert_fields
 from dep2p.gossipsub.topic_types import OnNoPeers, WaitFor
 from dep2p.limits import HANDLER_CONCURRENCY
 

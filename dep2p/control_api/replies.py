@@ -10,9 +10,9 @@ from typing import Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
-from dep2p.control_api.network import NetworkSummary
 from dep2p.control_api.reply import Reply
 from dep2p.deprecated.hooks import has_old_names
+from dep2p.protocols.netcheck.report import NetworkSummary
 from dep2p.types import PeerId, RealmId
 
 Fields = dict[str, object]

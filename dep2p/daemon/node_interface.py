@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Literal, Protocol
 
-from dep2p.control_api.network import NetworkReport, NetworkSummary
 from dep2p.control_api.replies import (
     ConnectedPeer,
     MemberSummary,
@@ -25,6 +24,7 @@ from dep2p.node.services import RealmServices
 from dep2p.node.sessions import Sessions
 from dep2p.node.tracer import Tracer
 from dep2p.protocols.fairness.ledger import MemberUsage
+from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
 from dep2p.protocols.realm.statement import ServiceOffer
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.pubsub.topic import SharedTopic

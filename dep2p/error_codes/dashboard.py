@@ -48,7 +48,7 @@ DASHBOARD_ROWS: Final = (
     ErrorInfo(
         "D6025",
         "the command needs another package",
-        "dep2p-client has no node, and has the command line only with its extra `cli`.",
+        "The package dep2p-client has no node, and has the command line only with its extra `cli`.",
         "Install dep2p-client[cli] for commands that talk to a daemon, or the package dep2p for all commands.",
         500,
         EXIT_NOT_FOUND,

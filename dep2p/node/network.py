@@ -4,10 +4,10 @@ from typing import Protocol
 
 from dep2p.arguments import checks_arguments
 from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
-from dep2p.control_api.network import NetworkReport, NetworkSummary
 from dep2p.host.interface import Host
 from dep2p.node.joined_realm import Joined
 from dep2p.node.summaries import network_summary
+from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
 from dep2p.realm.credentials import RealmChoice
 
 

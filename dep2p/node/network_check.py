@@ -6,7 +6,16 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from dep2p.control_api.network import (
+from dep2p.errors import Dep2pError, ProtocolError, RequestTimeoutError, StreamClosedError
+from dep2p.host.interface import Connection, Host
+from dep2p.node.joined_realm import Joined
+from dep2p.node.summaries import network_summary, realm_summary, transport_name
+from dep2p.outside_text import one_line
+from dep2p.protocols.addresses.dialable import dial_target
+from dep2p.protocols.netcheck.advice import advise
+from dep2p.protocols.netcheck.clocks import ClockOffset, own_clock
+from dep2p.protocols.netcheck.member_report import PROBE_BYTES, MemberReport, linked_peers
+from dep2p.protocols.netcheck.report import (
     ClockReading,
     LargeVerdict,
     MemberLink,
@@ -18,15 +27,6 @@ from dep2p.control_api.network import (
     TransportSummary,
     UdpVerdict,
 )
-from dep2p.errors import Dep2pError, ProtocolError, RequestTimeoutError, StreamClosedError
-from dep2p.host.interface import Connection, Host
-from dep2p.node.joined_realm import Joined
-from dep2p.node.summaries import network_summary, realm_summary, transport_name
-from dep2p.outside_text import one_line
-from dep2p.protocols.addresses.dialable import dial_target
-from dep2p.protocols.netcheck.advice import advise
-from dep2p.protocols.netcheck.clocks import ClockOffset, own_clock
-from dep2p.protocols.netcheck.member_report import PROBE_BYTES, MemberReport, linked_peers
 from dep2p.protocols.realm.member_table import RealmMember
 from dep2p.types import PeerId
 

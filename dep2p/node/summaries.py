@@ -5,15 +5,6 @@ from collections.abc import Iterable, Sequence
 
 import trio
 
-from dep2p.control_api.network import (
-    HolePunches,
-    MappedPort,
-    NetworkSummary,
-    PortMappingSummary,
-    RelayInUse,
-    RelayServing,
-    TransportSummary,
-)
 from dep2p.control_api.replies import (
     CircuitSummary,
     ConnectedPeer,
@@ -28,6 +19,15 @@ from dep2p.control_api.replies import (
 from dep2p.errors import TopicNotFoundError
 from dep2p.host.interface import CircuitUse, Connection, Host
 from dep2p.node.joined_realm import Joined
+from dep2p.protocols.netcheck.report import (
+    HolePunches,
+    MappedPort,
+    NetworkSummary,
+    PortMappingSummary,
+    RelayInUse,
+    RelayServing,
+    TransportSummary,
+)
 from dep2p.protocols.realm.statement import ServiceOffer
 from dep2p.pubsub.service import PubSub
 from dep2p.types import PeerId

@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dep2p.control_api.network import MemberPath, NetworkAdvice, NetworkReport, NetworkSummary, RealmPaths
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, dial_target, widest_scope
 from dep2p.protocols.netcheck.clocks import CLOCK_OFF_S
+from dep2p.protocols.netcheck.report import MemberPath, NetworkAdvice, NetworkReport, NetworkSummary, RealmPaths
 from dep2p.types import PeerId
 
 HOWTO: Final = "docs/howto/behind-a-router.md"

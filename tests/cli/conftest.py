@@ -26,7 +26,6 @@ from dep2p.client import ControlError, DaemonUnreachableError, IncomingRequest, 
 from dep2p.client.link.blocking_shell import run_blocking
 from dep2p.control_api.calls import base64_text
 from dep2p.control_api.encoding import fields_of
-from dep2p.control_api.network import NetworkReport, NetworkSummary
 from dep2p.control_api.replies import (
     ConnectedPeer,
     DaemonStatus,
@@ -43,6 +42,7 @@ from dep2p.control_api.replies import (
     parse_reply,
 )
 from dep2p.errors import Dep2pError, StreamClosedError
+from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
 from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId, RealmId
 

@@ -9,7 +9,7 @@ import pytest
 from bench.network.daemons import LabDaemon, daemons_on, wait_for
 from bench.network.lab import Host, Lab, Switch
 from bench.network.translation import Kind
-from dep2p.control_api.network import MemberPath, NetworkReport
+from dep2p.protocols.netcheck.report import MemberPath, NetworkReport
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("network-lab"), pytest.mark.timeout(120)]
 

@@ -9,7 +9,7 @@ from dep2p.cli.framework.render import address, byte_count, duration, short_peer
 from dep2p.outside_text import one_line, printable
 
 if TYPE_CHECKING:
-    from dep2p.control_api.network import (
+    from dep2p.protocols.netcheck.report import (
         ClockReading,
         MemberPath,
         MemberWords,

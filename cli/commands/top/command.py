@@ -33,7 +33,7 @@ def top(
     from dep2p.cli.commands.top.text import view_text
     from dep2p.config.values import nearest
     from dep2p.control_api.monitor import MonitorQuery
-    from dep2p.control_api.structs import FieldError, convert_fields
+    from dep2p.encoding.structs import FieldError, convert_fields
 
     if table not in _TABLES.split(", "):
         raise typer.BadParameter(f"there is no table {table!r}; {nearest(table, _TABLES.split(', '))}")

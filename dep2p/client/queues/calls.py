@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 from dep2p.client.transport import Transport
 from dep2p.control_api.errors import ControlError, unexpected_answer
-from dep2p.control_api.structs import S
+from dep2p.encoding.structs import S
 from dep2p.errors import MessageTooLargeError
 from dep2p.protocols.queues.wire.admin import parse_reply
 

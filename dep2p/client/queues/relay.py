@@ -1,4 +1,4 @@
-"""The relay of an app's outbox, of a client: see `dep2p.storage.app_outbox`."""
+"""The relay of an app's outbox, of a client: see `dep2p.sql.app_outbox`."""
 
 from base64 import b64encode
 from collections import Counter
@@ -20,7 +20,7 @@ from dep2p.protocols.queues.attributes import decode_attributes
 from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.protocols.queues.wire.frames import WireMessage
-from dep2p.storage.app_outbox import RELAY_RETRY, OutboxDatabase, OutboxWork, RelayBatch, RelayFlow
+from dep2p.sql.app_outbox import RELAY_RETRY, OutboxDatabase, OutboxWork, RelayBatch, RelayFlow
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

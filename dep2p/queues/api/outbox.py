@@ -1,4 +1,4 @@
-"""The relay of an app's outbox, of a node: see `dep2p.storage.app_outbox`."""
+"""The relay of an app's outbox, of a node: see `dep2p.sql.app_outbox`."""
 
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -11,7 +11,7 @@ import trio
 from dep2p.concurrency.exception_groups import open_nursery_unwrapped
 from dep2p.errors import Dep2pError, StoreLockedError, StreamClosedError
 from dep2p.queues.api.broker import QueueBroker
-from dep2p.storage.app_outbox import RELAY_RETRY, OutboxDatabase, OutboxWork, RelayBatch, RelayFlow
+from dep2p.sql.app_outbox import RELAY_RETRY, OutboxDatabase, OutboxWork, RelayBatch, RelayFlow
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

@@ -7,7 +7,6 @@ from typing import Literal
 
 import trio
 
-from dep2p.control_api.network import ClockReading, NetworkReport, NetworkSummary
 from dep2p.control_api.replies import (
     ConnectedPeer,
     MemberSummary,
@@ -53,6 +52,7 @@ from dep2p.node.sessions import Sessions
 from dep2p.node.summaries import connected_peer, connection_summary, offered
 from dep2p.node.tracer import Tracer, TraceSources
 from dep2p.protocols.fairness.ledger import MemberUsage
+from dep2p.protocols.netcheck.report import ClockReading, NetworkReport, NetworkSummary
 from dep2p.protocols.realm.statement import ServiceOffer, check_fields
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.pubsub.subscription import Subscription

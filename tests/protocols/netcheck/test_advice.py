@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from dep2p.control_api.network import (
+from dep2p.identity import Identity
+from dep2p.protocols.netcheck.advice import advise
+from dep2p.protocols.netcheck.report import (
     ClockReading,
     MappedPort,
     MemberPath,
@@ -16,8 +18,6 @@ from dep2p.control_api.network import (
     RelayInUse,
     TransportSummary,
 )
-from dep2p.identity import Identity
-from dep2p.protocols.netcheck.advice import advise
 from dep2p.types import PeerId, RealmId
 
 ME, ANN, BOB = (Identity(bytes([number]) * 32).peer_id for number in (1, 2, 3))

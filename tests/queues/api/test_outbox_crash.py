@@ -17,7 +17,7 @@ from dep2p.queues.access import Access, Rights
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.service.realm_queues import LocalQueues
-from dep2p.storage.app_outbox import create_outbox, publish_in
+from dep2p.sql.app_outbox import create_outbox, publish_in
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.queues.nodes import exported
 from tests.services import servers
@@ -31,7 +31,7 @@ import random, sqlite3, sys
 import trio
 from dep2p.queues.access import Access, Rights
 from dep2p.queues.broker.engine import QueueEngine
-from dep2p.storage.app_outbox import publish_in
+from dep2p.sql.app_outbox import publish_in
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.service.realm_queues import LocalQueues
 from dep2p.storage.sqlite.store import SqliteStore

@@ -16,7 +16,7 @@ from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.api.outbox import OutboxRelay
 from dep2p.queues.api.queues import Queues
 from dep2p.queues.service.realm_queues import RemoteQueues
-from dep2p.storage.app_outbox import create_outbox, publish_in
+from dep2p.sql.app_outbox import create_outbox, publish_in
 from tests.queues.distributed.test_distributed import cluster, key_at, make
 from tests.queues.nodes import QueueSide, exported, queue_sides
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dep2p.control_api.dashboard import DashboardClosed, OpenDashboard
-from dep2p.control_api.structs import FieldError, convert_fields
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import field_problem, query_fields, read_call
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
+from dep2p.encoding.structs import FieldError, convert_fields
 from dep2p.node.queue_store import load_queue_modules
 
 if TYPE_CHECKING:
