@@ -12,6 +12,7 @@ import nacl.exceptions
 
 from dep2p.errors import IdentityError
 from dep2p.formats import NODE_KEY, LaterReleaseError
+from dep2p.operating_system import NO_FOLLOW, is_open_to_others
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 
 _logger = logging.getLogger("dep2p.identity")
@@ -59,7 +60,7 @@ class Identity:
             raise IdentityError(
                 f"cannot read the key file {path}: {error}. Check its owner and mode (0600)."
             ) from error
-        if mode & 0o077:
+        if is_open_to_others(mode):
             _logger.warning("the key file %s can be read by others (mode %04o): chmod 600 it", path, mode)
         header, _, digits = text.strip().partition(":")
         try:
@@ -92,7 +93,7 @@ class Identity:
         except OSError as error:
             raise IdentityError(f"cannot write the key file {path}: {error}") from error
         try:
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
+            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600)
             try:  # a full disk must not leave a part of the secret behind
                 with os.fdopen(descriptor, "w", encoding="ascii") as file:
                     file.write(f"{_FILE_HEADER}{self.private_seed.hex()}\n")

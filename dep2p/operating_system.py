@@ -12,7 +12,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import Final, Literal
 
@@ -111,11 +111,11 @@ def end_group(leader: int, *, force: bool) -> None:
             os.killpg(leader, signal.SIGKILL if force else signal.SIGTERM)
 
 
-def has_screen() -> bool:
+def has_screen(environ: Mapping[str, str]) -> bool:
     """Whether a browser that this process starts would appear before its user."""
     if sys.platform in ("darwin", "win32"):
-        return "SSH_CONNECTION" not in os.environ
-    return bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
+        return "SSH_CONNECTION" not in environ
+    return bool(environ.get("DISPLAY") or environ.get("WAYLAND_DISPLAY"))
 
 
 def boot_s() -> float:

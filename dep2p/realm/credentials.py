@@ -21,6 +21,7 @@ from dep2p.encoding.shapes import list_of
 from dep2p.errors import ProtocolError, RealmFileError, RealmSecretError
 from dep2p.formats import INVITE, REALM, LaterReleaseError
 from dep2p.identity import Identity
+from dep2p.operating_system import is_open_to_others
 from dep2p.protocols.realm.keys import PSK_BYTES, RealmKeys, derive_keys, stretch_passphrase
 from dep2p.protocols.realm.ledger.entries import (
     ID_BYTES,
@@ -223,7 +224,7 @@ class Realm:
             raise RealmFileError(
                 f"cannot read the realm file {path} ({error.strerror}): check its owner and mode (0600)."
             ) from error
-        if mode & 0o077:
+        if is_open_to_others(mode):
             _logger.warning("the realm file %s can be read by others (mode %04o): chmod 600 it", path, mode)
         return cls.from_file_bytes(data, source=str(path))
 

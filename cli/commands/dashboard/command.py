@@ -38,7 +38,7 @@ def dashboard(
     run.print(link.url)
     run.say(f"the link logs one browser in, within {link.valid_s / 60:g} minutes")
     config, url = run.target().config, urlsplit(link.url)
-    if config is not None and has_screen():
+    if config is not None and has_screen(os.environ):
         if not no_open and sys.stdout.isatty() and not open_in_browser(link.url, config.data_dir):
             run.say("no browser could be started: open the link by hand")
     elif url.scheme == "http":

@@ -1,5 +1,6 @@
 """``dep2p docs``: the documents of this version, without a network."""
 
+import os
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -37,7 +38,7 @@ def docs(
         else:
             run.print(url)
             run.say("serving the documents; Ctrl-C ends")
-        if not no_open and sys.stdout.isatty() and has_screen():
+        if not no_open and sys.stdout.isatty() and has_screen(os.environ):
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()  # some browsers block
         server.serve_forever()
 

@@ -6,11 +6,16 @@ from pathlib import Path
 
 from dep2p.concurrency.exception_groups import first_error
 from dep2p.control_api.errors import DaemonUnreachableError
+from dep2p.operating_system import IS_WINDOWS
 from dep2p.protocols.control_link.caller import LinkLostError
 
 
 def unreachable(where: str, socket: Path | None, error: OSError, *, was_sent: bool) -> DaemonUnreachableError:
     """Return the error of a call that failed with ``error``. ``where``: the daemon's address, for people."""
+    if socket is not None and IS_WINDOWS:
+        hint = "Name a daemon on another machine: `dep2p context add`, or Client.open(tcp=…)."
+        detail = f"cannot reach the daemon at {where}: Windows has no Unix sockets"
+        return DaemonUnreachableError(detail, hint, was_sent=False)
     if isinstance(error, LinkLostError):
         return DaemonUnreachableError(f"the daemon at {where} went away during the call", was_sent=was_sent)
     if isinstance(error, TimeoutError) and error.errno is None:

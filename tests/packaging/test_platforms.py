@@ -1,0 +1,72 @@
+"""The daemon on macOS, and the commands on macOS and Windows, as far as Linux can show them."""
+
+import json
+import select
+import signal
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+
+from dep2p.operating_system import peer_state
+from tests.cli import test_real_daemons
+from tests.cli.test_real_daemons import Person, finish, wait_for
+from tests.services.servers import free_port
+
+OTHER_PLATFORM = str(Path(__file__).with_name("other_platform.py"))
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize("has_pollrdhup", [True, False])
+def test_a_half_close_is_told_from_a_close(has_pollrdhup, monkeypatch):
+    if not has_pollrdhup:
+        monkeypatch.delattr(select, "POLLRDHUP")
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        assert peer_state(ours.fileno()) == "open"
+        theirs.sendall(b"request")
+        assert peer_state(ours.fileno()) == "open"
+        assert ours.recv(100) == b"request"
+        theirs.shutdown(socket.SHUT_WR)
+        assert peer_state(ours.fileno()) == "half-closed"
+        theirs.close()
+        assert peer_state(ours.fileno()) == "closed"
+
+
+def test_a_daemon_without_the_names_of_linux_serves_commands_without_those_of_unix(tmp_path, monkeypatch):
+    def run_on(platform):
+        monkeypatch.setattr(test_real_daemons, "DEP2P", [sys.executable, OTHER_PLATFORM, platform])
+
+    with Person(tmp_path, "mac") as mac, Person(tmp_path, "windows") as windows:
+        run_on("darwin")
+        (mac.directory / "config.toml").write_text(f'[control]\ntls = "127.0.0.1:{free_port()}"\n')
+        mac.start()
+        mac.run("realm", "new", "team")
+        mac.run("queue", "create", "jobs")
+        add_context, token = mac.run("token", "show").stdout.splitlines()
+
+        run_on("win32")
+        assert "no Unix sockets" in windows.run("status", expect=3).stderr
+        del windows.environment["DEP2P_DATA_DIR"]
+        windows.environment["XDG_CONFIG_HOME"] = str(windows.directory)
+        windows.run(*add_context.split()[1:], data=token)
+        windows.run("context", "select", add_context.split()[3])
+        assert "doctor" in windows.run("--help").stdout
+        assert "internal error" not in "".join(windows.run("doctor", expect=None).stderr)
+        assert "does not run on Windows" in windows.run("stream", "receive", str(tmp_path), expect=2).stderr
+
+        reader = windows.background("subscribe", "chat", "--json", "-n", "1")
+        windows.run("publish", "chat", "--lines", data="hello\n")
+        assert json.loads(finish(reader)[0])["text"] == "hello"
+
+        done = tmp_path / "done"
+        windows.run("queue", "put", "jobs", "work")
+        worker = windows.background("queue", "consume", "jobs", "workers", "--exec", f"tee {done}")
+        wait_for("the worker's command", lambda: done.exists() and done.read_text() == "work")
+        worker.send_signal(signal.SIGTERM)
+        finish(worker, 128 + signal.SIGTERM)
+
+        mac.kill(signal.SIGTERM)
+        assert mac.daemon.returncode == 0
+        assert "does not exist on" not in (mac.directory / "daemon.log").read_text()
