@@ -1,7 +1,6 @@
 """``dep2p publish``: send messages to a topic, one or a stream of them."""
 
 import os
-import secrets
 import sys
 import time
 from collections.abc import AsyncGenerator, Sequence
@@ -304,7 +303,7 @@ def fill(template: str, number: int) -> bytes:
         now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         template = template.replace("{{n}}", str(number)).replace("{{time}}", now)
         while "{{random}}" in template:
-            template = template.replace("{{random}}", secrets.token_hex(8), 1)
+            template = template.replace("{{random}}", os.urandom(8).hex(), 1)
     return os.fsencode(template)
 
 

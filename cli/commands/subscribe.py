@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import secrets
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -140,7 +139,7 @@ def _show(run: Invocation, message: "TopicMessage", number: int, dump: Path | No
 def write_new(directory: Path, stem: str, data: bytes) -> Path:
     """Write a whole file at once, under a name that did not exist. Raises :class:`CliError`."""
     stem = file_name(stem)
-    partial = directory / f".{stem}.{secrets.token_hex(4)}.part"
+    partial = directory / f".{stem}.{os.urandom(4).hex()}.part"
     try:
         try:
             with partial.open("xb") as opened:

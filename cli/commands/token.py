@@ -1,7 +1,6 @@
 """``dep2p token``: the owner's token, and tokens with fewer rights for programs."""
 
 import ipaddress
-import secrets
 import socket
 import time
 from typing import TYPE_CHECKING, Annotated
@@ -75,6 +74,8 @@ def _address(listening: str) -> str:
 
 def new(run: Invocation) -> None:
     """Replace the owner's token; programs with the old one are refused from the daemon's next start on."""
+    import secrets
+
     from dep2p.private_file import replace_private_file
 
     path = run.config().token_file

@@ -1,6 +1,6 @@
 """``dep2p queue receive``, ``ack`` and ``invisible``: receive and acknowledge messages by separate commands."""
 
-import secrets
+import os
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -66,7 +66,7 @@ def receive(
     async def body(client: "Client") -> list["ReceivedMessage"]:
         consumer = (await at.queues(client)).simple_consumer(queue, channel)
         # With an attempt id, the call may be made again when its answer is lost.
-        attempt = attempt_id or (secrets.token_hex(8) if run.reconnect else "")
+        attempt = attempt_id or (os.urandom(8).hex() if run.reconnect else "")
         return await consumer.receive(
             count, wait_s=wait_s, invisible_s=invisible_s, attempt_id=attempt, from_start=from_start, exclusive=fifo
         )
