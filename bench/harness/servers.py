@@ -9,6 +9,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 
@@ -111,8 +112,8 @@ def postgres(port: int = 0, *, follows: Server | None = None) -> Server:
     return Server(f"postgresql://dep2p@127.0.0.1:{port}/postgres", command, port, folder)
 
 
-def pgbouncer(server: Server) -> Server:
-    """A new pooler in transaction mode in front of ``server``, not started. Transactions take its server connections
+def pgbouncer(server: Server, mode: str = "transaction") -> Server:
+    """A new pooler in front of ``server``, not started. Transactions take its server connections
     in turn, so that state left in one of them shows."""
     program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     if program is None:
@@ -121,7 +122,7 @@ def pgbouncer(server: Server) -> Server:
     (folder / "conf").write_text(
         f"[databases]\npostgres = host=127.0.0.1 port={server.port} user=dep2p\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
-        "pool_mode = transaction\nserver_round_robin = 1\nmin_pool_size = 3\ndefault_pool_size = 3\n"
+        f"pool_mode = {mode}\nserver_round_robin = 1\nmin_pool_size = 3\ndefault_pool_size = 3\n"
     )
     as_user = ["--user", "postgres"] if os.geteuid() == 0 else []  # pgbouncer refuses root
     if as_user:
@@ -131,7 +132,7 @@ def pgbouncer(server: Server) -> Server:
     )
 
 
-def redis(port: int = 0, *, follows: Server | None = None) -> Server:
+def redis(port: int = 0, *, follows: Server | None = None, options: Sequence[str] = ()) -> Server:
     """A new server, not started; with ``follows`` a replica of that one."""
     program = shutil.which("redis-server")
     if program is None:
@@ -139,7 +140,7 @@ def redis(port: int = 0, *, follows: Server | None = None) -> Server:
     folder = Path(tempfile.mkdtemp(prefix="dep2p-redis-", dir="/tmp"))
     port = port or free_port()
     command = [program, "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", ""]
-    command += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync", "no"]
+    command += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync", "no", *options]
     if follows is not None:
         command += ["--replicaof", "127.0.0.1", str(follows.port)]
     return Server(f"redis://127.0.0.1:{port}/0", command, port, folder)

@@ -80,13 +80,25 @@ class ConnectionCounts(Reply, frozen=True, kw_only=True):
     outbound: int
 
 
+class StoreCheckSummary(Reply, frozen=True, kw_only=True):
+    """The result of one check of the store's server."""
+
+    check: str
+    state: str
+    """``ok``, ``unknown`` (the server does not tell), ``warn`` or ``fail``."""
+    text: str
+    todo: str = ""
+
+
 class StoreOwnershipSummary(Reply, frozen=True, kw_only=True):
-    """The broker of the queues. All but the first three are of a store that several nodes share."""
+    """The broker of the queues. All but the first four are of a store that several nodes share."""
 
     shared: bool
     role: str
     """``owner`` or ``standby``."""
     store: str
+    checks: tuple[StoreCheckSummary, ...] = ()
+    """Of a store on a server, a minute old at most."""
     owner: str | None = None
     term: int = 0
     since_s: float | None = None

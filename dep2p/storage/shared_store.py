@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol, runtime_checkable
 
 from dep2p.storage.queue_store import QueueStore
+from dep2p.storage.server_check import findings_of
 
 LEASE_S: Final = 5.0
 """Seconds. An owner that has not renewed for so long, by the store's clock, may be replaced."""
@@ -94,4 +95,4 @@ def held_until_s(renewed_s: float, lease_s: float) -> float:
 
 def unshared_status(store: QueueStore) -> dict[str, object]:
     """Return the status of the ownership of a store that one node has alone."""
-    return {"shared": False, "role": "owner", "store": store.location}
+    return {"shared": False, "role": "owner", "store": store.location, "checks": findings_of(store)}

@@ -24,14 +24,14 @@ def postgres() -> Server:
     return _made(servers.postgres)
 
 
-def pgbouncer(server: Server) -> Server:
-    """A new pooler in transaction mode in front of a PostgreSQL server, not started."""
-    return _made(lambda: servers.pgbouncer(server))
+def pgbouncer(server: Server, mode: str = "transaction") -> Server:
+    """A new pooler in front of a PostgreSQL server, not started."""
+    return _made(lambda: servers.pgbouncer(server, mode))
 
 
-def redis() -> Server:
+def redis(*options: str) -> Server:
     """A new server, not started."""
-    return _made(servers.redis)
+    return _made(lambda: servers.redis(options=options))
 
 
 def _made(make: Callable[[], Server]) -> Server:

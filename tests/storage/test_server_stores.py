@@ -220,21 +220,3 @@ def test_a_server_that_is_still_starting_is_waited_for(
     store.open()
     assert len(refusals) == 3
     store.commit(StoreBatch(appends=[_row(1)], groups=[1]))
-
-
-def test_a_redis_that_may_drop_keys_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    server = servers.redis()
-    server.start()
-    try:
-        client = redis.Redis.from_url(server.url)
-        for policy, is_notified in (("noeviction", False), ("allkeys-lru", True)):
-            client.config_set("maxmemory", "500mb")
-            client.config_set("maxmemory-policy", policy)
-            caplog.clear()
-            store = RedisStore(server.url)
-            store.open()
-            store.close()
-            assert ("may drop the queues" in caplog.text) is is_notified
-        client.close()
-    finally:
-        server.remove()

@@ -15,14 +15,15 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.render import address, byte_count, left_of, short_peer
-from dep2p.errors import ConfigError, IdentityError, RealmFileError, RequestTimeoutError
+from dep2p.errors import ConfigError, IdentityError, RealmFileError, RequestTimeoutError, StoreError
 from dep2p.operating_system import descriptors_max, is_open_to_others, is_own
 from dep2p.outside_text import printable
 
 if TYPE_CHECKING:
     from dep2p.client import Client
     from dep2p.config.loader import Config
-    from dep2p.control_api.replies import RealmSummary
+    from dep2p.control_api.replies import RealmSummary, StoreCheckSummary
+    from dep2p.storage.server_check import ServerFinding
 
 State = Literal["ok", "warn", "fail"]
 _FREE_BYTES_FAIL: Final = 50_000_000
@@ -136,24 +137,23 @@ def check_descriptors(run: Invocation) -> list[CheckResult]:
 
 
 def check_queue_store(run: Invocation) -> list[CheckResult]:
-    """The driver of a store on a server."""
-    from importlib.util import find_spec
-
+    """The driver and the server of a store."""
     config = _config(run)
-    scheme, is_url, _ = ("" if config is None else config.queues.store).partition("://")
-    if not is_url:
+    if config is None or "://" not in config.queues.store:
         return []
-    extra, driver = ("redis", "redis") if scheme.startswith("redis") else ("postgres", "psycopg")
-    if find_spec(driver) is None:
-        return [
-            CheckResult(
-                "fail",
-                "queue store",
-                f"its driver {driver} is missing",
-                f"install the extra {extra}: docs/howto/install.md",
-            )
-        ]
-    return [CheckResult("ok", "queue store", f"its driver {driver} is installed")]
+    from dep2p.storage.factory import open_url
+    from dep2p.storage.server_check import ServerStore
+
+    try:
+        store = open_url(str(config.queues.store), config.queues.sync, config.queues.replicas)
+        return [_store_result(each) for each in store.inspect()] if isinstance(store, ServerStore) else []
+    except (StoreError, ValueError) as error:
+        return [CheckResult("fail", "queue store", printable(str(error)), "see docs/howto/database-stores.md")]
+
+
+def _store_result(found: "ServerFinding | StoreCheckSummary") -> CheckResult:
+    state: State = "ok" if found.state == "ok" else "fail" if found.state == "fail" else "warn"
+    return CheckResult(state, f"store {found.check}", printable(found.text), printable(found.todo))
 
 
 def check_java(run: Invocation) -> list[CheckResult]:
@@ -326,6 +326,7 @@ async def _ask_daemon(client: "Client") -> list[CheckResult]:
         CheckResult("fail", "daemon", printable(problem), "dep2p status; its log says more")
         for problem in status.problems
     ]
+    findings += map(_store_result, status.queues.checks)
     if status.listen:
         findings.append(CheckResult("ok", "listening", printable(", ".join(map(address, status.listen)))))
     else:

@@ -23,6 +23,7 @@ def doctor(
     more: dict[str, object] = {}
     if realm is None:
         findings = [finding for check in (*LOCAL_CHECKS, daemon_checks) for finding in _carefully(check, run)]
+        findings = list(dict.fromkeys(findings))  # this command and the daemon both check the store's server
     else:
         from dep2p.cli.commands.doctor.members import matrix_text, realm_findings, survey_realm
 

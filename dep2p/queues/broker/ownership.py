@@ -22,6 +22,7 @@ from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.interfaces import RealmReach
 from dep2p.queues.client_metrics import FlowCounts
 from dep2p.storage.queue_store import QueueStore
+from dep2p.storage.server_check import findings_of
 from dep2p.storage.shared_store import OwnedStore, SharedStores, StoreOwner, unshared_status
 from dep2p.tracing.event_log import TraceLog
 
@@ -350,5 +351,6 @@ class LeasedStoreOwnership(StoreOwnership):
             "lease_s": seen.lease_s,
             "nodes": list(self.nodes),
             "problem": self._problem,
+            "checks": findings_of(self._engine and self._engine.store),
             **{name: self.counters[name] for name in ("terms", "failovers", "terms_lost", "owner_checks_failed")},
         }

@@ -4,8 +4,10 @@ Each write locks this row first, and that lock orders all writers. Every setting
 may hand the connection to another program afterwards.
 """
 
+import contextlib
 from typing import Final, LiteralString
 
+from psycopg.errors import InsufficientPrivilege
 from psycopg.rows import TupleRow
 
 from dep2p.storage.lease import StoreLease
@@ -57,9 +59,11 @@ def read_owner(db: Db, schema: Schema) -> StoreOwner:
 def end_stalled(db: Db, schema: Schema) -> None:
     """End the sessions that hold the row and wait for a client that is gone. The server undoes their transactions.
 
-    A session that works, or waits for a standby, ends by itself.
+    A session that works, or waits for a standby, ends by itself. So does a stalled one, after a lease, where the role
+    may not end sessions.
     """
-    db.execute(_END_STALLED, (f"{schema.quoted}.owner", _STALLED_S))
+    with contextlib.suppress(InsufficientPrivilege):
+        db.execute(_END_STALLED, (f"{schema.quoted}.owner", _STALLED_S))
 
 
 class OwnerRow:

@@ -90,7 +90,7 @@ class PostgresServers:
         """Connect to the newest primary. Raises ``psycopg.Error``."""
         db = self._connect()
         try:
-            if _is_direct(db):
+            if is_direct(db):
                 db.prepare_threshold = _PREPARE_AFTER
         except BaseException:
             db.close()
@@ -150,7 +150,7 @@ class PostgresServers:
         return False
 
 
-def _is_direct(db: psycopg.Connection[TupleRow]) -> bool:
+def is_direct(db: psycopg.Connection[TupleRow]) -> bool:
     """Whether no pooler shares the session: the server knows the same process id and client port as this end."""
     with socket.socket(fileno=os.dup(db.fileno())) as same:
         port = None if same.family == socket.AF_UNIX else same.getsockname()[1]

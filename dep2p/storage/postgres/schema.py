@@ -69,12 +69,12 @@ class Schema:
     def prepare(self, db: Db) -> None:
         """Create or convert the tables. Raises LaterReleaseError, and StoreLockedError while an earlier release has
         them. Tables of the current version need no right to create anything."""
-        if self._version(db) >= QUEUES_POSTGRES.version:
+        if self.version(db) >= QUEUES_POSTGRES.version:
             return
         with db.transaction():
             db.execute("select set_config('idle_in_transaction_session_timeout', '10s', true)")
             db.execute("select pg_advisory_xact_lock(%s)", (self._lock ^ 1,))  # nodes that start together take turns
-            version = self._version(db)
+            version = self.version(db)
             if version >= QUEUES_POSTGRES.version:
                 return
             if db.execute("select pg_try_advisory_xact_lock(%s)", (self._lock,)).fetchone() != (True,):
@@ -92,7 +92,7 @@ class Schema:
                 QUEUES_POSTGRES.oldest_reader,
             )
 
-    def _version(self, db: Db) -> int:
+    def version(self, db: Db) -> int:
         """Return the version of the tables, 0 without them. Raises LaterReleaseError."""
         if db.execute(_EXISTS, (self.name,)).fetchone() != (True,):
             return 0

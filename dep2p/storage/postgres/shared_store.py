@@ -13,10 +13,12 @@ import psycopg
 from dep2p.errors import NotOwnerError, StoreError, StoreLockedError
 from dep2p.operating_system import boot_s
 from dep2p.storage.lease import has_ended, is_alone
+from dep2p.storage.postgres.check import check_server
 from dep2p.storage.postgres.owner_row import read_owner
 from dep2p.storage.postgres.primary import PostgresServers
 from dep2p.storage.postgres.schema import Db, Schema
 from dep2p.storage.postgres.store import PostgresStore, connect_first
+from dep2p.storage.server_check import ServerFindings
 from dep2p.storage.shared_store import LEASE_S, StoreOwner
 
 _SEEN_S: Final = 10.0
@@ -89,6 +91,7 @@ class PostgresStores:
         self._servers = PostgresServers(url, replicas)
         self._peer = peer
         self._schema = Schema(schema, self._servers.location)
+        self._findings = ServerFindings(self._servers.location)
         self._is_prepared = False
         self._is_synced = is_synced
         self._lease_s = lease_s
@@ -125,6 +128,7 @@ class PostgresStores:
 
     def _look(self, db: Db) -> StoreOwner:
         if not self._is_prepared:
+            self._findings.require(check_server(db, self._schema))
             try:
                 self._schema.prepare(db)
             except StoreLockedError as locked:

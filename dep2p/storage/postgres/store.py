@@ -29,12 +29,14 @@ from dep2p.protocols.queues.records import (
     StoreStatistics,
 )
 from dep2p.storage.lease import StoreLease, in_use, taken_over, wait_until_free
+from dep2p.storage.postgres.check import check_server
 from dep2p.storage.postgres.owner_row import OwnerRow, end_stalled, read_owner
 from dep2p.storage.postgres.primary import PostgresServers, synchronous_standbys
 from dep2p.storage.postgres.schema import Db, Schema
 from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
 from dep2p.storage.replication import behind
 from dep2p.storage.sequence_check import check_numbers
+from dep2p.storage.server_check import ServerFinding, ServerFindings
 from dep2p.storage.shared_store import LEASE_S, StoreOwner
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
@@ -94,6 +96,7 @@ class PostgresStore:
         self.on_wait = no_wait
         self.location: str = self._servers.location
         """The place of the store, human-readable, without its password."""
+        self.findings = ServerFindings(self.location)
 
     # Life
 
@@ -111,6 +114,7 @@ class PostgresStore:
         try:
             db = self._db = connect_first(self._servers)
             db.add_notice_handler(self._on_warning)
+            self.findings.require(check_server(db, self._schema))
             self._schema.prepare(db)
             self._check_standbys(db, warn=self._servers.is_replicated)
             self._take(db, self._last_owner(db))
@@ -124,6 +128,14 @@ class PostgresStore:
         except BaseException:
             self.close()
             raise
+
+    def inspect(self) -> list[ServerFinding]:
+        """See `ServerStore`."""
+        try:
+            with contextlib.closing(self._servers.connect()) as db:
+                return check_server(db, self._schema)
+        except psycopg.Error as error:
+            raise self._explain(error) from None
 
     def _last_owner(self, db: Db) -> StoreOwner:
         """Return the owner to replace."""
@@ -379,6 +391,7 @@ class PostgresStore:
             self._commit(StoreBatch())
         elif self._lease.renewal_in_s:
             self._look_at_size()
+            self.findings.note(self._call(lambda db: check_server(db, self._schema)))
         else:
             self._call(self._renew)
 

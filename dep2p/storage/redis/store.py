@@ -31,10 +31,12 @@ from dep2p.protocols.queues.records import (
 )
 from dep2p.storage.lease import StoreLease, taken_over
 from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
+from dep2p.storage.redis.check import check_server, info_of
 from dep2p.storage.redis.lease_key import LeaseKey
 from dep2p.storage.redis.primary import RedisServers, client_of
 from dep2p.storage.redis.scripts import STEP
 from dep2p.storage.replication import address_of_each_host, behind, without_password
+from dep2p.storage.server_check import ServerFinding, ServerFindings
 from dep2p.storage.shared_store import LEASE_S
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
@@ -83,6 +85,7 @@ class RedisStore:
         self._db: Any = client_of(address_of_each_host(url)[0])
         self.location: str = without_password(url)
         """The place of the store, human-readable, without its password."""
+        self.findings = ServerFindings(self.location)
 
     # Life
 
@@ -104,7 +107,6 @@ class RedisStore:
             self._is_open = True
             self._call(self._renew)
             self._acknowledged = (self.term, self._batch)
-            self._report_durability()
             self._look_at_size()
         except redis.RedisError as error:
             self.close()
@@ -129,6 +131,8 @@ class RedisStore:
     def _connect(self) -> None:
         self._db.connection_pool.disconnect()
         self._db = self._servers.connect()
+        if not self._is_open:
+            self.findings.require(self._check_server(self._db))
         self._step: Any = self._db.register_script(STEP)
         if self._servers.written(self._db) < self._acknowledged:
             if self._is_synced:
@@ -148,27 +152,16 @@ class RedisStore:
         self._lease.end()
         return taken_over(self._lease_key.place)
 
-    def _report_durability(self) -> None:
+    def inspect(self) -> list[ServerFinding]:
+        """See `ServerStore`."""
         try:
-            names = ("appendonly", "appendfsync", "maxmemory", "maxmemory-policy")
-            found = {name: value for each in names for name, value in self._db.config_get(each).items()}
-        except redis.RedisError:
-            return  # a server that does not report it
-        if self._is_synced and (found.get("appendonly"), found.get("appendfsync")) != ("yes", "always"):
-            logger.warning(
-                "the queues in %s may lose what they acknowledged when the server dies: it has appendonly %s, "
-                "appendfsync %s; set `appendonly yes` and `appendfsync always` there",
-                self.location,
-                found.get("appendonly"),
-                found.get("appendfsync"),
-            )
-        if found.get("maxmemory") != "0" and found.get("maxmemory-policy") != "noeviction":
-            logger.warning(
-                "Redis may drop the queues in %s when its memory is full: it has maxmemory-policy %s; set "
-                "`maxmemory-policy noeviction` there",
-                self.location,
-                found.get("maxmemory-policy"),
-            )
+            with self._servers.connect() as db:
+                return self._check_server(db)
+        except redis.RedisError as error:
+            raise self._explain(error) from None
+
+    def _check_server(self, db: Any) -> list[ServerFinding]:
+        return check_server(db, self._prefix, is_synced=self._is_synced)
 
     def close(self) -> None:
         """Release the lease and disconnect. Idempotent."""
@@ -330,11 +323,12 @@ class RedisStore:
         return 0.0 if self._trims else max(0.0, min(self._lease.renewal_in_s, self._size_s - time.monotonic()))
 
     def tidy(self) -> None:
-        """Remove some trimmed messages, renew the lease, or look at the memory."""
+        """Remove some trimmed messages, renew the lease, or look at the server's memory and settings."""
         if self._trims:
             self._commit(StoreBatch())
         elif self._lease.renewal_in_s:
             self._look_at_size()
+            self.findings.note(self._call(lambda: self._check_server(self._db)))
         else:
             self._call(self._renew)
 
@@ -389,7 +383,7 @@ class RedisStore:
     def _look_at_size(self) -> None:
         """Read the server's memory."""
         self._size_s = time.monotonic() + _SIZE_S
-        self._size_bytes = int(self._call(lambda: self._db.info("memory")["used_memory"]))
+        self._size_bytes = int(self._call(lambda: info_of(self._db, "memory").get("used_memory", 0)))
 
     def statistics(self) -> StoreStatistics:
         """Counts since `open`; the size is that of the server's memory, a minute old at most."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dep2p.control_api.monitor import Attention, AttentionKind, BacklogRow, MemberRow, NodeFigures, TableName
+from dep2p.control_api.replies import StoreCheckSummary
 
 _NAMES_SHOWN: Final = 3
 _PROBLEMS_SHOWN: Final = 8
@@ -21,6 +22,7 @@ class NodeCondition:
     figures: NodeFigures = field(default_factory=NodeFigures)
     problems: Sequence[str] = ()
     store_problem: str = ""
+    store_checks: Sequence[StoreCheckSummary] = ()
     members: Sequence[MemberRow] = ()
     queues: Sequence[BacklogRow] = ()
     drops_per_s: Mapping[str, float] = field(default_factory=dict[str, float])
@@ -60,6 +62,10 @@ def _process(node: NodeCondition) -> Iterator[Attention]:
         yield _fail("draining", f"The daemon is {node.state} and takes no new work", "Restart it to go on.", "log")
     if node.store_problem:
         yield _fail("store", f"The queue store fails: {node.store_problem}", "Check its disk or its server.", "log")
+    for each in node.store_checks:
+        if each.state != "ok":
+            kind: AttentionKind = "store_unchecked" if each.state == "unknown" else "store_setup"
+            yield _warn(kind, f"The server of the queues: {each.text}", f"{each.todo}.", "log")
     if node.free_bytes is not None and node.free_bytes < _FREE_BYTES_WARN:
         judge = _fail if node.free_bytes < _FREE_BYTES_FAIL else _warn
         text = f"The data directory's disk has {node.free_bytes // 1_000_000} MB free"

@@ -12,6 +12,7 @@ from itertools import islice
 from time import thread_time
 from typing import Final
 
+import msgspec
 import trio
 
 import dep2p
@@ -28,6 +29,7 @@ from dep2p.control_api.monitor import (
     TopicRow,
     columns_of,
 )
+from dep2p.control_api.replies import StoreOwnershipSummary
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import wrong_field
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
@@ -311,6 +313,7 @@ class NodeMonitor:
                 *(f"Realm {realm.name}: {problem}" for realm in realms for problem in realm.problems),
             ],
             store_problem=node.queue_store.problem(),
+            store_checks=msgspec.convert(node.queue_store.status(), StoreOwnershipSummary).checks,
             members=members,
             queues=queues,
             drops_per_s=drops,
