@@ -126,6 +126,14 @@ class Transport:
         link.tell(_encoded(op, link), is_last=is_last)
         return True
 
+    def tell_later(self, payload: Callable[[], bytes]) -> bool:
+        """Do as `tell`, with a small operation that can grow until the next write, which asks ``payload`` for it."""
+        link = self._link
+        if link is None or link.core.welcome is None or link.core.error is not None:
+            return False
+        link.tell_later(payload)
+        return True
+
     async def _exchange(self, op: Op, timeout_s: float) -> bytes:
         link = self._link
         if link is None or not link.is_ready():

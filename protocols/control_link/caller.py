@@ -137,9 +137,10 @@ class LinkCaller:
             self._send(exchange)
         return exchange
 
-    def tell(self, payload: bytes) -> None:
-        """Make a call that wants no answer."""
-        self.output.append(HEADER.pack(VERSION, _REQUEST, 0, 0, len(payload)) + payload)
+    def tell(self, payload: bytes, *, is_first: bool = False) -> None:
+        """Make a call that wants no answer. ``is_first``: in front of the frames that wait."""
+        frame = HEADER.pack(VERSION, _REQUEST, 0, 0, len(payload)) + payload
+        self.output.insert(0 if is_first else len(self.output), frame)
 
     def cancel(self, exchange: Exchange) -> None:
         """End a call that its caller has left."""

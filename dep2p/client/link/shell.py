@@ -41,6 +41,7 @@ class LinkShell(ABC):
         self._written_s = -math.inf
         self._timer_at = math.inf
         self._will_write = False
+        self._growing: dict[Callable[[], bytes], None] = {}
         self._opened: anyio.Event | None = None
         self.was_connected: bool = False
 
@@ -163,6 +164,15 @@ class LinkShell(ABC):
             self._will_write = True
             self._write_soon()
 
+    def tell_later(self, payload: Callable[[], bytes]) -> None:
+        """Do as `tell`, with a call that can grow until the next write, which asks ``payload`` for it once."""
+        self._growing[payload] = None
+        if self.time() - self._written_s > _DELAY_MAX_S:
+            self.write_now()
+        elif not self._will_write:
+            self._will_write = True
+            self._write_soon()
+
     def cancel(self, exchange: Exchange) -> None:
         """End a call that its caller leaves."""
         if not exchange.is_over:
@@ -208,6 +218,8 @@ class LinkShell(ABC):
     def write_now(self) -> None:
         """Write all frames that wait."""
         self._will_write = False
+        while self._growing:  # in front of the other frames, which may end a feed or ask for the outcome
+            self.core.tell(self._growing.popitem()[0](), is_first=True)
         if self.core.output and self.core.error is None:
             self._written_s = self.time()
             self._write(self.core.take_output())

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import anyio
 import anyio.lowlevel
-from msgspec import convert
+from msgspec import convert, msgpack
 from msgspec.json import decode, encode
 
 from dep2p.arguments import checks_arguments
@@ -54,6 +54,8 @@ class Settling:
         """``has_more``: whether the program will take a further message that is here already."""
         self._has_more = has_more
         self._consumer = opened.consumer
+        self._finished: list[str] = []
+        """The ids for the next write of the link."""
         self.read = 0
         """The messages of this connection that the program has taken."""
         self._read_reported = 0
@@ -118,8 +120,17 @@ class Settling:
         with nothing done, when `settle` must do it."""
         if not self._has_more() or self._is_lost or self._is_sending or not self._takes_receipts:
             return False
-        self._read_reported = self.read
-        return self._transport.tell(FinishOp(self._consumer, [message_id], self.read))
+        if len(self._finished) >= _RESULTS_MAX:
+            return False
+        self._finished.append(message_id)
+        if self._transport.tell_later(self._take_finished):
+            return True
+        self._finished.pop()
+        return False
+
+    def _take_finished(self) -> bytes:
+        finished, self._finished, self._read_reported = self._finished, [], self.read
+        return msgpack.encode(FinishOp(self._consumer, finished, self.read))
 
     async def settle(self, result: MessageResult, *, durable: bool = False) -> float:
         """Report one result. Returns the seconds that are left, for a touch. Raises NotInFlightError, and
