@@ -1,6 +1,7 @@
 """One daemon, as its client calls it: operations and routes over one link, which is opened again after it has ended."""
 
 import json
+import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -23,20 +24,21 @@ from dep2p.control_api.encoding import PACKED, ItemSplitter, LineSplitter, field
 from dep2p.control_api.errors import ControlError, DaemonUnreachableError, error_from_problem, unexpected_answer
 from dep2p.control_api.link import FEATURES, Op, RouteAnswer, RouteOp
 from dep2p.control_api.replies import DaemonStatus
-from dep2p.error_codes import ERRORS
 from dep2p.errors import ConfigError, Dep2pError, MessageTooLargeError
+from dep2p.outside_text import one_line
 from dep2p.protocols.control_link.caller import Exchange
-from dep2p.protocols.control_link.opening import plain_request, upgrade_request
+from dep2p.protocols.control_link.opening import upgrade_request
 
 if TYPE_CHECKING:
     from dep2p.client.tls import TlsTrust
     from dep2p.control_api.calls import Call
 
+_logger = logging.getLogger("dep2p.client")
+
 LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
 ANSWER_TIMEOUT_S: Final = 60.0
 _LINE_BYTES_MAX: Final = 268_435_456
 _NO_SUCH_PATH: Final = "D1006"
-_TOO_OLD: Final = "D3010"
 _JSON: Final = "application/json"
 _ITEMS: Final = "application/octet-stream"
 _LINES: Final = msgspec.json.Decoder(dict[str, object])
@@ -89,6 +91,7 @@ class Transport:
         except ValueError as error:
             raise ConfigError(f"cannot call the daemon at {self.where}: {error}") from None
         self._make_link = make_link
+        self._is_bridged = False
         self._link: LinkShell | None = None
         """The link for new calls; it may still be opening."""
         self._links: list[LinkShell] = []
@@ -126,10 +129,13 @@ class Transport:
         link.tell(_encoded(op, link), is_last=is_last)
         return True
 
-    def tell_later(self, payload: Callable[[], bytes]) -> bool:
-        """Do as `tell`, with a small operation that can grow until the next write, which asks ``payload`` for it."""
+    def tell_later(self, feature: str, payload: Callable[[], bytes]) -> bool:
+        """Do as `tell`, with a small operation that can grow until the next write, which asks ``payload`` for it. Also
+        returns False when the daemon lacks the ``feature``."""
         link = self._link
         if link is None or link.core.welcome is None or link.core.error is not None:
+            return False
+        if feature not in link.core.welcome.features:
             return False
         link.tell_later(payload)
         return True
@@ -166,33 +172,40 @@ class Transport:
                 await link.check()
             if link.takes_calls:
                 return link
-        link = self._link = self._make_link(self._opening, min(timeout_s, ANSWER_TIMEOUT_S))
-        self._links = [link, *(each for each in self._links if each.core.error is None)]
-        await self._connect(link, is_call=False)
+        link = await self._connect(self._address, timeout_s)
         if link.core.welcome is None:
-            await link.aclose()
-            raise self._refusal(link.core.http.status, bytes(link.core.http.body))
+            refusal = _problem(link.core.http.status, bytes(link.core.http.body))
+            if not isinstance(refusal, ControlError) or refusal.code != _NO_SUCH_PATH:
+                raise refusal
+            link = await self._connect(self._bridge(), timeout_s)
         return link
 
-    async def _connect(self, link: LinkShell, *, is_call: bool) -> None:
+    async def _connect(self, address: DaemonAddress, timeout_s: float) -> LinkShell:
+        """Return a new link: an open one, or a closed one that the daemon has refused."""
+        link = self._link = self._make_link(self._opening, min(timeout_s, ANSWER_TIMEOUT_S))
+        self._links = [link, *(each for each in self._links if each.core.error is None)]
         try:
-            await link.open(self._address)
+            await link.open(address)
         except OSError as error:
-            raise self._failure(error, was_sent=is_call and link.was_connected) from error
+            raise self._failure(error, was_sent=False) from error
         finally:
             self.watch.was_reached = self.watch.was_reached or link.was_connected
         self.watch.answers()
+        return link
 
-    def _refusal(self, status: int, content: bytes) -> Exception:
-        """Return the error of a daemon that has opened no link."""
-        error = _problem(status, content)
-        if not isinstance(error, ControlError) or error.code != _NO_SUCH_PATH:
-            return error
-        detail = (
-            f"the daemon at {self.where} is of release 0.2.0 or earlier, or behind a proxy that passes no Upgrade: "
-            f"this client ({__version__}) needs a link to it for messages and feeds"
-        )
-        return ControlError({"code": _TOO_OLD, "status": 426, "detail": detail, "try": ERRORS[_TOO_OLD].what_to_try})
+    def _bridge(self) -> DaemonAddress:
+        """Return the way to a daemon that has no links."""
+        from dep2p.deprecated.http_daemon import bridge_to
+
+        if not self._is_bridged:
+            self._is_bridged = True
+            _logger.warning(
+                "the daemon at %s is of release 0.2.0 or earlier, or a proxy in front of it passes no Upgrade on: "
+                "calls are slow, and new ones are missing, until it is restarted with release %s",
+                one_line(self.where),
+                __version__,
+            )
+        return bridge_to(self._address, self._headers)
 
     def _failure(self, error: Exception, *, was_sent: bool = True) -> Exception:
         """Return the caller's error for that of a link."""
@@ -271,18 +284,12 @@ class Transport:
         op = _route(method, path, body, params)
 
         async def attempt() -> tuple[int, bytes]:
+            link = await self._open_link(timeout_s)
+            answer = Body(self._failure, link, link.start(_encoded(op, link), timeout_s))
             try:
-                link = await self._open_link(timeout_s)
-            except ControlError as error:
-                if error.code != _TOO_OLD:
-                    raise
-                status, content = await self._plain_call(op, timeout_s)
-            else:
-                answer = Body(self._failure, link, link.start(_encoded(op, link), timeout_s))
-                try:
-                    status, content = await answer.head(), await answer.rest()
-                finally:
-                    answer.close()
+                status, content = await answer.head(), await answer.rest()
+            finally:
+                answer.close()
             if status >= 400 and status not in accept_statuses:
                 raise _problem(status, content)
             return status, content
@@ -290,14 +297,6 @@ class Transport:
         if not self.watch.bounds.call_s:
             return await attempt()
         return await self._repeated(attempt, repeatable or method == "GET")
-
-    async def _plain_call(self, op: RouteOp, timeout_s: float) -> tuple[int, bytes]:
-        """Call a daemon without links by HTTP, so that an upgraded command can still inspect and stop it."""
-        headers = [*self._headers, ("content-type", op.content_type or _JSON)]
-        link = self._make_link(plain_request(op.method, op.target, headers, op.body), timeout_s)
-        await self._connect(link, is_call=True)
-        await link.aclose()
-        return link.core.http.status, bytes(link.core.http.body)
 
     @asynccontextmanager
     async def opened(

@@ -258,15 +258,6 @@ _ROWS: Final = (
         EXIT_FAILED,
     ),
     ErrorInfo(
-        "D3010",
-        "the daemon is older than its client",
-        "The client sends messages and reads feeds over a link, which daemons have from release 0.3.0 on. A daemon "
-        "keeps running its old code after the package is upgraded.",
-        "Restart the daemon with the new release. A proxy in front of it must pass the header Upgrade on.",
-        426,
-        EXIT_UNREACHABLE,
-    ),
-    ErrorInfo(
         "D4001",
         "peer not found",
         "No address of the peer is known, or none of its addresses answers.",

@@ -93,7 +93,7 @@ class LinkCaller:
         self.notices: list[Dep2pError] = []
         """The daemon's refusals of calls that wanted no answer. The shell takes them."""
         self.opening: Exchange = Exchange(b"", deadline)
-        """Is over when the link is open, has failed, or was answered by plain `http`."""
+        """Is over when the link is open, has failed, or was refused by `http`."""
         self.http: HttpAnswer = HttpAnswer()
         self.welcome: Welcome | None = None
         self.error: Exception | None = None
@@ -299,8 +299,6 @@ class LinkCaller:
 
     def feed_eof(self) -> None:
         """Note that the daemon sends no more."""
-        if self.error is None and self.http.ends_with_connection:
-            self._end(self.opening, None)
         self.close(LinkLostError("the daemon closed the link"))
 
     def close(self, error: Exception) -> None:

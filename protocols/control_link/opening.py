@@ -16,7 +16,7 @@ PIECE_BYTES_MAX: Final = 262_144
 """Bytes of one STREAM_DATA frame at most."""
 SWITCHED: Final = 101
 _HEAD_BYTES_MAX: Final = 32_768
-_BODY_BYTES_MAX: Final = 268_435_456
+_BODY_BYTES_MAX: Final = 1_048_576
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d{3})")
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,12})", re.IGNORECASE)
 
@@ -48,28 +48,24 @@ def upgrade_request(headers: Iterable[Header], features: Iterable[str]) -> bytes
         ("dep2p-version", __version__),
         ("dep2p-features", ",".join(features)),
     ]
-    return _head(f"GET {LINK_PATH} HTTP/1.1", [*headers, *own])
+    return request_head("GET", LINK_PATH, [*headers, *own])
 
 
-def plain_request(method: str, target: str, headers: Iterable[Header], body: bytes) -> bytes:
-    """Return one whole request for a daemon without links. HTTP/1.0, so that the answer has no chunks."""
-    return _head(f"{method} {target} HTTP/1.0", [*headers, ("content-length", str(len(body)))]) + body
-
-
-def _head(first: str, headers: Iterable[Header]) -> bytes:
-    lines = [first, *(f"{name}: {value}" for name, value in headers)]
+def request_head(method: str, target: str, headers: Iterable[Header]) -> bytes:
+    """Return the head of a request. Raises ``ValueError`` for a header that HTTP cannot carry."""
+    lines = [f"{method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers)]
     if not all(line.isascii() and line.isprintable() for line in lines):
         raise ValueError("a token or a host name has a character that HTTP does not allow")
     return "\r\n".join([*lines, "", ""]).encode("ascii")
 
 
 class HttpAnswer:
-    """Reads one answer of HTTP. After status 101, `body` has the first bytes of the link."""
+    """Reads one answer of HTTP. After status 101, `body` has the first bytes of the link; a refusal has a length."""
 
     def __init__(self) -> None:
         self.status: int = 0
         self.body: bytearray = bytearray()
-        self._length: int | None = None
+        self._length = 0
 
     def feed(self, data: bytes) -> bool:
         """Take received bytes; return whether the answer is whole. Raises ProtocolError."""
@@ -85,12 +81,7 @@ class HttpAnswer:
                 raise ProtocolError("the answer is not HTTP")
             del self.body[: end + 4]
             self.status = int(status[1])
-            self._length = int(length[1]) if (length := _LENGTH.search(head)) else None
-        if len(self.body) > _BODY_BYTES_MAX:
+            self._length = int(length[1]) if (length := _LENGTH.search(head)) else 0
+        if self.status != SWITCHED and len(self.body) > _BODY_BYTES_MAX:
             raise ProtocolError(f"the answer has more than {_BODY_BYTES_MAX} bytes")
-        return self.status == SWITCHED or (self._length is not None and len(self.body) >= self._length)
-
-    @property
-    def ends_with_connection(self) -> bool:
-        """Whether the end of the connection makes the answer whole."""
-        return self.status > SWITCHED and self._length is None
+        return self.status == SWITCHED or len(self.body) >= self._length

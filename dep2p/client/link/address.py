@@ -1,6 +1,7 @@
 """The address of a daemon."""
 
 import socket
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -8,6 +9,8 @@ from msgspec import Struct
 
 if TYPE_CHECKING:
     from dep2p.client.tls import TlsTrust
+
+Socket = socket.socket
 
 CONNECT_TIMEOUT_S: Final = 5.0
 BACKLOG_PAUSE_S: Final = 0.05
@@ -22,6 +25,8 @@ class DaemonAddress(Struct, frozen=True):
     port: int = 0
     tls: "TlsTrust | None" = None
     """For a control API over TLS: by what its certificate is known."""
+    connected: "Socket | None" = None
+    """In place of the others: a connection for one link."""
 
     @property
     def host_header(self) -> str:
@@ -37,3 +42,38 @@ def unix_family() -> int:
     if family is None:
         raise OSError("this system has no Unix sockets: give the daemon's TCP address, or a context")
     return family
+
+
+def connect_blocking(address: DaemonAddress) -> Socket:
+    """Connect without an event loop. Raises OSError, and ControlError D1011 for a wrong certificate."""
+    if address.connected is not None:
+        return address.connected
+    if address.socket is None:
+        connection = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
+    else:
+        connection = socket.socket(unix_family())
+    try:
+        if address.socket is None:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+        else:
+            connection.settimeout(CONNECT_TIMEOUT_S)
+            _connect_unix(connection, str(address.socket))
+        if address.tls is not None:
+            with address.tls.verifying(address.host):
+                connection = secured = address.tls.context().wrap_socket(connection, server_hostname=address.host)
+            address.tls.check_fingerprint(secured.getpeercert(binary_form=True), address.host)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _connect_unix(connection: socket.socket, path: str) -> None:
+    until_s = time.monotonic() + CONNECT_TIMEOUT_S
+    while True:
+        try:
+            return connection.connect(path)
+        except BlockingIOError:  # the listener's backlog is full
+            if time.monotonic() > until_s:
+                raise TimeoutError from None
+            time.sleep(BACKLOG_PAUSE_S)

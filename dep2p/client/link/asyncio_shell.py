@@ -31,7 +31,9 @@ class AsyncioLink(LinkShell, asyncio.BufferedProtocol):
 
     async def _connect(self, address: DaemonAddress) -> None:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            if address.socket is not None:
+            if address.connected is not None:
+                await self._loop.create_connection(lambda: self, sock=address.connected)
+            elif address.socket is not None:
                 await self._loop.create_connection(lambda: self, sock=await _unix_connection(str(address.socket)))
             elif address.tls is None:
                 await self._loop.create_connection(lambda: self, address.host, address.port)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable
 from typing import Final, TypeVar
 
-from dep2p.client.link.address import BACKLOG_PAUSE_S, CONNECT_TIMEOUT_S, DaemonAddress, unix_family
+from dep2p.client.link.address import DaemonAddress, connect_blocking
 from dep2p.client.link.shell import LinkShell
 from dep2p.protocols.control_link.caller import LinkLostError, Waiting
 
@@ -40,17 +40,7 @@ class BlockingLink(LinkShell):
         self._timer = math.inf
 
     async def _connect(self, address: DaemonAddress) -> None:
-        if address.socket is not None:
-            self._socket = socket.socket(unix_family())
-            self._socket.settimeout(CONNECT_TIMEOUT_S)
-            _connect_unix(self._socket, str(address.socket))
-            return
-        self._socket = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
-        if address.tls is not None:
-            with address.tls.verifying(address.host):
-                self._socket = secured = address.tls.context().wrap_socket(self._socket, server_hostname=address.host)
-            address.tls.check_fingerprint(secured.getpeercert(binary_form=True), address.host)
+        self._socket = connect_blocking(address)
 
     async def park(self, waiting: Waiting) -> None:
         waiting.waiter = self
@@ -121,14 +111,3 @@ def _would_block(error: OSError) -> bool:
     """Whether a read found nothing in time. The name of TLS's error saves all other programs the import of ssl."""
     is_timeout = isinstance(error, TimeoutError) and error.errno is None
     return is_timeout or isinstance(error, BlockingIOError) or type(error).__name__ == "SSLWantReadError"
-
-
-def _connect_unix(connection: socket.socket, path: str) -> None:
-    until_s = time.monotonic() + CONNECT_TIMEOUT_S
-    while True:
-        try:
-            return connection.connect(path)
-        except BlockingIOError:  # the listener's backlog is full
-            if time.monotonic() > until_s:
-                raise TimeoutError from None
-            time.sleep(BACKLOG_PAUSE_S)

@@ -97,6 +97,8 @@ class LinkShell(ABC):
                 await self.park(opening)
             if opening.error is not None:
                 raise opening.error
+            if self.core.welcome is None:
+                await self.aclose()
         except BaseException:
             opening.waiter = None
             await self.aclose()

@@ -126,6 +126,8 @@ class TrioLink(LinkShell):
 
 async def _stream_to(address: DaemonAddress) -> trio.abc.Stream:
     """Connect. Raises OSError, and ControlError D1011 for a wrong certificate."""
+    if address.connected is not None:
+        return trio.SocketStream(trio.socket.from_stdlib_socket(address.connected))
     if address.socket is not None:
         connection = trio.socket.socket(unix_family())
         try:

@@ -123,7 +123,7 @@ class Settling:
         if len(self._finished) >= _RESULTS_MAX:
             return False
         self._finished.append(message_id)
-        if self._transport.tell_later(self._take_finished):
+        if self._transport.tell_later("finish", self._take_finished):
             return True
         self._finished.pop()
         return False
