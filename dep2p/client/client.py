@@ -97,6 +97,7 @@ from dep2p.types import Headers, PeerId
 
 if TYPE_CHECKING:
     from dep2p.client.queues.queues import ClientQueues
+    from dep2p.embedded.options import EmbeddedOptions
     from dep2p.realm.credentials import Realm, RealmChoice
 
 _MARGIN_S: Final = 10.0  # how much longer than the daemon the client waits for a call that has a timeout of its own
@@ -111,7 +112,7 @@ _RECEIPT: Final = Decoder(DeliveryReceipt).decode
 @has_old_names
 @checks_arguments
 class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientApi, ServiceClientApi, GatherClientApi):
-    """Calls to one daemon. Made by :meth:`open`; any number of tasks may use it at once.
+    """Calls to one daemon. Made by :meth:`open` or :meth:`embedded`; any number of tasks may use it at once.
 
     ``realm`` may be left out while the daemon is in exactly one realm; it is a `Realm`, its name, its id or a unique
     start of the id.
@@ -192,6 +193,29 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
             bounds,
         )
         async with cls.over(transport) as client:
+            yield client
+
+    @classmethod
+    @asynccontextmanager
+    async def embedded(
+        cls, realm: "Realm | None" = None, **options: "Unpack[EmbeddedOptions]"
+    ) -> AsyncGenerator["Client", None]:
+        """A client of a node that runs inside this program, on its event loop. It needs no daemon.
+
+        ``options`` are those of `Node.open`, such as ``data_dir``, ``listen`` and ``bootstrap``, and the two reconnect
+        options of :meth:`open`. The node reads no environment, and writes no file without a ``data_dir``. With one, it
+        also joins the realms that a daemon or :meth:`join_realm` has stored there.
+
+        The end of the block drains the node: handlers finish the requests that they have. An error or a cancellation
+        stops it at once. docs/howto/embedding.md says what the node changes in its process.
+
+        Raises what `Node.open` raises; ControlError D3002 when a daemon or another embedded node has the data
+        directory, and D3004 when that cannot be used; ModuleNotFoundError where only dep2p-client is installed. A
+        failure of the node ends the block and comes out of it.
+        """
+        from dep2p.embedded.opening import embedded_client
+
+        async with embedded_client(cls, realm, options) as client:
             yield client
 
     @classmethod

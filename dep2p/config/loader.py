@@ -26,7 +26,8 @@ from dep2p.limits import Limits
 from dep2p.operating_system import SOCKET_PATH_BYTES_MAX
 from dep2p.secret_text import SecretText
 
-"""The longest path of a Unix socket on Linux (sun_path less its end mark)."""
+NO_DATA_DIR: Final = Path("/dev/null")
+"""The data directory of an embedded node that has none. No file can be written below it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -176,6 +177,11 @@ class Config:
     def data_dir(self) -> Path:
         """The data directory, absolute."""
         return self.node.data_dir
+
+    @property
+    def kept_in(self) -> Path | None:
+        """The data directory; None for an embedded node that keeps nothing."""
+        return None if self.data_dir == NO_DATA_DIR else self.data_dir
 
     @property
     def key_file(self) -> Path:

@@ -1,4 +1,4 @@
-"""One daemon for each data directory: the directory itself, and a lock that dies with its process."""
+"""One daemon or embedded node for each data directory: the directory itself, and a lock that dies with its process."""
 
 import errno
 import fcntl
@@ -10,6 +10,8 @@ from pathlib import Path
 
 from dep2p.daemon.problems import Problem
 
+_EMBEDDED = "embedded"
+"""The word behind the process id in the lock of an embedded node."""
 _OURS = ("daemon.lock", "node.key", "config.toml", "realms", "members", "peers.sqlite", "control.token", "control.key")
 
 
@@ -46,7 +48,7 @@ def prepare_data_dir(path: Path) -> None:
 
 
 @contextmanager
-def hold_lock(path: Path) -> Generator[None, None, None]:
+def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None, None]:
     """Hold the lock of a data directory. The kernel frees it when the process ends, however it ends.
 
     Raises :class:`Problem` D3002 with the holder's process id, D3004 when the file cannot be written.
@@ -61,10 +63,13 @@ def hold_lock(path: Path) -> Generator[None, None, None]:
         except BlockingIOError:
             holder = os.pread(descriptor, 64, 0).decode("ascii", "replace").split()
             pid = holder[0] if holder else "unknown"
-            raise Problem("D3002", f"a daemon with pid {pid} runs on {path.parent}") from None
+            who = "a program's embedded node" if _EMBEDDED in holder else "a daemon"
+            raise Problem("D3002", f"{who} with pid {pid} runs on {path.parent}") from None
         try:
             os.ftruncate(descriptor, 0)
-            os.pwrite(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
+            os.pwrite(
+                descriptor, (f"{os.getpid()} {_EMBEDDED}\n" if is_embedded else f"{os.getpid()}\n").encode("ascii"), 0
+            )
         except OSError as error:
             # The process id only helps a reader: a daemon has to start on a full disk, to drain its queues.
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):

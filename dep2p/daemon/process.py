@@ -20,16 +20,14 @@ from dep2p.concurrency.imports import lasting_objects
 from dep2p.config.loader import Config
 from dep2p.config.nsq import NsqConfig
 from dep2p.control_api.errors import code_of
-from dep2p.daemon.api.context import Control, open_control
+from dep2p.daemon.api.context import Control
 from dep2p.daemon.dashboard.server import DashboardServer
 from dep2p.daemon.gc import collect_in_steps, tune_gc
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.lock import hold_lock, prepare_data_dir
 from dep2p.daemon.logs import LogSink, close_log, open_log
 from dep2p.daemon.problems import Problem
-from dep2p.daemon.realm_files import RealmFiles
 from dep2p.daemon.systemd import notify
-from dep2p.daemon.vitals import serve_seen, serve_vitals
 from dep2p.error_codes import ERRORS
 from dep2p.errors import Dep2pError
 from dep2p.host.libp2p_import import import_libp2p
@@ -123,11 +121,11 @@ class _Daemon:
     async def _node(self) -> None:
         config = self._config
         # Imported here, so that errors of lock and configuration come before libp2p loads.
+        from dep2p.daemon.controlled_node import open_controlled_node
         from dep2p.daemon.queue_settings import queue_settings
         from dep2p.daemon.settings import gossip_params, public_pubsub
         from dep2p.daemon.trace_settings import trace_settings
         from dep2p.identity import Identity
-        from dep2p.node.node import Node
         from dep2p.protocols.rights.sealing import SealedNames
 
         started_s = time.monotonic()
@@ -139,41 +137,32 @@ class _Daemon:
             if config.nsq != NsqConfig():
                 import_module("dep2p.daemon.nsq.server")
         identity = await trio.to_thread.run_sync(Identity.load_or_create, config.key_file)
-        realms, problems = await trio.to_thread.run_sync(RealmFiles(config.realms_dir).load_all)
         trace_json = await trio.to_thread.run_sync(_trace_file, config.pubsub.trace_json)
         try:
-            async with (
-                Node.open(
-                    realms=realms,
-                    data_dir=config.data_dir,
-                    identity=identity,
-                    listen=config.node.listen,
-                    advertise=config.node.advertise,
-                    bootstrap=config.node.bootstrap,
-                    mdns=config.node.mdns,
-                    dht=config.node.dht,
-                    rendezvous=config.node.rendezvous,
-                    relay=config.node.relay,
-                    port_mapping=config.node.port_mapping,
-                    lossy_paths=config.node.lossy_paths,
-                    limits=config.limits,
-                    pubsub_params=gossip_params(config.pubsub, config.limits),
-                    public_pubsub=public_pubsub(config.pubsub),
-                    trace_json=trace_json,
-                    trace_dir=config.trace_dir if config.trace.enabled else None,
-                    trace_settings=trace_settings(config.trace),
-                    queues=queue_settings(config),
-                    sealed=SealedNames(
-                        topics=config.sealed.topics, messages=config.sealed.messages, queues=config.sealed.queues
-                    ),
-                ) as node,
-                open_control(node, config) as control,
-            ):
-                control.problems.extend(problems)
+            async with open_controlled_node(
+                config,
+                identity=identity,
+                listen=config.node.listen,
+                advertise=config.node.advertise,
+                bootstrap=config.node.bootstrap,
+                mdns=config.node.mdns,
+                dht=config.node.dht,
+                rendezvous=config.node.rendezvous,
+                relay=config.node.relay,
+                port_mapping=config.node.port_mapping,
+                lossy_paths=config.node.lossy_paths,
+                pubsub_params=gossip_params(config.pubsub, config.limits),
+                public_pubsub=public_pubsub(config.pubsub),
+                trace_json=trace_json,
+                trace_dir=config.trace_dir if config.trace.enabled else None,
+                trace_settings=trace_settings(config.trace),
+                queues=queue_settings(config),
+                sealed=SealedNames(
+                    topics=config.sealed.topics, messages=config.sealed.messages, queues=config.sealed.queues
+                ),
+            ) as control:
                 control.log_lines_dropped = lambda: self._sink.lines_dropped
                 control.recent_log = self._sink.recent
-                serve_vitals(node, config.data_dir)
-                serve_seen(node)
                 await self._serve(control, started_s)
         except ValueError as error:
             raise Problem("D1003", str(error)) from error

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import trio
 
+from dep2p.config.loader import NO_DATA_DIR
 from dep2p.daemon.problems import Problem
 from dep2p.errors import RealmFileError
 from dep2p.outside_text import file_name
@@ -18,6 +19,7 @@ class RealmFiles:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._is_kept = not directory.is_relative_to(NO_DATA_DIR)
 
     def path_of(self, name: str) -> Path:
         """Return the file of a realm. A name that is no plain ASCII word becomes a digest, so that no file is outside
@@ -26,6 +28,8 @@ class RealmFiles:
 
     def load_all(self) -> tuple[list[Realm], list[str]]:
         """Return the realms that can be read, and a sentence for each other file: one bad file stops no other realm."""
+        if not self._is_kept:
+            return [], []
         realms: dict[str, Realm] = {}
         problems: list[str] = []
         try:
@@ -45,8 +49,8 @@ class RealmFiles:
 
     async def add(self, realm: Realm) -> None:
         """Write the file of a realm. Raises RealmFileError; :class:`Problem` D2003 when another realm has that name."""
-        path = self.path_of(realm.name)
-        await trio.to_thread.run_sync(self._add, realm, path)
+        if self._is_kept:
+            await trio.to_thread.run_sync(self._add, realm, self.path_of(realm.name))
 
     def _add(self, realm: Realm, path: Path) -> None:
         if path.exists():
@@ -60,7 +64,8 @@ class RealmFiles:
 
     async def remove(self, realm: Realm) -> None:
         """Delete every file that holds this realm."""
-        await trio.to_thread.run_sync(self._remove, realm)
+        if self._is_kept:
+            await trio.to_thread.run_sync(self._remove, realm)
 
     def _remove(self, realm: Realm) -> None:
         for path in sorted(self._directory.glob("*.realm")):

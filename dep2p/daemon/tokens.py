@@ -81,7 +81,7 @@ class TokenTable:
                 self._by_hash[each.sha256] = IssuedToken(
                     each.name, rights, each.created_at_s, each.expires_at_s, each.member
                 )
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):  # the second: an embedded node without a data directory
             return
         except (OSError, ValueError, msgspec.DecodeError) as error:
             raise Problem("D4043", f"cannot read the tokens in {path}: {error}") from None

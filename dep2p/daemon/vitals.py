@@ -19,7 +19,7 @@ _SEEN_PER_S: Final = 20.0
 _limiter: Final = trio.lowlevel.RunVar[trio.CapacityLimiter]("dep2p.vitals")
 
 
-def serve_vitals(node: NodeInterface, data_dir: Path) -> Callable[[], None]:
+def serve_vitals(node: NodeInterface, data_dir: Path | None) -> Callable[[], None]:
     """Answer in every realm, now and later; return the function that ends it."""
 
     def register(messaging: MessagingInterface) -> Callable[[], None]:
@@ -57,9 +57,9 @@ def serve_seen(node: NodeInterface) -> Callable[[], None]:
     return node.handle(None, register)
 
 
-async def free_bytes(path: Path) -> int | None:
-    """Return the free space of a directory's disk; None when the system does not say."""
-    return await _in_thread(lambda: shutil.disk_usage(path).free)
+async def free_bytes(path: Path | None) -> int | None:
+    """Return the free space of a directory's disk; None without a directory, or when the system does not say."""
+    return None if path is None else await _in_thread(lambda: shutil.disk_usage(path).free)
 
 
 async def _in_thread(read: Callable[[], int]) -> int | None:

@@ -88,7 +88,7 @@ _ALIASES: Final = {
 """Names of types in modules whose annotations stay texts."""
 _REALM_CHOICE: Final = "Union[Realm, RealmId, str, NoneType]"
 EXCEPTIONS: Final[dict[str, tuple[str, ...]]] = {
-    "how a node or a connection to a daemon is made": ("Node.open", "Client.over"),
+    "how a node or a connection to a daemon is made": ("Node.open", "Client.embedded", "Client.over"),
     "tokens are for programs of a daemon": ("Client.create_token", "Client.revoke_token", "Client.tokens"),
     "the publish of a node waits for no daemon": ("Client.flush", "Client.publish_buffered"),
     "a node does not go away from its own program": ("Client.watch_feeds",),

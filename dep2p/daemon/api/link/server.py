@@ -5,7 +5,7 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 import trio
@@ -51,6 +51,22 @@ class LinkApi:
     operations: Mapping[type[Op], LinkOperation | ImmediateOperation]
     load_operations: Callable[[], Awaitable[None]]
     """Adds the operations of queues, which load at their first call."""
+
+
+class LinkWriter(Protocol):
+    """Takes the frames for the client, as a `StreamWriter` does."""
+
+    def put(self, data: bytes) -> None:
+        """Send bytes with the others of this step."""
+        ...
+
+    def put_now(self, data: bytes) -> None:
+        """Send bytes at once."""
+        ...
+
+    async def written(self) -> None:
+        """Return when all bytes so far are sent."""
+        ...
 
 
 class _Call:
@@ -103,7 +119,7 @@ class ControlLink:
         self._token = token
         self._credentials = credentials
         bounds = api.control.bounds
-        self.window_bytes: int = _NETWORK_WINDOW_BYTES
+        self.window_bytes: int = _LOCAL_WINDOW_BYTES
         self.stall_timeout_s: float = bounds.write_stall_timeout_s
         self._frame_bytes_max = bounds.json_bytes_max + _OP_BYTES
         self._calls_bytes_max = max(bounds.link_calls_bytes_max, 2 * self._frame_bytes_max)
@@ -118,14 +134,30 @@ class ControlLink:
         self._reading = trio.CancelScope()
         self._goodbye: Problem | None = None
         self._is_ending = False
-        self._writer: StreamWriter
+        self._writer: LinkWriter
 
     async def run(self, stream: trio.abc.Stream, unread: bytes) -> None:
         """Serve until either side ends the link, which cancels its open calls. Raises what the stream raises."""
-        if isinstance(stream, trio.SocketStream) and stream.socket.family not in (socket.AF_INET, socket.AF_INET6):
-            self.window_bytes = _LOCAL_WINDOW_BYTES
+        if not isinstance(stream, trio.SocketStream) or stream.socket.family in (socket.AF_INET, socket.AF_INET6):
+            self.window_bytes = _NETWORK_WINDOW_BYTES
+        writer = StreamWriter(stream, lambda: None)
+
+        async def read() -> None:
+            self.feed(unread)
+            while data := await stream.receive_some(_READ_BYTES):
+                self.feed(data)
+                if writer.waiting_bytes > _UNREAD_BYTES_MAX:
+                    await writer.written()
+
+        async with trio.open_nursery() as link:
+            link.start_soon(self._write, writer, link.cancel_scope)
+            await self.serve(writer, read)
+            link.cancel_scope.cancel()
+
+    async def serve(self, writer: LinkWriter, read: Callable[[], Awaitable[None]]) -> None:
+        """Serve over any transport. While ``read`` runs, the client's bytes come to `feed`; it raises their errors."""
         bounds = self._control.bounds
-        self._writer = StreamWriter(stream, lambda: None)
+        self._writer = writer
         welcome = Welcome(
             version=__version__,
             features=FEATURES,
@@ -136,14 +168,11 @@ class ControlLink:
             window_bytes=self.window_bytes,
         )
         self.put(_RESPONSE, 0, _ENCODE(welcome))
-        async with trio.open_nursery() as link:
-            link.start_soon(self._write, link.cancel_scope)
-            await self._serve(stream, unread)
-            if self._goodbye is not None:
-                self.put(FrameType.ERROR, 0, _ENCODE(problem_of(self._goodbye)), FINAL)
-                with trio.move_on_after(bounds.linger_timeout_s):
-                    await self._writer.written()
-            link.cancel_scope.cancel()
+        await self._serve(read)
+        if self._goodbye is not None:
+            self.put(FrameType.ERROR, 0, _ENCODE(problem_of(self._goodbye)), FINAL)
+            with trio.move_on_after(bounds.linger_timeout_s):
+                await writer.written()
 
     def end_when_idle(self) -> None:
         """End the link as soon as no call is open: the daemon stops."""
@@ -155,23 +184,23 @@ class ControlLink:
         self._goodbye = self._goodbye or why
         self._reading.cancel()
 
-    async def _write(self, link: trio.CancelScope) -> None:
+    async def _write(self, writer: StreamWriter, link: trio.CancelScope) -> None:
         try:
-            await self._writer.run(self.stall_timeout_s)
+            await writer.run(self.stall_timeout_s)
         except trio.TooSlowError:
             link.cancel()
         except trio.BrokenResourceError:
             # The client is gone. Its last frames are still read, since they may have answers and results.
             link.deadline = trio.current_time() + self._control.bounds.linger_timeout_s
 
-    async def _serve(self, stream: trio.abc.Stream, unread: bytes) -> None:
+    async def _serve(self, read: Callable[[], Awaitable[None]]) -> None:
         token = self._token
         with contextlib.nullcontext() if token is None else self._control.tokens.in_use(token) as use, self._reading:
             async with trio.open_nursery() as calls:
                 self._workers.serve_in(calls)
                 calls.start_soon(self._end_if_unused)
                 try:
-                    await self._read(stream, unread)
+                    await read()
                 except ProtocolError as error:
                     self._control.counts["link_protocol_errors"] += 1
                     _logger.warning("a client broke the protocol of its link: %s", one_line(str(error)))
@@ -192,23 +221,18 @@ class ControlLink:
 
     # Frames of the client
 
-    async def _read(self, stream: trio.abc.Stream, data: bytes | bytearray) -> None:
-        """Read until the client sends no more. Raises ProtocolError."""
-        while True:
-            frames = self._decoder.feed(data)
-            self._reads += 1
-            self._last_frames = len(frames)
-            for frame in frames:
-                if frame[0] == _REQUEST:
-                    self._begin(frame[2], frame[3])
-                else:
-                    self._take(frame)
-            if self._decoder.error is not None:
-                raise self._decoder.error
-            if self._writer.waiting_bytes > _UNREAD_BYTES_MAX:
-                await self._writer.written()
-            if not (data := await stream.receive_some(_READ_BYTES)):
-                return
+    def feed(self, data: bytes | bytearray) -> None:
+        """Take bytes of the client. Raises ProtocolError."""
+        frames = self._decoder.feed(data)
+        self._reads += 1
+        self._last_frames = len(frames)
+        for frame in frames:
+            if frame[0] == _REQUEST:
+                self._begin(frame[2], frame[3])
+            else:
+                self._take(frame)
+        if self._decoder.error is not None:
+            raise self._decoder.error
 
     def _begin(self, number: int, payload: bytes) -> None:
         if number in self._calls:

@@ -179,7 +179,7 @@ class NodeMonitor:
     async def _read_disk(self, unread: list[tuple[str, str]]) -> None:
         """Read the free space, and some of the queues whose messages and dead letters may be on disk only."""
         engine = self._control.node.queues.ownership.engine_if_here
-        self._free_bytes = await free_bytes(self._control.config.data_dir)
+        self._free_bytes = await free_bytes(self._control.config.kept_in)
         for _ in range(0 if engine is None else min(len(unread), _LOADS_PER_ROUND)):
             assert engine is not None
             try:

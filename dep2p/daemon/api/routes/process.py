@@ -84,7 +84,7 @@ async def status(control: Control, _request: HttpRequest) -> ASGIApp:
             state=control.lifecycle.state,
             started_at_s=round(control.started_unix_s, 3),
             uptime_s=float(str(stats.get("uptime_s", 0))),
-            data_dir=str(control.config.data_dir),
+            data_dir=str(control.config.kept_in or ""),
             listen=tuple(node.listen_addrs()),
             peers=len(peers),
             connections=ConnectionCounts(inbound=inbound, outbound=len(connections) - inbound),

@@ -33,6 +33,8 @@ async def look(control: Control, _request: HttpRequest) -> ASGIApp:
 async def start(control: Control, request: HttpRequest) -> ASGIApp:
     """Begin a trace; settings that the call leaves out are those of [trace]."""
     call = await read_call(request, control.bounds, StartTrace)
+    if call.dir is None and control.config.kept_in is None:
+        raise Problem("D1005", "dir: this node has no data directory: name a directory for the trace")
     directory = control.config.trace_dir if call.dir is None else Path(call.dir)
     if not directory.is_absolute():
         raise Problem("D1005", f"dir: {call.dir} is relative: give the whole path on the daemon's machine")

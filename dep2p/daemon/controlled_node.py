@@ -1,0 +1,33 @@
+"""A node with the parts of its control API: what a daemon and an embedded node have in common."""
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import trio
+
+from dep2p.config.loader import Config
+from dep2p.daemon.api.context import Control, open_control
+from dep2p.daemon.realm_files import RealmFiles
+from dep2p.daemon.vitals import serve_seen, serve_vitals
+from dep2p.node.node import Node
+from dep2p.realm.credentials import Realm
+
+
+@asynccontextmanager
+async def open_controlled_node(
+    config: Config, realms: Sequence[Realm] = (), **options: Any
+) -> AsyncGenerator[Control, None]:
+    """Start a node in ``realms`` and in those of the data directory.
+
+    ``options`` are those of `Node.open`, besides the data directory and the limits. Raises what that raises.
+    """
+    stored, problems = await trio.to_thread.run_sync(RealmFiles(config.realms_dir).load_all)
+    async with (
+        Node.open(realms=[*realms, *stored], data_dir=config.kept_in, limits=config.limits, **options) as node,
+        open_control(node, config) as control,
+    ):
+        control.problems.extend(problems)
+        serve_vitals(node, config.kept_in)
+        serve_seen(node)
+        yield control

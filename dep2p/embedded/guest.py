@@ -1,0 +1,206 @@
+"""trio as a guest of asyncio's event loop. The embedded nodes of a thread share one run of it.
+
+trio's own guest mode waits for I/O in a helper thread, which costs two thread switches for each message that arrives.
+Here asyncio watches trio's epoll or kqueue descriptor instead, and calls trio's scheduler directly. That takes private
+names of trio, which only `_Scheduler.of` knows. Where they are missing, trio's own guest mode is used.
+"""
+
+import asyncio
+import contextlib
+import math
+import os
+import signal
+import threading
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import anyio
+import outcome
+import sniffio
+import trio
+
+_STEPS_MAX: Final = 8
+"""Steps of trio's scheduler after which asyncio runs its own tasks and looks for I/O."""
+_TIMER_SLACK_S: Final = 0.000_2
+"""By so much a deadline must be earlier than the timer, for that to be set again."""
+_thread: Final = threading.local()
+
+
+@dataclass(frozen=True, slots=True)
+class _Scheduler:
+    """The insides of a guest run."""
+
+    steps: Generator[float, Sequence[object], None]
+    """Takes I/O events, runs the tasks that can run, and yields the seconds for which it has nothing to do."""
+    poll: Callable[[float], Sequence[object]]
+    descriptor: int
+    """Readable when `poll` has events. It is a duplicate, since trio closes its own while asyncio still watches."""
+    result: Callable[[], outcome.Outcome[None]]
+
+    @classmethod
+    def of(cls, tick: Any) -> "_Scheduler | None":
+        """Find them behind the first callback that trio gives its host; None when this trio has others."""
+        try:
+            state = tick.__self__
+            runner, io = state.runner, state.runner.io_manager
+            poller = io._epoll if hasattr(io, "_epoll") else io._kqueue
+            if not runner.guest_tick_scheduled or runner.main_task_outcome is not None:
+                return None  # the flag stays set, so that trio never wakes the helper thread
+            return cls(state.unrolled_run_gen, io.get_events, os.dup(poller.fileno()), lambda: runner.main_task_outcome)
+        except AttributeError:
+            return None
+
+
+class Guest:
+    """One run of trio. Code of asyncio may call trio's synchronous functions, and must call `run` after them."""
+
+    def __init__(self) -> None:
+        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+        self.users: list[Callable[[BaseException], None]] = []
+        """For each user, the function that is called when the run breaks."""
+        self.is_ending: bool = False
+        self.ended: anyio.Event = anyio.Event()
+        self._stop = trio.Event()
+        self._scheduler: _Scheduler | None = None
+        self._is_running = self._will_run = self._is_taken = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._afterwards: list[Callable[[], None]] = []
+        with _sigint_handler_kept():
+            trio.lowlevel.start_guest_run(
+                self._stop.wait,
+                run_sync_soon_threadsafe=self.loop.call_soon_threadsafe,
+                run_sync_soon_not_threadsafe=self._on_tick,
+                done_callback=self._on_end,
+                host_uses_signal_set_wakeup_fd=True,
+            )
+
+    def _on_tick(self, tick: Callable[[], object]) -> None:
+        if not self._is_taken:
+            self._is_taken, self._scheduler = True, _Scheduler.of(tick)
+        if self._scheduler is None:
+            self.loop.call_soon(tick)
+        else:
+            self.loop.add_reader(self._scheduler.descriptor, self._on_readable)
+            self.run_soon()
+
+    def after_steps(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` when the tasks of trio that can run now have run."""
+        if self._is_running:
+            self._afterwards.append(callback)
+        else:
+            self.loop.call_soon(callback)
+
+    def run(self, events: Sequence[object] = ()) -> None:
+        """Run the tasks of trio that can run."""
+        if self._scheduler is None or self._is_running:
+            return
+        step, library = self._scheduler.steps.send, sniffio.thread_local.name
+        try:
+            self._is_running, sniffio.thread_local.name = True, "trio"
+            idle_s, steps = step(events), 1
+            while idle_s <= 0 and steps < _STEPS_MAX:
+                idle_s, steps = step(()), steps + 1
+        except StopIteration:
+            self._on_end(self._scheduler.result())
+            return
+        except BaseException as error:  # a second Ctrl-C may hit trio's scheduler, which does not survive it
+            self.run_soon()
+            if self._scheduler.steps.gi_frame is None:  # type: ignore[attr-defined]
+                self._on_end(outcome.Error(error))
+                return
+            raise
+        finally:
+            self._is_running, sniffio.thread_local.name = False, library
+            while self._afterwards:
+                self._afterwards.pop()()
+        if idle_s <= 0:
+            self.run_soon()
+        elif (at := self.loop.time() + idle_s) < self._timer_at - _TIMER_SLACK_S:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at, self._timer = at, self.loop.call_at(at, self._on_timer)
+
+    def run_soon(self) -> None:
+        """Call `run` in the next step of asyncio."""
+        if not self._will_run and self._scheduler is not None:
+            self._will_run = True
+            self.loop.call_soon(self._on_turn)
+
+    def _on_turn(self) -> None:
+        self._will_run = False
+        self.run()
+
+    def _on_timer(self) -> None:
+        self._timer_at = math.inf
+        self.run()
+
+    def _on_readable(self) -> None:
+        if self._scheduler is not None:
+            self.run(self._scheduler.poll(0))
+
+    def stop(self) -> None:
+        """End the run."""
+        self.is_ending = True
+        if not self.ended.is_set():
+            self._stop.set()
+            self.run()
+
+    def _on_end(self, result: outcome.Outcome[None]) -> None:
+        if self._scheduler is not None:
+            self.loop.remove_reader(self._scheduler.descriptor)
+            os.close(self._scheduler.descriptor)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._scheduler, self.is_ending, _thread.guest = None, True, None
+        self.ended.set()
+        if isinstance(result, outcome.Error):
+            for on_break in self.users:
+                on_break(result.error.__cause__ or result.error)
+
+
+@contextlib.contextmanager
+def _sigint_handler_kept() -> Generator[None]:
+    """Undo it when trio takes Ctrl-C from the program, as it does where Python's default handler is set."""
+    handler = signal.getsignal(signal.SIGINT)
+    yield
+    if signal.getsignal(signal.SIGINT) is not handler:
+        signal.signal(signal.SIGINT, handler)
+
+
+@contextlib.asynccontextmanager
+async def trio_as_guest(on_break: Callable[[BaseException], None]) -> AsyncGenerator[Guest, None]:
+    """Yield the run of this thread; its last user ends it. Raises RuntimeError when the thread has another run."""
+    loop = asyncio.get_running_loop()
+    guest: Guest | None
+    while (guest := getattr(_thread, "guest", None)) is not None and guest.loop is loop and guest.is_ending:
+        await guest.ended.wait()
+    if guest is None or guest.loop is not loop:
+        if trio.lowlevel.in_trio_run():
+            raise RuntimeError(
+                "this thread already runs trio for another event loop: close the embedded nodes of that loop first, "
+                "and open a node after a fork only if none was open before it"
+            )
+        guest = _thread.guest = Guest()
+    guest.users.append(on_break)
+    try:
+        yield guest
+    finally:
+        guest.users.remove(on_break)
+        if not guest.users:
+            guest.stop()
+            await despite_cancellation(guest.ended)
+
+
+async def despite_cancellation(event: anyio.Event) -> None:
+    """Wait for an event, and only then raise a cancellation. anyio's shield alone does not stop `Task.cancel`."""
+    cancelled: asyncio.CancelledError | None = None
+    with anyio.CancelScope(shield=True):
+        while not event.is_set():
+            try:
+                await event.wait()
+            except asyncio.CancelledError as error:
+                cancelled = error
+    if cancelled is not None:
+        raise cancelled

@@ -1,0 +1,71 @@
+"""The block of `Client.embedded`: start the node, yield its client, drain, stop."""
+
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any, Final
+
+import anyio
+import trio
+
+from dep2p.client.background import runs_in_trio
+from dep2p.client.client import Client
+from dep2p.client.link.shell import LinkShell
+from dep2p.client.reconnection.outages import DaemonWatch, ReconnectOptions, reconnect_bounds
+from dep2p.client.transport import Transport
+from dep2p.config.values import nearest
+from dep2p.embedded.guest import Guest, despite_cancellation, trio_as_guest
+from dep2p.embedded.links import GuestLink, TaskLink
+from dep2p.embedded.node_task import NodeTask
+from dep2p.embedded.options import EmbeddedOptions
+from dep2p.realm.credentials import Realm
+
+_WHERE: Final = "<embedded node>"
+"""What errors name in place of a daemon's address."""
+
+
+@asynccontextmanager
+async def embedded_client(
+    kind: type[Client], realm: Realm | None, options: Mapping[str, Any]
+) -> AsyncGenerator[Client, None]:
+    """See `Client.embedded`."""
+    for name in options.keys() - EmbeddedOptions.__annotations__.keys():
+        raise TypeError(f"Client.embedded() takes no {name}; {nearest(name, EmbeddedOptions.__annotations__)}")
+    of_node = dict(options)
+    bounds = reconnect_bounds(**{name: of_node.pop(name) for name in ReconnectOptions.__annotations__.keys() & options})
+    block = anyio.CancelScope()
+    guest: Guest | None = None
+    node: NodeTask | None = None
+
+    def on_break(error: BaseException) -> None:
+        if node is not None:
+            node.end(error)
+
+    async with AsyncExitStack() as stack:
+        if not runs_in_trio():
+            guest = await stack.enter_async_context(trio_as_guest(on_break))
+        node = NodeTask(realm, of_node, block.cancel)
+        connect, run_trio = node.connect, (lambda: None) if guest is None else guest.run
+
+        def make_link(_opening: bytes, timeout_s: float) -> LinkShell:
+            return TaskLink(connect, timeout_s) if guest is None else GuestLink(connect, guest, timeout_s)
+
+        transport = Transport(None, "embedded:0", None, None, bounds, make_link)
+        transport.where, transport.watch = _WHERE, DaemonWatch(_WHERE, bounds)
+        trio.lowlevel.spawn_system_task(node.run, name="dep2p node")
+        try:
+            run_trio()
+            with block:
+                await node.started.wait()
+                await anyio.lowlevel.checkpoint_if_cancelled()
+                async with kind.over(transport) as client:
+                    yield client
+                    await client.flush()
+                    node.drain()  # while the client's handlers still run
+                    run_trio()
+                    await node.drained.wait()
+        finally:
+            node.stop()
+            run_trio()
+            await despite_cancellation(node.ended)
+    if node.error is not None:
+        raise node.error
