@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         Receipt,
         TopicPublish,
     )
+    from dep2p.encoding.bodies import Payload, decode_body, encode_body
     from dep2p.errors import (
         AccessDeniedError,
         AlreadyRespondedError,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
         HeadersTooLargeError,
         HostFailedError,
         IdentityError,
+        InvalidBodyError,
         ListenError,
         LocalProtocolError,
         LockLostError,
@@ -119,6 +121,7 @@ if TYPE_CHECKING:
     )
     from dep2p.gossipsub.topic_types import (
         AcknowledgementOptions,
+        InvalidMessage,
         Lagged,
         MatchedTopicsFull,
         OnFull,
@@ -345,6 +348,8 @@ __all__ = [
     "Identity",
     "IdentityError",
     "IncomingRequest",
+    "InvalidBodyError",
+    "InvalidMessage",
     "Invite",
     "InviteSummary",
     "InviteTerms",
@@ -386,6 +391,7 @@ __all__ = [
     "OutboxRelay",
     "OverloadedError",
     "PartitionMovedError",
+    "Payload",
     "PeerId",
     "PeerNotFoundError",
     "PeerSummary",
@@ -490,6 +496,8 @@ __all__ = [
     "WrongTypeError",
     "__version__",
     "create_outbox",
+    "decode_body",
+    "encode_body",
     "publish_in",
 ]
 
@@ -531,6 +539,11 @@ _HOMES = {
     "Governance": "dep2p.realm.ledger.governance",
     "GovernanceError": "dep2p.errors",
     "HandlerError": "dep2p.errors",
+    "InvalidBodyError": "dep2p.errors",
+    "InvalidMessage": "dep2p.gossipsub.topic_types",
+    "Payload": "dep2p.encoding.bodies",
+    "decode_body": "dep2p.encoding.bodies",
+    "encode_body": "dep2p.encoding.bodies",
     "HeadersTooLargeError": "dep2p.errors",
     "HostFailedError": "dep2p.errors",
     "Identity": "dep2p.identity",

@@ -89,7 +89,7 @@ PAGES: Final[Mapping[str, tuple[str, str, tuple[str, ...]]]] = {
     "messages": (
         "Messages and results",
         "The arguments of handlers, and the results of calls about messages.",
-        ("protocols.messaging", "messaging"),
+        ("protocols.messaging", "messaging", "encoding"),
     ),
     "client": (
         "Client",
@@ -114,7 +114,7 @@ OTHER_PAGES: Final[Mapping[str, str]] = {
     **dict.fromkeys(("OutboxList", "OutboxMessage"), "delivery"),
     **dict.fromkeys(("ServiceSummary", "ServiceDetails", "ServiceAnswer"), "services"),
     **dict.fromkeys(("RealmId",), "realms"),
-    "Lagged": "messages",
+    **dict.fromkeys(("Lagged", "Payload"), "messages"),
     "code_of": "errors",
 }
 """Names whose page is not that of their module."""
@@ -498,6 +498,8 @@ class Pages:
             lines += self.shown_by(name, page)
         elif isinstance(value, str):
             lines += ["", "The version of dep2p, a text."]
+        elif name == "Payload":
+            lines += ["", "Bytes, text, a JSON value, a dataclass, a msgspec struct or a pydantic model."]
         elif typing.get_origin(value):
             lines += ["", f"One of {', '.join(f'`{each!r}`' for each in typing.get_args(value))}."]
         else:
@@ -564,7 +566,7 @@ _GENERATED: Final = (
 )
 _INDEX: Final = """\
 Names come from `dep2p` (a node of the app's own, in trio), `dep2p.client` (calls to a running daemon, from asyncio or
-trio) and `dep2p.testing`. Times are seconds (`_s`), sizes are bytes (`_bytes`), bodies are `bytes`. In signatures
+trio) and `dep2p.testing`. Times are seconds (`_s`), sizes are bytes (`_bytes`), bodies a `Payload`. In signatures
 `async with … as X` is a context manager that yields an X, and `**options: Options` are the keys of a `TypedDict` as
 keyword arguments. Some names in signatures stand for longer types:
 
@@ -573,10 +575,12 @@ keyword arguments. Some names in signatures stand for longer types:
 | `PeerId`, `RealmId` | texts, each a type of its own |
 | `RealmChoice` | a `Realm`, its name, its id, or None for the only realm |
 | `Headers` | a mapping of names to texts, bytes, 64-bit integers, booleans or flat lists of these |
+| `AnsweringHandler`, `TakingHandler` | an `async def` with one [typed](../../howto/typed-payloads.md) parameter |
+| `BodyT` | the type of a decoded body; `bytes` by default |
 | `RequestHandler` | an `async def` from a `Request` to bytes |
 | `NotifyHandler`, `StreamHandler` | an `async def` that takes a `Notification` or a `MessageStream` |
 | `SessionHandler`, `SessionRequestHandler` | an `async def` that takes a `Session`; from a `SessionRequest` to bytes |
-| `Handler`, `PushHandler` | an `async def` that takes a `PushedMessage`, a `ClientPushedMessage` |
+| `Handler`, `PushHandler` | an `async def` that takes a `PushedMessage`, a `ClientPushedMessage`, or a decoded body |
 
 Where to begin: [ten lines each](../../howto/ten-lines.md), [dep2p inside a program](../../howto/embedding.md),
 [the verbs beside those of others](../verbs.md)."""

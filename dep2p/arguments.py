@@ -193,9 +193,9 @@ def _usual_of(positional: Sequence[tuple[str, Check | None]]) -> dict[int, tuple
     types_: list[type] = []
     usual: dict[int, tuple[tuple[type, ...], list[int]]] = {}
     for _name, check in positional:
-        if check is not _bytes and check is not _text:
+        if check not in (_bytes, _text, None):
             break
-        types_.append(bytes if check is _bytes else str)
+        types_.append(str if check is _text else bytes)  # a parameter that takes anything is usually a body
         usual[len(types_)] = (tuple(types_), [index for index, each in enumerate(types_) if each is str])
     return usual
 

@@ -1,9 +1,15 @@
 """Every public exception, and the wire error codes that map one to one to them (docs/spec/frame.md)."""
 
+import re
 from collections.abc import Sequence
 from enum import IntEnum
+from typing import ClassVar, Final, Self
 
 from dep2p.outside_text import printable
+
+# A handler's own code travels at the start of the error's text, which nodes and programs of every release pass on.
+_APP_CODE: Final = r"[A-Za-z0-9_.-]{1,64}"
+_CODED: Final = rf"\[code=({_APP_CODE})\] ?"
 
 
 class ErrorCode(IntEnum):
@@ -57,10 +63,58 @@ class ProtocolError(WireError):
 class HandlerError(WireError):
     """The handler on the other side failed.
 
-    Its text crosses the wire only when the handler raised this very class.
+    A handler raises it to tell the caller why: ``raise HandlerError("no order 7", app_code="not_found")``. The text of
+    any other exception stays in the handler's log. ``app_code`` has 1 to 64 ASCII letters, digits, ``_``, ``.`` and
+    ``-``; another one raises ``ValueError``.
     """
 
     code = ErrorCode.HANDLER_FAILED
+
+    def __init__(self, *args: object, app_code: str | None = None) -> None:
+        if app_code is not None:
+            if not (isinstance(app_code, str) and re.fullmatch(_APP_CODE, app_code)):  # pyright: ignore[reportUnnecessaryIsInstance]
+                raise ValueError(f"app_code {app_code!r:.80} must be text of 1 to 64 ASCII letters, digits, _ . and -")
+            args = (" ".join(["[code=" + app_code + "]", *map(str, args)]),)
+        super().__init__(*args)
+
+    @property
+    def app_code(self) -> str | None:
+        """The handler's own code; None when it gave none."""
+        coded = re.match(_CODED, str(self))
+        return coded[1] if coded else None
+
+    @property
+    def detail(self) -> str:
+        """The handler's text, without its code."""
+        return re.sub(f"^{_CODED}", "", str(self))
+
+
+class InvalidBodyError(HandlerError):
+    """A body does not fit the type that its reader asked for.
+
+    ``app_code`` is "invalid_body" for a message, whose handler has not run, and "invalid_answer" for an answer that
+    does not fit the caller's ``response_type``.
+    """
+
+    OF_MESSAGE: ClassVar[str] = "invalid_body"
+    OF_ANSWER: ClassVar[str] = "invalid_answer"
+
+    @classmethod
+    def at(cls, field: str, reason: str, app_code: str) -> Self:
+        """Make the error of a field."""
+        return cls(f"field `{field[:256]}`: {reason[:512]}" if field else reason[:512], app_code=app_code)
+
+    @property
+    def field(self) -> str:
+        """The path of the first wrong field, like ``items[0].price``; empty when the whole body is wrong."""
+        named = re.match(r"field `(.*?)`: ", self.detail, re.DOTALL)
+        return named[1] if named else ""
+
+
+def handler_error(text: str) -> HandlerError:
+    """Return the error for the text of a handler's failure."""
+    error = HandlerError(text)
+    return InvalidBodyError(text) if error.app_code == InvalidBodyError.OF_MESSAGE else error
 
 
 class RequestTimeoutError(WireError, TimeoutError):
@@ -190,6 +244,12 @@ class GovernanceError(Dep2pError):
 
 class DeliveryFailedError(Dep2pError):
     """A reliable message was not taken: its receiver rejected it, was silent for all tries, or it was dropped."""
+
+    @property
+    def app_code(self) -> str | None:
+        """The code of the `HandlerError` by which the receiver's handler rejected it; None when there is none."""
+        coded = re.search(f": {_CODED}", str(self))
+        return coded[1] if coded else None
 
 
 class DeliveryExpiredError(DeliveryFailedError):
@@ -407,6 +467,8 @@ def error_from_wire(code: int, text: str, retry_after_ms: int = 0) -> WireError:
     kind = _EXCEPTIONS.get(code, RemoteError)
     if kind is RateLimitedError:
         return RateLimitedError(text, retry_after_ms)
+    if kind is HandlerError:
+        return handler_error(text)
     if kind is ProtocolError:
         return ProtocolError(text, ErrorCode(code))
     return kind(text)

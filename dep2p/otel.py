@@ -11,7 +11,7 @@ import pkgutil
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial, wraps
-from typing import Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 from opentelemetry import trace
 from opentelemetry.context import Context
@@ -20,6 +20,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from dep2p._version import __version__
 from dep2p.arguments import check_handler
+from dep2p.encoding.bodies import Payload
+from dep2p.encoding.typed_handlers import notify_handler, queue_handler, request_handler
 
 _W3C: Final = TraceContextTextMapPropagator()
 _HEADER_CHARS_MAX: Final = 512
@@ -43,7 +45,6 @@ class TracedRequest(TracedMessage, Protocol):
     def peer(self) -> str: ...
 
 
-_Request = TypeVar("_Request", bound=TracedRequest)
 _AsyncCall = Callable[..., Awaitable[object]]
 
 _PARTS: Final = {
@@ -98,7 +99,7 @@ class MessageSpans:
             **dict.fromkeys(_REQUESTS, partial(_sending, self.request)),
             **dict.fromkeys(_SENDS, partial(_sending, self.send)),
             "on_request": partial(_registering, self.handler),
-            "on_notify": partial(_registering, self._processing),
+            "on_notify": partial(_registering, self._notified),
             "consumer": self._consuming,
             "__anext__": self._receiving,
         }
@@ -117,14 +118,15 @@ class MessageSpans:
         """Return a client span for a block that sends the request ``name``; it yields the headers to send."""
         return self._outgoing(name, SpanKind.CLIENT, _rpc(name))
 
-    def handler(self, handle: Callable[[_Request], Awaitable[bytes]]) -> Callable[[_Request], Awaitable[bytes]]:
+    def handler(self, handle: Callable[[Any], Awaitable[Payload]]) -> Callable[[TracedRequest], Awaitable[bytes]]:
         """Decorate a handler of requests: each call runs in a server span below that of its caller."""
+        answer = request_handler(handle)
 
-        @wraps(handle)
-        async def traced(request: _Request) -> bytes:
+        @wraps(answer)
+        async def traced(request: TracedRequest) -> Any:
             attributes = {**_rpc(request.name), "dep2p.peer": request.peer}
             with self._span(request.name, SpanKind.SERVER, attributes, _context_of(request)):
-                return await handle(request)
+                return await answer(request)
 
         return traced
 
@@ -146,11 +148,14 @@ class MessageSpans:
 
         return traced
 
+    def _notified(self, handle: _AsyncCall) -> _AsyncCall:
+        return self._processing(notify_handler(handle))
+
     def _consuming(self, consumer: Callable[..., object]) -> Callable[..., object]:
         @wraps(consumer)
         def traced(queues: object, name: str, group: str, handler: _AsyncCall, **settings: object) -> object:
             check_handler(handler)
-            return consumer(queues, name, group, self._processing(handler), **settings)
+            return consumer(queues, name, group, self._processing(queue_handler(handler)), **settings)
 
         return traced
 

@@ -1,12 +1,15 @@
 """Messages and results of topics, for apps with a node of their own and for those of a daemon."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import copy
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypedDict
+from typing import Any, Generic, Literal, Self, TypedDict
 
 from msgspec import Struct
 
 from dep2p.deprecated.hooks import has_old_names
+from dep2p.encoding.bodies import BodyDecoder, BodyT, Payload, encode_message
+from dep2p.errors import InvalidBodyError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted
 from dep2p.types import AnswerOutcome, PeerId
 
@@ -73,11 +76,11 @@ BUFFER_BYTES = 33_554_432
 
 @has_old_names
 @dataclass(slots=True)
-class TopicMessage:
-    """A message of a topic."""
+class TopicMessage(Generic[BodyT]):
+    """A message of a topic. Its body is bytes, unless it comes from a subscription's ``decoded``."""
 
     topic: str
-    body: bytes
+    body: BodyT
     sender: PeerId | None
     """The author, whose signature holds; None on a network that does not sign."""
     seqno: int | None
@@ -96,7 +99,7 @@ class TopicMessage:
         """Whether the author waits for answers (`gather`), so that `reply` and `fail` may be called."""
         return False
 
-    async def reply(self, body: bytes, *, headers: Mapping[str, object] | None = None) -> AnswerOutcome:
+    async def reply(self, body: Payload, *, headers: Mapping[str, object] | None = None) -> AnswerOutcome:
         """Send an answer to the author, and return what it did with it: "taken", or the reason why not. That it came
         "late", when the author has enough, is no error. Of all programs of this node it takes one answer.
 
@@ -139,8 +142,8 @@ class TopicQuestion(TopicMessage):
     def wants_answer(self) -> bool:
         return True
 
-    async def reply(self, body: bytes, *, headers: Mapping[str, object] | None = None) -> AnswerOutcome:
-        return await self._give(self._author, self.reply_wanted, body, headers, None)
+    async def reply(self, body: Payload, *, headers: Mapping[str, object] | None = None) -> AnswerOutcome:
+        return await self._give(self._author, self.reply_wanted, *encode_message(body, headers), None)
 
     async def fail(self, text: str) -> AnswerOutcome:
         return await self._give(self._author, self.reply_wanted, b"", None, text)
@@ -164,6 +167,38 @@ class MatchedTopicsFull(Lagged):
     """How many more topics match."""
     topics_max: int = 0
     """Topics that the node joins for all its patterns together: ``pubsub_matched_topics_max`` in [limits]."""
+
+
+@dataclass(frozen=True, slots=True)
+class InvalidMessage(Lagged):
+    """In a subscription's ``decoded``: a message whose body does not fit the type. It is a gap with ``count`` 1."""
+
+    message: TopicMessage
+    """The message as it came, with a body of bytes."""
+    error: InvalidBodyError
+
+
+class DecodedMessages(Generic[BodyT]):
+    """The items of a subscription with decoded bodies, and an `InvalidMessage` in place of each that does not fit."""
+
+    def __init__(self, items: AsyncIterator[TopicMessage | Lagged], decoder: BodyDecoder) -> None:
+        self._items = items
+        self._decoder = decoder
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> TopicMessage[BodyT] | Lagged:
+        item = await anext(self._items)
+        if isinstance(item, Lagged):
+            return item
+        try:
+            body = self._decoder.message(item)
+        except InvalidBodyError as error:
+            return InvalidMessage(1, item, error)
+        decoded: TopicMessage[Any] = copy.copy(item)  # other subscriptions share the message
+        decoded.body = body
+        return decoded
 
 
 class PublishResult(Struct, frozen=True, gc=False):

@@ -73,7 +73,7 @@ async def use_each_verb(app: Node | Client, own: PeerId) -> None:
         assert await app.request(own, name="greet", body=b"", headers={"tenant": "a"}) == b"a"
         await app.request_any("greet", b"")
         await app.notify(own, "news", b"")
-        await app.send(own, "news", b"")
+        await app.send(own, "news", b"", reliable=False)
         await app.send(own, "news", b"", reliable=True)
         async with app.subscribe("chat") as chat:
             await (await app.join("chat")).publish(b"", on_no_peers="ok")

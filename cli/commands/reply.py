@@ -287,6 +287,8 @@ async def _run_program(program: str, request: "IncomingRequest") -> bytes:
         await _end(process)
     if code:
         text = err[-_ERROR_TEXT_BYTES_MAX:].decode("utf-8", "replace").strip()
+        if (coded := HandlerError(text.rpartition("\n")[2])).app_code is not None:
+            raise coded
         raise HandlerError(f"the command ended with status {code}" + (f": {text}" if text else ""))
     return out
 
@@ -409,7 +411,8 @@ def register(app: typer.Typer) -> None:
         notes="""
         A command gets the payload on its standard input and finds DEP2P_PEER, DEP2P_NAME and DEP2P_HEADERS (JSON) in
         its environment. When it ends with another status than 0 the caller gets HANDLER_FAILED with the end of its
-        standard error; when the request's deadline passes it is killed.
+        standard error; when the request's deadline passes it is killed. A last line of standard error like
+        `[code=not_found] no such order` gives the caller that app_code.
 
         A function is called with one argument that has body (bytes), peer, name and headers, and returns bytes or str;
         it may be async. The text of a dep2p.errors.HandlerError reaches the caller, that of other exceptions does not.

@@ -3,11 +3,11 @@
 import errno
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, TextIO
 
 from dep2p.concurrency.exception_groups import first_error
-from dep2p.control_api.errors import ControlError, code_of
+from dep2p.control_api.errors import ControlError, code_of, handler_fields
 from dep2p.distributions import NotInstalledError, explained
 from dep2p.error_codes import (
     ERRORS,
@@ -61,6 +61,7 @@ class ErrorReport:
     cause: str = ""
     tries: tuple[str, ...] = ()
     status: int = 0
+    further_fields: tuple[tuple[str, str], ...] = ()
 
     def text(self) -> str:
         """The lines ``error:``, ``cause:``, ``try:`` and ``code:``; those without content are left out."""
@@ -85,7 +86,7 @@ class ErrorReport:
             problem["cause"] = self.cause
         if self.tries:
             problem["try"] = list(self.tries)
-        return problem | {"code": self.code, "exit_code": self.exit_code}
+        return problem | dict(self.further_fields) | {"code": self.code, "exit_code": self.exit_code}
 
 
 def describe(error: BaseException) -> ErrorReport:
@@ -98,7 +99,8 @@ def describe(error: BaseException) -> ErrorReport:
         detail, _, cause = error.detail.partition(": ") if error.code == "D3001" else (error.detail, "", "")
         return _failure(detail, error.code, tries, cause=cause, status=error.status)
     if isinstance(error, Dep2pError):
-        return _failure(str(error) or type(error).__name__, code_of(error))
+        report = _failure(str(error) or type(error).__name__, code_of(error))
+        return replace(report, further_fields=tuple(handler_fields(error).items()))
     if isinstance(error, ModuleNotFoundError) and isinstance(missing := explained(error), NotInstalledError):
         return _failure(f"this command needs {missing.name}, which is not installed", "D6025", (missing.remedy,))
     if isinstance(error, OSError) and error.errno == errno.EBADF and not error.filename:

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
         TraceState,
     )
     from dep2p.control_api.rights import BlockedPeer, CreatedToken, TokenSummary
+    from dep2p.encoding.bodies import Payload, decode_body, encode_body
     from dep2p.errors import (
         AccessDeniedError,
         AlreadyRespondedError,
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
         HandlerError,
         HeadersTooLargeError,
         IdentityError,
+        InvalidBodyError,
         ListenError,
         LockLostError,
         MessageTooLargeError,
@@ -121,6 +123,7 @@ if TYPE_CHECKING:
     )
     from dep2p.gossipsub.topic_types import (
         AcknowledgementOptions,
+        InvalidMessage,
         Lagged,
         MatchedTopicsFull,
         OnFull,
@@ -230,6 +233,8 @@ __all__ = [
     "HeadersTooLargeError",
     "IdentityError",
     "IncomingRequest",
+    "InvalidBodyError",
+    "InvalidMessage",
     "InviteSummary",
     "InviteTerms",
     "Lagged",
@@ -262,6 +267,7 @@ __all__ = [
     "OutboxMessage",
     "OverloadedError",
     "PartitionMovedError",
+    "Payload",
     "PeerNotFoundError",
     "PeerSummary",
     "PendingDeletion",
@@ -339,6 +345,8 @@ __all__ = [
     "WireError",
     "code_of",
     "create_outbox",
+    "decode_body",
+    "encode_body",
     "publish_in",
 ]
 

@@ -9,7 +9,7 @@ client asks its daemon for: ``node.realms()`` is ``await client.realms()``.
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Unpack, overload
 from urllib.parse import quote
 
 from msgspec import UNSET
@@ -21,7 +21,7 @@ from dep2p.client.delivery import FULL_TIMEOUT_S, ClientOutbox, ClientReceipt, C
 from dep2p.client.gathers import GatherClientApi
 from dep2p.client.governance import ClientGovernance
 from dep2p.client.members import MemberClientApi
-from dep2p.client.messages import ClientStreamHandler, Incoming, NotifyHandler, RequestHandler
+from dep2p.client.messages import ClientStreamHandler, Incoming
 from dep2p.client.models import Event, FeedInterrupted, FeedResumed, NoticingEventStream, line_or_lag, realm_text
 from dep2p.client.monitor import MonitorClientApi
 from dep2p.client.network import NetworkClientApi
@@ -78,6 +78,8 @@ from dep2p.control_api.replies import (
     TopicSummary,
 )
 from dep2p.deprecated.hooks import has_old_names
+from dep2p.encoding.bodies import Payload, T, decoder_of, encode_message, encode_with_options
+from dep2p.encoding.typed_handlers import AnsweringHandler, TakingHandler, notify_handler, request_handler
 from dep2p.errors import Dep2pError, NotInRealmError, RequestTimeoutError
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
@@ -91,7 +93,13 @@ from dep2p.gossipsub.topic_types import (
     WaitFor,
 )
 from dep2p.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY
-from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, RequestOptions, SendOptions
+from dep2p.protocols.messaging.incoming import (
+    IncomingRequest,
+    Notification,
+    RequestOptions,
+    SendOptions,
+    check_request_options,
+)
 from dep2p.protocols.services.options import ServiceOptions
 from dep2p.types import Headers, PeerId
 
@@ -384,24 +392,69 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
 
     # Messaging
 
+    @overload
     async def request(
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
-        timeout_s: float | None = None,
-        idempotent: bool = False,
-        headers: Headers | None = None,
+        response_type: None = None,
         realm: "RealmChoice" = None,
-    ) -> bytes:
-        """Ask a member and return its answer; ``timeout_s`` bounds all tries together (the daemon's
-        ``request_timeout_s`` by default).
+        **options: Unpack[RequestOptions],
+    ) -> bytes: ...
 
+    @overload
+    async def request(
+        self,
+        peer: str,
+        name: str,
+        body: Payload,
+        *,
+        response_type: type[T],
+        realm: "RealmChoice" = None,
+        **options: Unpack[RequestOptions],
+    ) -> T: ...
+
+    @overload
+    async def request(
+        self,
+        peer: str,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object,
+        realm: "RealmChoice" = None,
+        **options: Unpack[RequestOptions],
+    ) -> Any: ...
+
+    async def request(
+        self,
+        peer: str,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object = None,
+        realm: "RealmChoice" = None,
+        **options: Unpack[RequestOptions],
+    ) -> Any:
+        """Ask a member and return its answer: bytes, or decoded and validated as ``response_type``.
+
+        ``body`` is bytes, text, or a value that is sent as JSON (docs/howto/typed-payloads.md). ``timeout_s`` bounds
+        all tries together (the daemon's ``request_timeout_s`` by default).
+
+        Raises InvalidBodyError for a body or an answer that does not fit its reader's type.
         Raises RequestTimeoutError, HandlerError, NoHandlerError, PeerNotFoundError, NotMemberError, NotInRealmError,
         MessageTooLargeError, RateLimitedError, OverloadedError, StreamClosedError, ProtocolError, RemoteError.
         """
-        op = RequestOp(peer, name, body, timeout_s, idempotent, _headers(headers), realm_text(realm))
+        if response_type is not None:
+            decoder = decoder_of(response_type)
+            return decoder.answer(await self.request(peer, name, body, realm=realm, **options))
+        if type(body) is not bytes:
+            body = encode_with_options(body, options)
+        check_request_options(options)
+        timeout_s, idempotent = options.get("timeout_s"), options.get("idempotent", False)
+        op = RequestOp(peer, name, body, timeout_s, idempotent, _headers(options.get("headers")), realm_text(realm))
         if not idempotent:
             return await self._transport.perform(op, _BYTES, _longer(timeout_s))
 
@@ -415,12 +468,14 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         headers: Headers | None = None,
         realm: "RealmChoice" = None,
     ) -> None:
         """Send without an answer; returns when the message is on its way. Raises as :meth:`request`."""
+        if type(body) is not bytes:
+            body, headers = encode_message(body, headers)
         await self._transport.perform(NotifyOp(peer, name, body, _headers(headers), realm_text(realm)), _NOTHING)
 
     def stream(
@@ -451,7 +506,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     async def broadcast_request(
         self,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         peers: Sequence[str] | None = None,
         concurrency: int = 16,
@@ -462,6 +517,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
 
         ``options``: those of `request`: ``timeout_s``, ``idempotent``, ``headers``.
         """
+        body = encode_with_options(body, options)
         timeout_s, headers = options.get("timeout_s"), options.get("headers")
         call = RequestMember(
             peer=_EVERYONE,
@@ -480,7 +536,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     async def broadcast_notify(
         self,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         peers: Sequence[str] | None = None,
         concurrency: int = 16,
@@ -488,6 +544,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         realm: "RealmChoice" = None,
     ) -> Mapping[PeerId, Dep2pError | None]:
         """Notify many peers (every member that is up when ``peers`` is None); None or an error for each."""
+        body, headers = encode_message(body, headers)
         call = MessageMember(
             peer=_EVERYONE,
             peers=None if peers is None else tuple(peers),
@@ -505,7 +562,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         reliable: Literal[True],
         realm: "RealmChoice" = None,
@@ -517,7 +574,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         reliable: Literal[False] = False,
         realm: "RealmChoice" = None,
@@ -528,7 +585,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         reliable: bool = False,
         realm: "RealmChoice" = None,
@@ -544,6 +601,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         """
         if unknown := options.keys() - SendOptions.__annotations__.keys():
             raise TypeError(f"send takes no {', '.join(sorted(unknown))}: its options are headers, wait and ttl_s")
+        body = encode_with_options(body, options)
         headers, ttl_s = options.get("headers"), options.get("ttl_s")
         if not reliable:
             if ttl_s is not None:
@@ -568,7 +626,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     async def publish(
         self,
         topic: str,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         on_no_peers: OnNoPeers = "error",
@@ -585,7 +643,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     async def publish_buffered(
         self,
         topic: str,
-        body: bytes,
+        body: Payload,
         *,
         on_no_peers: OnNoPeers = "error",
         headers: Headers | None = None,
@@ -599,6 +657,8 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         :meth:`publish`, is raised once: by the next `flush`, or by the next call of this method, which then has not
         taken its own message. The error's text says how many messages failed.
         """
+        if type(body) is not bytes:
+            body, headers = encode_message(body, headers, public=public)
         buffer = self._buffer
         if not buffer.add(topic, body, (on_no_peers, _headers(headers), realm_text(realm), public)):
             await buffer.make_room()
@@ -629,7 +689,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     async def publish_reliably(
         self,
         topic: str,
-        body: bytes,
+        body: Payload,
         critical_peers: Sequence[str] | None = None,
         wait_for: WaitFor = "all",
         realm: "RealmChoice" = None,
@@ -684,8 +744,11 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         concurrency: int = HANDLER_CONCURRENCY,
         rate_per_s: float = 0.0,
         **service: Unpack[ServiceOptions],
-    ) -> Callable[[RequestHandler], RequestHandler]:
+    ) -> Callable[[AnsweringHandler], AnsweringHandler]:
         """Decorator: answer requests ``name`` of verified members, in every realm or in the given one.
+
+        The handler's annotation chooses what it gets: ``order: Order`` the decoded body, ``request: Request[Order]``
+        the request with it, anything else the `Request` with bytes. It may return what `request` takes as a body.
 
         With ``group`` it is a service: all members hear of it, :meth:`request_any` may choose it, and programs of one
         daemon that give the same group, ``version``, ``schema`` and ``metadata`` share the requests.
@@ -697,9 +760,9 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         check_decorated(name)
         text = realm_text(realm)
 
-        def decorate(handler: RequestHandler) -> RequestHandler:
+        def decorate(handler: AnsweringHandler) -> AnsweringHandler:
             check_handler(handler)
-            self._incoming.on_request(name, handler, text, concurrency, rate_per_s, service)
+            self._incoming.on_request(name, request_handler(handler), text, concurrency, rate_per_s, service)
             return handler
 
         return decorate
@@ -711,7 +774,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         realm: "RealmChoice" = None,
         concurrency: int = NOTIFY_CONCURRENCY,
         rate_per_s: float = 0.0,
-    ) -> Callable[[NotifyHandler], NotifyHandler]:
+    ) -> Callable[[TakingHandler], TakingHandler]:
         """Decorator: take notifies ``name`` of verified members, in order per peer. Other programs of the daemon may
         take them, too. See :meth:`on_request`.
 
@@ -721,9 +784,9 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         check_decorated(name)
         text = realm_text(realm)
 
-        def decorate(handler: NotifyHandler) -> NotifyHandler:
+        def decorate(handler: TakingHandler) -> TakingHandler:
             check_handler(handler)
-            self._incoming.on_notify(name, handler, text, concurrency, rate_per_s)
+            self._incoming.on_notify(name, notify_handler(handler), text, concurrency, rate_per_s)
             return handler
 
         return decorate

@@ -22,6 +22,7 @@ from dep2p.control_api.gathers import (
     GatherResultLine,
 )
 from dep2p.control_api.replies import parse_reply
+from dep2p.encoding.bodies import Payload, encode_with_options
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import ReplyWanted, message_headers
 from dep2p.gossipsub.topic_types import GiveAnswer
@@ -89,7 +90,7 @@ class GatherClientApi:
 
     @asynccontextmanager
     async def gather(
-        self, topic: str, body: bytes, *, realm: "RealmChoice" = None, **options: Unpack[GatherOptions]
+        self, topic: str, body: Payload, *, realm: "RealmChoice" = None, **options: Unpack[GatherOptions]
     ) -> AsyncGenerator[ClientGathering, None]:
         """Publish a message that asks its subscribers for answers, and yield these as they come; see
         :meth:`dep2p.Node.gather`.
@@ -97,6 +98,7 @@ class GatherClientApi:
         Raises NoPeersSubscribedError, RequestTimeoutError (nothing could be published in time), OverloadedError,
         MessageTooLargeError, NotInRealmError, ControlError D1005 for a quorum or a time that is not allowed.
         """
+        body = encode_with_options(body, options)
         headers, quorum = options.get("headers"), options.get("quorum")
         call = GatherCall(
             data=base64_text(body),

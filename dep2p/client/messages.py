@@ -24,13 +24,14 @@ from dep2p.control_api.encoding import decode_headers, fields_of
 from dep2p.control_api.errors import DaemonUnreachableError, code_of, too_late
 from dep2p.control_api.link import ReplyOp
 from dep2p.control_api.replies import AcceptedReply, NotifyLine, RequestLine, StreamLine, parse_reply
+from dep2p.encoding.typed_handlers import answer_bytes
 from dep2p.errors import Dep2pError, HandlerError, StreamClosedError
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.outside_text import one_line, sendable
 from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request
 from dep2p.protocols.services.options import ServiceOptions
 from dep2p.protocols.timing.backoff import Backoff
-from dep2p.types import PeerId
+from dep2p.types import Headers, PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.client")
 
@@ -224,7 +225,7 @@ class Incoming:
         try:
             body = await handler(request)
             if type(body) is not bytes:
-                raise TypeError(f"the handler {request.name!r} gave {type(body).__name__}: it must give bytes")
+                body = answer_bytes(request.name, body)
             op = ReplyOp(request_id, body)
         except HandlerError as error:
             op = _reply(request_id, b"", str(error))
@@ -353,7 +354,7 @@ def _request_line(line: dict[str, object]) -> RequestLine:
 
 
 def _request(line: RequestLine, now: float) -> Request:
-    headers = decode_headers(line.headers) if line.headers else {}
+    headers: Headers = decode_headers(line.headers) if line.headers else {}
     return Request(
         line.peer, line.name, line.data, headers, now + line.deadline_ms / 1000, line.idempotent, line.realm_id
     )

@@ -1,7 +1,7 @@
 """The client's calls about services."""
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack, overload
 from urllib.parse import quote
 
 from msgspec import UNSET
@@ -15,6 +15,7 @@ from dep2p.control_api.encoding import encode_headers
 from dep2p.control_api.errors import error_from_problem
 from dep2p.control_api.link import RequestAnyOp
 from dep2p.control_api.replies import RequestReply, ServiceAnswer, ServiceAnswers, ServiceList, ServiceSummary
+from dep2p.encoding.bodies import Payload, T, decoder_of, encode_with_options
 from dep2p.errors import Dep2pError
 from dep2p.protocols.services.options import AnyOptions
 from dep2p.types import PeerId
@@ -35,14 +36,57 @@ class ServiceClientApi:
 
     _transport: Transport
 
+    @overload
     async def request_any(
-        self, name: str, body: bytes, *, realm: "RealmChoice" = None, **options: Unpack[AnyOptions]
-    ) -> bytes:
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: None = None,
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> bytes: ...
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: type[T],
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> T: ...
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object,
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any: ...
+
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object = None,
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any:
         """Ask any member that offers the service ``name``, and return its answer; see :meth:`dep2p.Node.request_any`.
 
         Raises ServiceNotFoundError, ServiceUnavailableError, RequestTimeoutError, StreamClosedError (each says who was
         tried), HandlerError, MessageTooLargeError, NotInRealmError.
         """
+        if response_type is not None:
+            decoder = decoder_of(response_type)
+            return decoder.answer(await self.request_any(name, body, realm=realm, **options))
+        body = encode_with_options(body, options)
         given_s = options.get("timeout_s")
         timeout_s = _REQUEST_TIMEOUT_S if given_s is None else given_s
         headers = options.get("headers")

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import lru_cache
 from types import TracebackType
-from typing import Final, Literal, Self, Unpack, overload
+from typing import Any, Final, Literal, Self, Unpack, overload
 from urllib.parse import quote
 
 import anyio
@@ -38,6 +38,7 @@ from dep2p.control_api.replies import (
     TopicsNotJoinedLine,
     parse_reply,
 )
+from dep2p.encoding.bodies import Payload, T, decoder_of, encode_message
 from dep2p.encoding.cbor import CborReader
 from dep2p.errors import NotInRealmError, TopicNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted, message_headers, read_headers
@@ -46,6 +47,7 @@ from dep2p.gossipsub.topic_types import (
     BUFFER_ITEMS,
     Acknowledgement,
     AcknowledgementOptions,
+    DecodedMessages,
     GiveAnswer,
     Lagged,
     MatchedTopicsFull,
@@ -98,13 +100,15 @@ class TopicPlace(Struct, frozen=True, kw_only=True):
 async def publish(
     transport: Transport,
     place: TopicPlace,
-    body: bytes,
+    body: Payload,
     *,
     wait: bool,
     on_no_peers: OnNoPeers,
     headers: Mapping[str, object] | None,
 ) -> PublishResult:
     """Publish one message."""
+    if type(body) is not bytes:
+        body, headers = encode_message(body, headers, public=place.public)
     fields = encode_headers(headers) if headers else None
     op = PublishOp(place.topic, body, wait, on_no_peers, fields, place.realm, place.public, place.handle)
     return await transport.perform(op, _RESULT, _PUBLISH_TIMEOUT_S)
@@ -144,13 +148,14 @@ async def publish_from(
 async def publish_reliably(
     transport: Transport,
     place: TopicPlace,
-    body: bytes,
+    body: Payload,
     by: Acknowledgement,
     *,
     wait: bool,
     headers: Mapping[str, object] | None,
 ) -> ClientTopicPublish:
     """Publish one message that critical peers must have handled."""
+    body, headers = encode_message(body, headers)
     call = PublishCall(
         data=base64_text(body),
         realm=place.realm,
@@ -222,7 +227,7 @@ class ClientTopic:
     @overload
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         on_no_peers: OnNoPeers = "error",
@@ -233,7 +238,7 @@ class ClientTopic:
     @overload
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         headers: Mapping[str, object] | None = None,
@@ -245,7 +250,7 @@ class ClientTopic:
 
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         on_no_peers: OnNoPeers = "error",
@@ -393,6 +398,17 @@ class ClientSubscription:
     def close(self) -> None:
         """End it: iterating ends. Idempotent."""
         self._is_over = True
+
+    @overload
+    def decoded(self, body_type: type[T]) -> AsyncIterator[TopicMessage[T] | Lagged]: ...
+
+    @overload
+    def decoded(self, body_type: object) -> AsyncIterator[TopicMessage[Any] | Lagged]: ...
+
+    def decoded(self, body_type: object) -> AsyncIterator[TopicMessage[Any] | Lagged]:
+        """Iterate with each body decoded and validated as ``body_type``. In place of a message that does not fit comes
+        an :class:`InvalidMessage`, which is a `Lagged`. Raises ``TypeError`` for a type that cannot be decoded."""
+        return DecodedMessages[Any](self, decoder_of(body_type))
 
     def __aiter__(self) -> Self:
         return self

@@ -19,6 +19,7 @@ from dep2p.errors import (
     HandlerError,
     HeadersTooLargeError,
     IdentityError,
+    InvalidBodyError,
     ListenError,
     LockLostError,
     MessageTooLargeError,
@@ -66,6 +67,7 @@ from dep2p.errors import (
     TopicNotFoundError,
     TraceError,
     TraceRunningError,
+    handler_error,
 )
 
 
@@ -222,6 +224,13 @@ def code_of(error: BaseException) -> str:
     return "D9001"
 
 
+def handler_fields(error: BaseException) -> dict[str, str]:
+    """Return the fields that a problem has for a handler's own code, and for the wrong field of an invalid body."""
+    if not isinstance(error, HandlerError | DeliveryFailedError) or error.app_code is None:
+        return {}
+    return {"app_code": error.app_code} | ({"field": error.field} if isinstance(error, InvalidBodyError) else {})
+
+
 def _whole(value: object, default: int) -> int:
     return value if isinstance(value, int) else default
 
@@ -241,6 +250,8 @@ def error_from_problem(problem: Mapping[str, object], status: int = 0) -> Dep2pE
     text = str(problem.get("detail", ""))
     if kind is RateLimitedError:
         return RateLimitedError(text, _whole(problem.get("retry_after_ms"), 0))
+    if kind is HandlerError:
+        return handler_error(text)
     if kind is NotOwnerError:
         nodes = problem.get("nodes")
         known = tuple(map(str, nodes)) if is_list(nodes) else ()

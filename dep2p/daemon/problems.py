@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec import Struct
 
-from dep2p.control_api.errors import code_of
+from dep2p.control_api.errors import code_of, handler_fields
 from dep2p.daemon.asgi import HttpResponse
 from dep2p.error_codes import ERRORS
 from dep2p.errors import Dep2pError, NotOwnerError, RateLimitedError
@@ -46,6 +46,7 @@ def problem_of(error: BaseException) -> dict[str, object]:
         "detail": detail or info.explanation,
         "code": code,
         "try": info.what_to_try,
+        **handler_fields(error),
         **extra,
     }
 

@@ -309,8 +309,9 @@ _ROWS: Final = (
     ErrorInfo(
         "D5002",
         "the peer's handler failed",
-        "The program that answers on the other side raised an error; its log has the cause.",
-        "Look at the peer's log.",
+        "The program that answers on the other side raised an error, or found the body invalid. A text that begins "
+        "with [code=…] has that program's own code, which JSON shows as app_code.",
+        "Correct what the text names; if it names nothing, look at the peer's log.",
         502,
         EXIT_FAILED,
     ),

@@ -10,6 +10,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.concurrency.wait_queue import WaitQueue
+from dep2p.encoding.typed_handlers import answer_bytes
 from dep2p.errors import ErrorCode, HandlerError, StreamClosedError
 from dep2p.loggers import RenamedLogger
 from dep2p.messaging.trace_events import TracedCall, trace_request
@@ -116,7 +117,7 @@ class RequestWork:
                     Request(link.peer, job.name, job.data, headers, job.deadline, job.idempotent, link.realm_id)
                 )
                 if type(data) is not bytes:
-                    raise TypeError(f"the handler {job.name!r} gave {type(data).__name__}: it must give bytes")
+                    data = answer_bytes(job.name, data)
             except Exception as error:
                 outcome = "handler_failed"
                 await self._answer_failure(error)

@@ -365,7 +365,7 @@ class Messaging:
         return self._caller.request_now(peer, name, body) if self._trace_log is None else None
 
     async def request_once(self, peer: PeerId, call: MessageCall) -> bytes:
-        """As `request`, for a caller that tries again itself: ``call`` says so."""
+        """As `request`, with its arguments in ``call``, which also says whether the caller tries again itself."""
         return await self._request(peer, call)
 
     def _request(self, peer: PeerId, call: MessageCall) -> Coroutine[object, object, bytes]:

@@ -2,9 +2,10 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Protocol, Unpack
+from typing import Any, Protocol, Unpack, overload
 
 from dep2p.arguments import checks_arguments
+from dep2p.encoding.bodies import Payload, T, decoder_of, encode_with_options
 from dep2p.errors import Dep2pError, GovernanceError, NotInRealmError
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.node.member_watch import MemberWatch
@@ -93,24 +94,69 @@ class NodeMembers:
         finally:
             end()
 
+    @overload
     async def request_any(
-        self: KnowsMembers, name: str, body: bytes, *, realm: RealmChoice = None, **options: Unpack[AnyOptions]
-    ) -> bytes:
+        self: KnowsMembers,
+        name: str,
+        body: Payload,
+        *,
+        response_type: None = None,
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> bytes: ...
+
+    @overload
+    async def request_any(
+        self: KnowsMembers,
+        name: str,
+        body: Payload,
+        *,
+        response_type: type[T],
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> T: ...
+
+    @overload
+    async def request_any(
+        self: KnowsMembers,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object,
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any: ...
+
+    async def request_any(
+        self: KnowsMembers,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object = None,
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any:
         """Ask any member that offers the service ``name``, and return its answer. This node itself may be chosen.
+
+        While no member offers it, the call waits for one, within ``timeout_s``. ``body`` and ``response_type`` are as
+        for :meth:`request`.
 
         The node chooses by its own requests in flight and by how long answers took. A request that surely was not
         handled (no handler, no connection, the member is overloaded or about to stop) is tried at another member; an
         ``idempotent`` one also after a timeout or a lost connection, and while others are left a member has half of
         the time that remains. ``group``, ``version`` and ``schema`` choose among the offers.
 
-        Raises ServiceNotFoundError (a NoHandlerError: no member offers it), ServiceUnavailableError,
+        Raises ServiceNotFoundError (a NoHandlerError: no member offered it in time), ServiceUnavailableError,
         RequestTimeoutError, StreamClosedError (each says who was tried), HandlerError (a member's handler failed: that
         is an answer), MessageTooLargeError, NotInRealmError, or ``ValueError``.
         """
-        return (await self.services(realm).services.request_any(name, body, options)).data
+        decoder = None if response_type is None else decoder_of(response_type)
+        body = encode_with_options(body, options)
+        answer = (await self.services(realm).services.request_any(name, body, options)).data
+        return answer if decoder is None else decoder.answer(answer)
 
     def gather(
-        self: KnowsMembers, topic: str, body: bytes, *, realm: RealmChoice = None, **options: Unpack[GatherOptions]
+        self: KnowsMembers, topic: str, body: Payload, *, realm: RealmChoice = None, **options: Unpack[GatherOptions]
     ) -> AbstractAsyncContextManager[Gathering]:
         """Publish a message that asks its subscribers for answers, and yield these as they come: ``async with
         node.gather("inventory", b"screws", quorum=3, timeout_s=2.0) as answers: async for answer in answers``.
@@ -123,7 +169,7 @@ class NodeMembers:
         be published in time, OverloadedError above 256 gathers at a time, ``ValueError``, NotInRealmError. The public
         network has no answers.
         """
-        return self.services(realm).gathers.gather(topic, body, options)
+        return self.services(realm).gathers.gather(topic, encode_with_options(body, options), options)
 
     def offered_services(self: KnowsMembers, *, realm: RealmChoice = None) -> Mapping[str, Sequence[ServiceMember]]:
         """The services of a realm, by name, and the members that offer each. Raises NotInRealmError."""

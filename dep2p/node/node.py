@@ -5,7 +5,7 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
 import trio
 from trio.lowlevel import checkpoint_if_cancelled
@@ -27,6 +27,8 @@ from dep2p.control_api.replies import (
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.deprecated.hooks import has_old_names
+from dep2p.encoding.bodies import Payload, T, decoder_of, encode_message, encode_with_options
+from dep2p.encoding.typed_handlers import AnsweringHandler, Handler, TakingHandler, notify_handler, request_handler
 from dep2p.errors import (
     Dep2pError,
     NotInRealmError,
@@ -44,8 +46,9 @@ from dep2p.gossipsub.topic_types import (
 from dep2p.host.interface import Host, HostEvent
 from dep2p.identity import Identity
 from dep2p.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY, Limits
+from dep2p.messaging.context import MessageCall
 from dep2p.messaging.offered_services import offered_service
-from dep2p.messaging.service import MessageStream, Messaging, NotifyHandler, RequestHandler, StreamHandler
+from dep2p.messaging.service import MessageStream, Messaging, StreamHandler
 from dep2p.node.host_factory import NetworkOptions, libp2p_host
 from dep2p.node.incoming import NodeIncoming
 from dep2p.node.joined_realm import Joined, chosen_realm, counters_of
@@ -70,6 +73,7 @@ from dep2p.protocols.fairness.ledger import MemberUsage
 from dep2p.protocols.messaging.incoming import (
     RequestOptions,
     SendOptions,
+    check_request_options,
 )
 from dep2p.protocols.realm.ledger.terms import NAME_LENGTH_MAX
 from dep2p.protocols.rights.sealing import SealedNames
@@ -96,7 +100,7 @@ _KNOWN_ADDR_TTL_S = 7 * 24 * 3600.0
 _NODE = "node"
 """The holder of the connection interest in peers that the user named: the node itself, not one of its realms."""
 
-H = TypeVar("H")
+H = TypeVar("H", bound=Handler)
 
 
 @has_old_names
@@ -508,32 +512,81 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
 
     # Messaging
 
+    @overload
+    async def request(
+        self,
+        peer: str,
+        name: str,
+        body: Payload,
+        *,
+        response_type: None = None,
+        realm: RealmChoice = None,
+        **options: Unpack[RequestOptions],
+    ) -> bytes: ...
+
+    @overload
+    async def request(
+        self,
+        peer: str,
+        name: str,
+        body: Payload,
+        *,
+        response_type: type[T],
+        realm: RealmChoice = None,
+        **options: Unpack[RequestOptions],
+    ) -> T: ...
+
+    @overload
+    async def request(
+        self,
+        peer: str,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object,
+        realm: RealmChoice = None,
+        **options: Unpack[RequestOptions],
+    ) -> Any: ...
+
     @unchecked
     async def request(
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
-        timeout_s: float | None = None,
-        idempotent: bool = False,
-        headers: Headers | None = None,
+        response_type: object = None,
         realm: RealmChoice = None,
-    ) -> bytes:
-        """Ask a peer and return its answer. ``timeout_s`` bounds all tries together; see :meth:`Messaging.request`."""
+        **options: Unpack[RequestOptions],
+    ) -> Any:
+        """Ask a peer and return its answer: bytes, or decoded and validated as ``response_type``.
+
+        ``body`` is bytes, text, or a value that is sent as JSON (docs/howto/typed-payloads.md). ``timeout_s`` bounds
+        all tries together. Raises InvalidBodyError for a body or an answer that does not fit its reader's type, and as
+        :meth:`Messaging.request`.
+        """
+        if response_type is not None:
+            decoder = decoder_of(response_type)
+            return decoder.answer(await self.request(peer, name, body, realm=realm, **options))
+        if type(body) is not bytes:
+            body = encode_with_options(body, options)
         messaging = (self._only_messaging if realm is None else None) or self.messaging(realm)
-        if timeout_s is None and idempotent is False and headers is None:  # the usual call takes a short way
-            answer = messaging.request_now(PeerId(peer), name, body)
-            if answer is not None:
-                return await answer
-        peer = self.roster.resolve(peer, realm)
-        return await messaging.request(peer, name, body, timeout_s=timeout_s, idempotent=idempotent, headers=headers)
+        if options:
+            check_request_options(options)
+        elif (answer := messaging.request_now(PeerId(peer), name, body)) is not None:  # the usual call's short way
+            return await answer
+        call = MessageCall(
+            name, body, options.get("timeout_s"), options.get("idempotent", False), options.get("headers")
+        )
+        return await messaging.request_once(self.roster.resolve(peer, realm), call)
 
     @unchecked
     async def notify(
-        self, peer: str, name: str, body: bytes, *, headers: Headers | None = None, realm: RealmChoice = None
+        self, peer: str, name: str, body: Payload, *, headers: Headers | None = None, realm: RealmChoice = None
     ) -> None:
         """Send without an answer; see :meth:`Messaging.notify`."""
+        if type(body) is not bytes:
+            body, headers = encode_message(body, headers)
         # Each call that these lines save costs a twentieth of a notify.
         messaging = (self._only_messaging if realm is None else None) or self.messaging(realm)
         if headers is None and messaging.append_notify(peer, name, body):
@@ -557,7 +610,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
     async def broadcast_request(
         self,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         peers: Sequence[str] | None = None,
         concurrency: int = 16,
@@ -568,13 +621,13 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
 
         ``options``: those of `request`: ``timeout_s``, ``idempotent``, ``headers``.
         """
-        targets = self._targets(realm, name, peers)
+        targets, body = self._targets(realm, name, peers), encode_with_options(body, options)
         return await self.messaging(realm).broadcast_request(targets, name, body, concurrency=concurrency, **options)
 
     async def broadcast_notify(
         self,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         peers: Sequence[str] | None = None,
         concurrency: int = 16,
@@ -582,6 +635,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         realm: RealmChoice = None,
     ) -> Mapping[PeerId, Dep2pError | None]:
         """Notify many peers (every member that is up when ``peers`` is None); None or an error for each."""
+        body, headers = encode_message(body, headers)
         return await self.messaging(realm).broadcast_notify(
             self._targets(realm, name, peers), name, body, concurrency=concurrency, headers=headers
         )
@@ -594,7 +648,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         reliable: Literal[True],
         realm: RealmChoice = None,
@@ -606,7 +660,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         reliable: Literal[False] = False,
         realm: RealmChoice = None,
@@ -618,7 +672,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         self,
         peer: str,
         name: str,
-        body: bytes,
+        body: Payload,
         *,
         reliable: bool = False,
         realm: RealmChoice = None,
@@ -630,6 +684,8 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         See :meth:`ReliableDelivery.send`, and :meth:`Messaging.notify` for a message that is not reliable.
         """
         peer = PeerId(peer) if type(peer) is str and len(peer) > NAME_LENGTH_MAX else self.roster.resolve(peer, realm)
+        if type(body) is not bytes:
+            body = encode_with_options(body, options)
         if reliable:
             delivery = (self._only_delivery if realm is None else None) or self.delivery(realm)
             if not options:  # passing on none costs a tenth of `send`
@@ -663,7 +719,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
     async def publish(
         self,
         topic: str,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         on_no_peers: OnNoPeers = "error",
@@ -673,6 +729,8 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
     ) -> PublishResult:
         """Publish without joining the topic; see :meth:`Topic.publish`."""
         pubsub = self.pubsub(realm, public=public)
+        if type(body) is not bytes:
+            body, headers = encode_message(body, headers, public=public)
         return await pubsub.publish(topic, body, wait=wait, on_no_peers=on_no_peers, headers=headers)
 
     # Handlers
@@ -686,8 +744,11 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         concurrency: int = HANDLER_CONCURRENCY,
         rate_per_s: float = 0.0,
         **service: Unpack[ServiceOptions],
-    ) -> Callable[[RequestHandler], RequestHandler]:
+    ) -> Callable[[AnsweringHandler], AnsweringHandler]:
         """Decorator: answer requests ``name`` of verified members, in every realm or in the given one.
+
+        The handler's annotation chooses what it gets: ``order: Order`` the decoded body, ``request: Request[Order]``
+        the request with it, anything else the `Request` with bytes. It may return what `request` takes as a body.
 
         With ``group`` it is a service: all members hear that this node offers it, `request_any` may choose this node,
         and further handlers of the same group, ``version``, ``schema`` and ``metadata`` share the requests.
@@ -698,16 +759,18 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         return self._decorator(
             realm,
             lambda m, fn: m.on_request(name, fn, concurrency=concurrency, rate_per_s=rate_per_s, service=offered),
+            request_handler,
         )
 
     @unchecked
     def on_notify(
         self, name: str, *, realm: RealmChoice = None, concurrency: int = NOTIFY_CONCURRENCY, rate_per_s: float = 0.0
-    ) -> Callable[[NotifyHandler], NotifyHandler]:
-        """Decorator: take notifies ``name`` of verified members, in order per peer."""
+    ) -> Callable[[TakingHandler], TakingHandler]:
+        """Decorator: take notifies ``name`` of verified members, in order per peer. The handler's annotation
+        chooses what it gets, as for :meth:`on_request`."""
         check_decorated(name)
         return self._decorator(
-            realm, lambda m, fn: m.on_notify(name, fn, concurrency=concurrency, rate_per_s=rate_per_s)
+            realm, lambda m, fn: m.on_notify(name, fn, concurrency=concurrency, rate_per_s=rate_per_s), notify_handler
         )
 
     @unchecked
@@ -719,11 +782,15 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         return self._decorator(realm, lambda m, fn: m.on_stream(name, fn, concurrency=concurrency))
 
     def _decorator(
-        self, realm: RealmChoice, register: Callable[[Messaging, H], Callable[[], None]]
+        self,
+        realm: RealmChoice,
+        register: Callable[[Messaging, Handler], Callable[[], None]],
+        adapt: Callable[[Handler], Handler] = lambda handler: handler,
     ) -> Callable[[H], H]:
         def decorate(function: H) -> H:
             check_handler(function)
-            self.handle(realm, lambda messaging: register(messaging, function))
+            adapted = adapt(function)
+            self.handle(realm, lambda messaging: register(messaging, adapted))
             return function
 
         return decorate

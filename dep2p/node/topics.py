@@ -8,6 +8,7 @@ from dep2p.arguments import checks_arguments
 from dep2p.control_api.replies import RealmSummary, TopicPeers, TopicSummary
 from dep2p.delivery.receipts import TopicPublish
 from dep2p.delivery.service import ReliableDelivery
+from dep2p.encoding.bodies import Payload, encode_message
 from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
@@ -113,7 +114,7 @@ class NodeTopics:
     async def publish_reliably(
         self: HasTopics,
         topic: str,
-        body: bytes,
+        body: Payload,
         critical_peers: Sequence[str] | None = None,
         wait_for: WaitFor = "all",
         realm: RealmChoice = None,
@@ -124,5 +125,6 @@ class NodeTopics:
         """Publish without joining the topic; see :meth:`Topic.publish` with ``reliable``."""
         topics = self.delivery(realm).topics
         assert topics is not None  # every realm has pub/sub
+        body, headers = encode_message(body, headers)
         by = Acknowledgement(critical_peers, wait_for, ttl_s)
         return await topics.publish(topic, body, by, wait=True, headers=headers)

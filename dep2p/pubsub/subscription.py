@@ -1,11 +1,13 @@
 """One subscription: a bounded buffer between the router and an app's loop."""
 
 from collections import deque
-from typing import Final, Protocol, Self
+from collections.abc import AsyncIterator
+from typing import Any, Final, Protocol, Self, overload
 
 import trio
 
-from dep2p.gossipsub.topic_types import Lagged, MatchedTopicsFull, OnFull, TopicMessage
+from dep2p.encoding.bodies import T, decoder_of
+from dep2p.gossipsub.topic_types import DecodedMessages, Lagged, MatchedTopicsFull, OnFull, TopicMessage
 from dep2p.protocols.realm.statement import TopicGroup
 
 _TASKS_MAX: Final = 1_024
@@ -195,6 +197,17 @@ class Subscription:
         if self._is_pausing:
             self._is_pausing = False
             self._owner.subscription_low(self)
+
+    @overload
+    def decoded(self, body_type: type[T]) -> AsyncIterator[TopicMessage[T] | Lagged]: ...
+
+    @overload
+    def decoded(self, body_type: object) -> AsyncIterator[TopicMessage[Any] | Lagged]: ...
+
+    def decoded(self, body_type: object) -> AsyncIterator[TopicMessage[Any] | Lagged]:
+        """Iterate with each body decoded and validated as ``body_type``. In place of a message that does not fit comes
+        an :class:`InvalidMessage`, which is a `Lagged`. Raises ``TypeError`` for a type that cannot be decoded."""
+        return DecodedMessages[Any](self, decoder_of(body_type))
 
     def __aiter__(self) -> Self:
         return self

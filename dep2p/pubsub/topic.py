@@ -8,6 +8,7 @@ import trio
 
 from dep2p.arguments import checks_arguments, unchecked
 from dep2p.deprecated.hooks import has_old_names
+from dep2p.encoding.bodies import Payload, encode_message
 from dep2p.errors import NotInRealmError, TopicNotFoundError
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.topic_types import (
@@ -241,7 +242,7 @@ class Topic:
     @overload
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         on_no_peers: OnNoPeers = "error",
@@ -252,7 +253,7 @@ class Topic:
     @overload
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         headers: Mapping[str, object] | None = None,
@@ -265,7 +266,7 @@ class Topic:
     @unchecked
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         wait: bool = True,
         on_no_peers: OnNoPeers = "error",
@@ -296,6 +297,8 @@ class Topic:
         ``Limits.delivery_age_max_s`` by default.
         """
         self._check()
+        if type(body) is not bytes:
+            body, headers = encode_message(body, headers, public=self._pubsub.realm_id is None)
         if reliable:
             service = self._pubsub.reliable
             if service is None:

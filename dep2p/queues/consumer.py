@@ -3,12 +3,14 @@ app."""
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Final, Self, cast
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any, Final, Generic, Self, cast, overload
 
 import trio
 
 from dep2p.arguments import WrongTypeError, check_number, checks_arguments, unchecked
+from dep2p.encoding.bodies import BodyT, T, decoder_of
+from dep2p.encoding.typed_handlers import DecodedQueueMessages
 from dep2p.errors import NotInFlightError
 from dep2p.protocols.queues.attributes import Attributes, decode_attributes
 from dep2p.protocols.queues.names import message_id
@@ -128,14 +130,16 @@ def _for_frame(delay_s: object, reason: object) -> tuple[int, str]:
 
 
 @checks_arguments
-class QueueMessage:
+class QueueMessage(Generic[BodyT]):
     """A message that a consumer holds. Settle it once: finish, requeue, release or reject."""
 
-    __slots__ = ("_attributes", "_consumer", "_delivery", "_scopes", "deadline_s")
+    __slots__ = ("_attributes", "_consumer", "_delivery", "_scopes", "body", "deadline_s")
 
     def __init__(self, consumer: Consumer, delivery: MessageDelivery) -> None:
         self._consumer = consumer
         self._delivery = delivery
+        self.body: BodyT = delivery.body  # type: ignore[assignment]
+        """The body, as the producer published it; decoded for a reader that has named a type."""
         self._attributes: Attributes | None = None
         self._scopes: list[trio.CancelScope] = []
         self.deadline_s: float = delivery.deadline_s
@@ -150,11 +154,6 @@ class QueueMessage:
     def channel(self) -> str:
         """The channel's name."""
         return self._consumer.channel
-
-    @property
-    def body(self) -> bytes:
-        """The body, as the producer published it."""
-        return self._delivery.body
 
     @property
     def id(self) -> str:
@@ -296,6 +295,17 @@ class Messages:
         """The consumer, for whole batches: `Consumer.receive_opened`, `Consumer.settle`."""
         self._left = sys.maxsize if count is None else count
         self._since_checkpoint = 0
+
+    @overload
+    def decoded(self, body_type: type[T]) -> AsyncIterator[QueueMessage[T]]: ...
+
+    @overload
+    def decoded(self, body_type: object) -> AsyncIterator[QueueMessage[Any]]: ...
+
+    def decoded(self, body_type: object) -> AsyncIterator[QueueMessage[Any]]:
+        """Iterate with each body decoded and validated as ``body_type``. A message that does not fit is logged, and
+        becomes a dead letter whose reason names the field. Raises ``TypeError`` for a type that cannot be decoded."""
+        return DecodedQueueMessages[QueueMessage[Any]](self, decoder_of(body_type))
 
     def __aiter__(self) -> Self:
         return self

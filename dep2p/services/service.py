@@ -38,6 +38,7 @@ from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.choice import Failure, MemberChoice, MemberStanding
 from dep2p.protocols.services.info import INFO_NAME, ServiceInfo, ServiceInfos, decode_infos, encode_infos
 from dep2p.protocols.services.options import AnyOptions
+from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.payload import check_name
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId, Rng
@@ -52,6 +53,8 @@ INFO_RATE_PER_S: Final = 20.0
 TRIES_MAX: Final = 16
 """Members that one request tries in a round: those that claim what they do not have cost no more."""
 _TRIED_SHOWN_MAX: Final = 8
+_OFFER_PAUSES: Final = Backoff(first_s=0.01, max_s=0.25)
+"""Pauses of a request that waits for its service. Offers change by records, rights and this node's own handlers."""
 
 _logger = logging.getLogger("dep2p.services")
 
@@ -149,6 +152,7 @@ class MemberServices:
         self._counts: Counter[str] = Counter()
         self._nursery: trio.Nursery | None = None
         self._reach_out_at = float("-inf")
+        self._is_draining = False
 
     # RealmService
 
@@ -169,6 +173,7 @@ class MemberServices:
 
     async def drain(self) -> None:
         """Offer nothing any more. Messaging refuses requests that still come; their callers try other members."""
+        self._is_draining = True
         self._messaging.offered.withdraw()
         await trio.lowlevel.checkpoint()
 
@@ -287,6 +292,10 @@ class MemberServices:
         choice.answered(name, peer, trio.current_time() - began, trio.current_time())
         return AnyAnswer(peer, data)
 
+    def offer_pause_s(self, pauses: int) -> float | None:
+        """Seconds until a request looks for its service again; None: this node stops, and waits for none."""
+        return None if self._is_draining or self._nursery is None else _OFFER_PAUSES.jittered(pauses, self._rng)
+
     def retry_delay_s(self, error: Exception, tries: int) -> float | None:
         """Seconds until a further round of tries; None: there is none."""
         return self._retry.delay_s(error, tries)
@@ -343,14 +352,16 @@ class _AnyRequest:
         self._failed: list[_FailedTry] = []
         self._in_round: dict[PeerId, None] = {}
         self._rounds = 0
+        self._pauses = 0
 
     async def run(self) -> AnyAnswer:
         services, call = self._services, self._call
         while True:
             candidates = services.candidates(call)
             left = [peer for peer in candidates if peer not in self._in_round]
-            if not candidates and not self._failed:
-                raise services.not_offered(call)
+            if not candidates:
+                await self._wait_for_offer()
+                continue
             if not left or len(self._in_round) >= TRIES_MAX:
                 await self._wait_for_round()
                 continue
@@ -370,8 +381,18 @@ class _AnyRequest:
         left_s = self._deadline - trio.current_time()
         return left_s / 2 if self._call.idempotent and left > 1 and left_s < math.inf else left_s
 
+    async def _wait_for_offer(self) -> None:
+        self._pauses += 1
+        pause_s = self._services.offer_pause_s(self._pauses)
+        await trio.sleep_until(min(self._deadline, trio.current_time() + (pause_s or 0.0)))
+        if pause_s is None or trio.current_time() >= self._deadline:
+            raise self._error() if self._failed else self._services.not_offered(self._call)
+        self._in_round.clear()
+
     async def _wait_for_round(self) -> None:
         last = self._failed[-1].error
+        if isinstance(last, NoHandlerError):  # a program restarts, and its node's record still has the offer
+            return await self._wait_for_offer()
         self._rounds += 1
         delay_s = self._services.retry_delay_s(_retriable(last), self._rounds)
         if delay_s is None or trio.current_time() + delay_s >= self._deadline:

@@ -26,8 +26,8 @@ from typing import Final, NamedTuple, Protocol, Unpack, cast
 
 from msgspec import Struct, convert
 
-from dep2p.arguments import as_bytes
 from dep2p.deprecated.hooks import has_old_keywords
+from dep2p.encoding.bodies import Payload, encode_with_options
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
@@ -154,7 +154,7 @@ def _check_format(connection: SqlConnection, table: str) -> None:
 def publish_in(
     connection: SqlConnection,
     queue: str,
-    body: bytes,
+    body: Payload,
     *,
     table: str = DEFAULT_TABLE,
     **options: Unpack[MessageOptions],
@@ -168,7 +168,7 @@ def publish_in(
     Raises ``ValueError`` (a name, options, another kind of connection), and what the database raises.
     """
     check_name(queue)
-    body = as_bytes(body, "the body")
+    body = encode_with_options(body, options)
     dialect = _dialect(connection)
     try:
         attributes = encode_options(**options)

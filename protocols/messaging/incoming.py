@@ -2,11 +2,13 @@
 dataclass."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypedDict
+from typing import Generic, TypedDict
 
 import msgspec
 
 from dep2p.deprecated.hooks import has_old_names
+from dep2p.encoding.bodies import BodyT, Payload, encode_body
+from dep2p.errors import HandlerError
 from dep2p.types import Headers, PeerId, RealmId
 
 
@@ -21,6 +23,13 @@ class RequestOptions(TypedDict, total=False):
     """The app's headers, for the handler."""
 
 
+def check_request_options(options: RequestOptions) -> None:
+    """Raises ``TypeError`` for an option that there is not."""
+    if not options.keys() <= RequestOptions.__optional_keys__:
+        unknown = ", ".join(sorted(options.keys() - RequestOptions.__optional_keys__))
+        raise TypeError(f"request takes no {unknown}: its options are timeout_s, idempotent and headers")
+
+
 class SendOptions(TypedDict, total=False):
     """The options of a message to one peer, as keyword arguments."""
 
@@ -33,13 +42,13 @@ class SendOptions(TypedDict, total=False):
 
 
 @has_old_names
-class Request(msgspec.Struct, frozen=True):
-    """A request to answer."""
+class Request(msgspec.Struct, Generic[BodyT], frozen=True):
+    """A request to answer. A handler that declares ``Request[Order]`` gets its body decoded; otherwise it is bytes."""
 
     peer: PeerId
     """The transport-authenticated caller, a verified member of the realm."""
     name: str
-    body: bytes
+    body: BodyT
     headers: Headers
     deadline_s: float
     """The time, on the event loop's clock (``trio.current_time()``, ``anyio.current_time()``), at which the caller
@@ -50,13 +59,13 @@ class Request(msgspec.Struct, frozen=True):
 
 
 @has_old_names
-class Notification(msgspec.Struct):
-    """A notify that came in."""
+class Notification(msgspec.Struct, Generic[BodyT]):
+    """A notify that came in. A handler that declares ``Notification[Order]`` gets its body decoded."""
 
     peer: PeerId
     """The transport-authenticated sender, a verified member of the realm."""
     name: str
-    body: bytes
+    body: BodyT
     headers: Headers
     realm: RealmId
     received_at_s: float = 0.0
@@ -118,10 +127,11 @@ class IncomingRequest:
         """The realm in which it came."""
         return self.request.realm
 
-    async def respond(self, body: bytes) -> None:
+    async def respond(self, body: Payload) -> None:
         """Send the answer. Raises ControlError D5011 when the caller does not wait any more, MessageTooLargeError."""
-        await self._answer(body, None)
+        await self._answer(encode_body(body), None)
 
-    async def fail(self, text: str) -> None:
-        """Report a failure: the caller gets :class:`HandlerError` with ``text``. Raises as :meth:`respond`."""
-        await self._answer(b"", text)
+    async def fail(self, text: str, *, app_code: str | None = None) -> None:
+        """Report a failure: the caller gets :class:`HandlerError` with ``text`` and ``app_code``. Raises as
+        :meth:`respond`."""
+        await self._answer(b"", text if app_code is None else str(HandlerError(text, app_code=app_code)))

@@ -66,9 +66,9 @@ async def test_old_keywords_and_attributes(nodes, autojump_clock):
     with pytest.raises(TypeError, match="both body and its earlier name data"):
         await bob.request(ann.peer_id, "echo", data=b"x", body=b"y")
     with warns("body"), pytest.raises(WrongTypeError, match="must be bytes"):
-        await bob.request(ann.peer_id, "echo", data="text")
+        await bob.request(ann.peer_id, "echo", data=object())
     with pytest.raises(TypeError, match="dato"):
-        await bob.request(ann.peer_id, "echo", dato=b"x")
+        await bob.request(ann.peer_id, "echo", b"", dato=b"x")
 
 
 async def test_a_session_pushes_data(nodes, autojump_clock):

@@ -143,7 +143,7 @@ async def test_a_handler_s_exception_is_logged_and_stops_nothing(
             raise HandlerError("no such article")
 
         async def wrong(request: Request) -> bytes:
-            return "text"  # type: ignore[return-value]
+            return None  # type: ignore[return-value]
 
         b.messaging.on_request("broken", broken)
         b.messaging.on_request("outspoken", outspoken)
@@ -160,7 +160,7 @@ async def test_a_handler_s_exception_is_logged_and_stops_nothing(
             assert not caplog.records
             with pytest.raises(HandlerError):
                 await a.messaging.request(b.peer, "wrong", b"")
-            assert "must give bytes" in caplog.text
+            assert "returned None" in caplog.text
         assert await a.messaging.request(b.peer, "echo", b"x") == b"x"
         assert b.count("handlers_failed") == 3
 

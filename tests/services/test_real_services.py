@@ -157,7 +157,7 @@ async def test_a_program_that_ends_leaves_its_requests_to_the_others_of_its_daem
 async def test_the_client_names_what_is_missing(alone: DaemonProcess) -> None:
     async with Client.open(alone.socket) as client:
         with pytest.raises(ServiceNotFoundError, match="offers 'nothing' with version '2'"):
-            await client.request_any("nothing", b"", version="2", timeout_s=2)
+            await client.request_any("nothing", b"", version="2", timeout_s=0.1)
         with pytest.raises(ServiceNotFoundError):
             await client.service_info("nothing")
 
@@ -171,7 +171,7 @@ WRONG_CALLS: list[tuple[str, str, dict[str, object] | None, str, str]] = [
     ("POST", "/v1/services/x/requests", {"data": "no base64!"}, "D1005", "data"),
     ("POST", "/v1/services/x/requests", {"data": "eA==", "timeout_s": -1}, "D1005", "timeout_s"),
     ("POST", "/v1/services/x/requests", {"data": "eA==", "group": 7}, "D1005", "group"),
-    ("POST", "/v1/services/nothing/requests", {"data": "eA=="}, "D5017", "nothing"),
+    ("POST", "/v1/services/nothing/requests", {"data": "eA==", "timeout_s": 0.05}, "D5017", "nothing"),
     ("POST", "/v1/replies", {"name": "x", "version": "1"}, "D1005", "group"),
     ("POST", "/v1/replies", {"name": "x", "group": "g" * 300}, "D1005", "group"),
     ("POST", "/v1/replies", {"name": "$dep2p/x", "group": "g"}, "D5012", "dep2p's own"),

@@ -2,8 +2,8 @@
 
 import contextlib
 import math
-from collections.abc import Callable
-from typing import Final, Protocol, Self
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final, Generic, Protocol, Self, overload
 from urllib.parse import quote
 
 import anyio
@@ -19,6 +19,8 @@ from dep2p.control_api.encoding import decode_headers
 from dep2p.control_api.errors import DaemonUnreachableError, FeedEndedError, error_from_problem, unexpected_answer
 from dep2p.control_api.link import FinishOp
 from dep2p.control_api.queues import ConsumerOpened, DeliveredMessage, MessageResult, SettledMessages, SettleMessages
+from dep2p.encoding.bodies import BodyT, T, decoder_of
+from dep2p.encoding.typed_handlers import DecodedQueueMessages
 from dep2p.errors import Dep2pError, NotInFlightError, QueueConsumerClosedError
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.protocols.queues.clients.read_receipts import grace_s
@@ -196,13 +198,15 @@ class ResultTaker(Protocol):
 
 
 @checks_arguments
-class ClientQueueMessage:
+class ClientQueueMessage(Generic[BodyT]):
     """A message that a consumer holds. Settle it once: finish, requeue, release or reject."""
 
     def __init__(self, settling: ResultTaker, opened: ConsumerOpened, message: DeliveredMessage) -> None:
         self._settling = settling
         self._opened = opened
         self._message = message
+        self.body: BodyT = message.body  # type: ignore[assignment]
+        """The body, as the producer published it; decoded for a reader that has named a type."""
         self._headers: Headers = decode_headers(message.headers) if message.headers else {}
         self._scopes: list[anyio.CancelScope] = []
         self.deadline_s: float = anyio.current_time() + message.timeout_s
@@ -223,11 +227,6 @@ class ClientQueueMessage:
     def channel(self) -> str:
         """The channel's name."""
         return self._opened.channel
-
-    @property
-    def body(self) -> bytes:
-        """The body, as the producer published it."""
-        return self._message.body
 
     @property
     def id(self) -> str:
@@ -349,6 +348,17 @@ class ClientMessages:
         self._settling = Settling(transport, opened, self._has_more)
         self._next: ClientQueueMessage | None = None
         """A message with a read receipt that a cancelled call did not return."""
+
+    @overload
+    def decoded(self, body_type: type[T]) -> AsyncIterator[ClientQueueMessage[T]]: ...
+
+    @overload
+    def decoded(self, body_type: object) -> AsyncIterator[ClientQueueMessage[Any]]: ...
+
+    def decoded(self, body_type: object) -> AsyncIterator[ClientQueueMessage[Any]]:
+        """Iterate with each body decoded and validated as ``body_type``. A message that does not fit is logged, and
+        becomes a dead letter whose reason names the field. Raises ``TypeError`` for a type that cannot be decoded."""
+        return DecodedQueueMessages[ClientQueueMessage[Any]](self, decoder_of(body_type))
 
     def __aiter__(self) -> Self:
         return self

@@ -29,6 +29,7 @@ from dep2p.control_api.queues import (
     PublishedBatch,
     QueueDestinations,
 )
+from dep2p.encoding.bodies import Payload, encode_with_options
 from dep2p.errors import (
     Dep2pError,
     PartitionMovedError,
@@ -225,7 +226,7 @@ class ClientProducer:
 
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         transactional: bool = False,
         timeout_s: float | None = None,
@@ -249,7 +250,7 @@ class ClientProducer:
 
     async def send(
         self,
-        body: bytes,
+        body: Payload,
         *,
         transactional: bool = False,
         **options: Unpack[MessageOptions],
@@ -265,6 +266,7 @@ class ClientProducer:
         key, delay_s = options.get("key", ""), options.get("delay_s", 0.0)
         if delay_s and key and self.settings.order == "strict":
             raise ValueError("a message with an order key has no delay in strict order: those behind it would wait")
+        body = encode_with_options(body, options)
         message = batch_message(body, **options)
         await anyio.lowlevel.checkpoint()
         while not self._core.has_room and self._group is not None:

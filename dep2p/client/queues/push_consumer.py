@@ -10,7 +10,7 @@ import math
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import Final, NamedTuple, Never
+from typing import Any, Final, NamedTuple, Never
 from urllib.parse import quote
 
 import anyio
@@ -34,6 +34,8 @@ from dep2p.control_api.queues import (
     SettledMessages,
     SettleMessages,
 )
+from dep2p.encoding.bodies import BodyT
+from dep2p.encoding.typed_handlers import queue_handler
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.outside_text import one_line
@@ -71,7 +73,7 @@ _DO: Final[dict[Settle, Do]] = {
     Settle.REJECT: "reject",
 }
 
-PushHandler = Callable[["ClientPushedMessage"], Awaitable[None]]
+PushHandler = Callable[[Any], Awaitable[None]]
 
 
 class _SettledByConsumer:
@@ -90,7 +92,7 @@ class _SettledByConsumer:
         )
 
 
-class ClientPushedMessage(ClientQueueMessage):
+class ClientPushedMessage(ClientQueueMessage[BodyT]):
     """The message that a handler gets. The consumer settles it: return when it is done, raise when it did not work.
 
     Raise RejectMessage for one that can never work, and RetryMessage to say when it shall be tried again.
@@ -194,7 +196,7 @@ class ClientPushConsumer:
         results that were not sent before the connection to the daemon was lost. ``results_malformed``: results that
         the daemon refuses each time, dropped: their messages are delivered again when their time is over."""
         self._calls = calls
-        self._handler = handler
+        self._handler = queue_handler(handler)
         self._core: PushCore | None = None
         self._opened: ConsumerOpened | None = None
         """The connection; None while the daemon is away."""

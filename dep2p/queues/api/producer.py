@@ -13,6 +13,7 @@ import trio
 
 from dep2p.arguments import checks_arguments
 from dep2p.deprecated.hooks import has_old_names
+from dep2p.encoding.bodies import Payload, encode_with_options
 from dep2p.errors import (
     Dep2pError,
     RequestTimeoutError,
@@ -160,7 +161,7 @@ class Producer:
 
     async def publish(
         self,
-        body: bytes,
+        body: Payload,
         *,
         transactional: bool = False,
         timeout_s: float | None = None,
@@ -185,7 +186,7 @@ class Producer:
 
     async def send(
         self,
-        body: bytes,
+        body: Payload,
         *,
         transactional: bool = False,
         **options: Unpack[MessageOptions],
@@ -201,6 +202,7 @@ class Producer:
         key, delay_s = options.get("key", ""), options.get("delay_s", 0.0)
         if delay_s and key and self.settings.order == "strict":
             raise ValueError("a message with an order key has no delay in strict order: those behind it would wait")
+        body = encode_with_options(body, options)
         attributes = encode_options(**options)
         await trio.lowlevel.checkpoint()
         while not self._core.has_room and self._nursery is not None:

@@ -8,10 +8,12 @@ import math
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import trio
 
+from dep2p.encoding.bodies import BodyT
+from dep2p.encoding.typed_handlers import queue_handler
 from dep2p.errors import Dep2pError
 from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.admin import DescribeQueue
@@ -41,10 +43,11 @@ _CONFIRMERS: Final = 4
 """Rounds of results that are on their way to the queue at once."""
 _CONFIRM_ITEMS: Final = 1_024
 
-Handler = Callable[["PushedMessage"], Awaitable[None]]
+Handler = Callable[[Any], Awaitable[None]]
+"""Takes a `PushedMessage`, or what its annotation asks for (docs/howto/typed-payloads.md)."""
 
 
-class PushedMessage(QueueMessage):
+class PushedMessage(QueueMessage[BodyT]):
     """The message that a handler gets. The consumer settles it: return when it is done, raise when it did not work.
 
     Raise RejectMessage for one that can never work, and RetryMessage to say when it shall be tried again.
@@ -108,7 +111,7 @@ class PushConsumer:
         self.error: Dep2pError | None = None
         """Why it ended before its block: the queue was deleted, or another error that no retry mends."""
         self._broker = broker
-        self._handler = handler
+        self._handler = queue_handler(handler)
         self._core: PushCore | None = None
         self._consumer: Consumer | None = None
         self._starts: deque[ProcessQueueEntry] = deque()
