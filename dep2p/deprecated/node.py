@@ -8,7 +8,8 @@ import msgspec
 
 from dep2p.deprecated import warn
 from dep2p.deprecated.results import as_json
-from dep2p.protocols.queues.admin import REQUESTS, ReceivedMessage, operation_of
+from dep2p.protocols.queues.admin import ReceivedMessage, operation_of
+from dep2p.protocols.queues.operations.catalog import OPERATIONS
 
 if TYPE_CHECKING:
     from dep2p.delivery.service import ReliableDelivery
@@ -63,7 +64,7 @@ def is_elsewhere(queues: "Queues", name: str, order_key: str, message_id: str) -
 async def ask(queues: "Queues", op: str, fields: Mapping[str, object]) -> Any:
     """Run an operation that is given by its name and a dictionary."""
     warn("Queues.ask(op, fields)", "the method of that operation")
-    kind = next((each for each in REQUESTS if operation_of(each) == op), None)
+    kind = next((each for each in OPERATIONS if operation_of(each) == op), None)
     if kind is None:
         raise ValueError(f"queues have no operation {op!r}")
     given = dict(fields)

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -11,6 +10,7 @@ from msgspec import UNSET, Struct, convert
 from dep2p.errors import QueueAccessError
 from dep2p.protocols.queues.admin import AccessChange, QueueAccess
 from dep2p.protocols.queues.message import author_mark
+from dep2p.protocols.queues.operations.catalog import RIGHT_KINDS, Right
 from dep2p.protocols.queues.ordering.placement import is_shard_of, queue_of_shard
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind, denial_text
@@ -25,27 +25,6 @@ _PEERS_MAX: Final = 1_000
 
 Who = str | tuple[PeerId, ...]
 """``members``, ``owner`` (this node alone), or peers besides this node."""
-
-
-class Right(Enum):
-    """A right that an operation on a queue needs."""
-
-    DESCRIBE = "describe"
-    """Any member: names, counts, options."""
-    CREATE = "create"
-    PUBLISH = "publish"
-    CONSUME = "consume"
-    ADMINISTER = "administer"
-
-
-_KINDS: Final = {
-    Right.PUBLISH: (RightKind.QUEUE_PUBLISH,),
-    Right.CONSUME: (RightKind.QUEUE_CONSUME,),
-    Right.CREATE: (RightKind.QUEUE_ADMINISTER,),
-    Right.ADMINISTER: (RightKind.QUEUE_ADMINISTER,),
-    Right.DESCRIBE: (RightKind.QUEUE_CONSUME, RightKind.QUEUE_PUBLISH, RightKind.QUEUE_ADMINISTER, RightKind.OBSERVE),
-}
-"""The rights of a certificate, of which one must allow the operation."""
 
 
 def rights_name(name: str, stored: "Queue | None") -> str:
@@ -88,7 +67,7 @@ def _require_kinds(members: MemberRights, peer: PeerId, queue: str, right: Right
     if right is not Right.DESCRIBE:
         _require_host(members, members.own, queue)
     # A host of a distributed queue may be its controller, which works on the shards for others.
-    kinds = (*_KINDS[right], RightKind.QUEUE_HOST) if is_shard else _KINDS[right]
+    kinds = (*RIGHT_KINDS[right], RightKind.QUEUE_HOST) if is_shard else RIGHT_KINDS[right]
     for kind in kinds:
         if members.allows(peer, kind, queue):
             return

@@ -8,13 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.arguments import WrongTypeError
-from dep2p.errors import (
-    HeadersTooLargeError,
-    NotMemberError,
-    PeerNotFoundError,
-    RequestTimeoutError,
-    StreamClosedError,
-)
+from dep2p.errors import HeadersTooLargeError, NotMemberError, PeerNotFoundError, RequestTimeoutError, StreamClosedError
 from dep2p.protocols.queues.attributes import decode_attributes, encode_attributes
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.frames import ATTRIBUTES_BYTES_MAX, Delivered, WireMessage
@@ -69,11 +63,6 @@ def arrived(messages: Sequence[Delivered], now: float, epoch: int = 0) -> list[M
         )
         for each in messages
     ]
-
-
-def node_names(nodes: Sequence[str]) -> list[str]:
-    """Convert node names to the form of requests between nodes: "self", the node that is asked, is "home" there."""
-    return ["home" if each == "self" else each for each in nodes]
 
 
 def check_messages(messages: Sequence[WireMessage]) -> None:

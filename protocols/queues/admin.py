@@ -699,39 +699,11 @@ class ReadFailoverGroup(AdminRequest[FailoverGroupInfo], frozen=True, kw_only=Tr
     """List the nodes that share the store, and the one that is the broker of its queues."""
 
 
-REQUESTS: Final[tuple[type[AdminRequest[AdminReply]], ...]] = (
-    ListQueues,
-    DescribeQueue,
-    CreateQueue,
-    CreateChannel,
-    DeleteQueue,
-    DeleteChannel,
-    PauseQueue,
-    ResumeQueue,
-    EmptyQueue,
-    PeekMessages,
-    ExportMessages,
-    BrowseMessages,
-    SeekChannel,
-    SetRetention,
-    ListDeadLetters,
-    ReplayDeadLetters,
-    DeleteDeadLetters,
-    ReceiveMessages,
-    AckMessages,
-    ChangeInvisible,
-    EndReceive,
-    ExpandQueue,
-    DescribeRoute,
-    ListConsumers,
-    ListLocks,
-    ServeRange,
-    ReadAckFloors,
-    MayCreate,
-    ReadFailoverGroup,
-)
-
-
 def operation_of(request: AdminRequest[AdminReply] | type[AdminRequest[AdminReply]]) -> str:
     """Return the name of a request's operation: its ``op``."""
     return str(request.__struct_config__.tag)
+
+
+def node_name(name: str) -> str:
+    """Convert a node's name to its form in requests: "self", the node that is asked, is "home" there."""
+    return "home" if name == "self" else name

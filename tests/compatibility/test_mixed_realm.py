@@ -29,10 +29,10 @@ def test_every_pattern_removal_and_rotation_work_between_two_releases(previous_r
 
 ADMIN_FIELDS = """
 import json, msgspec
-from dep2p.protocols.queues.operations.catalog import ALL_REQUESTS
+from dep2p.protocols.queues.operations.catalog import OPERATIONS
 print(json.dumps({
     each.__struct_config__.tag: {field.encode_name: field.required for field in msgspec.structs.fields(each)}
-    for each in ALL_REQUESTS
+    for each in OPERATIONS
 }))
 """
 

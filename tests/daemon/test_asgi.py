@@ -7,7 +7,7 @@ from starlette.requests import Request
 from starlette.routing import compile_path
 
 from dep2p.daemon.api.app import all_routes
-from dep2p.daemon.api.routes import queues
+from dep2p.daemon.api.routes.queues import table
 from dep2p.daemon.api.routing import find_route
 from dep2p.daemon.asgi import ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.problems import Problem
@@ -40,7 +40,7 @@ def test_paths_match_alike() -> None:
 
 
 def test_the_routes_of_queues_and_no_others_have_their_prefix() -> None:
-    assert [route for route in all_routes() if route.path.startswith("/v1/queue")] == queues.ROUTES
+    assert [route for route in all_routes() if route.path.startswith("/v1/queue")] == table.ROUTES
 
 
 def test_a_wrong_method_is_answered_with_all_methods_of_the_path() -> None:

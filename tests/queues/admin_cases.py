@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import fields
 
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest, operation_of
-from dep2p.protocols.queues.operations.catalog import ALL_REQUESTS
+from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.queues.api.queues import Queues
 from dep2p.queues.broker.engine import QueueEngine
@@ -96,7 +96,7 @@ OUT_OF_BOUNDS: Final[dict[str, object]] = {
     "timing": {"every_s": -1},
     "secret": "x",
 }
-KINDS: Final[dict[str, type[AdminRequest[AdminReply]]]] = {operation_of(each): each for each in ALL_REQUESTS}
+KINDS: Final[dict[str, type[AdminRequest[AdminReply]]]] = {operation_of(each): each for each in OPERATIONS}
 
 
 class Malformed(NamedTuple):

@@ -19,7 +19,7 @@ from dep2p.protocols.queues.admin import (
     QueueRoute,
     operation_of,
 )
-from dep2p.protocols.queues.operations.catalog import ALL_REQUESTS
+from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.admin import (
     decode_admin,
@@ -202,6 +202,6 @@ def test_the_specification_has_each_operation_with_its_fields() -> None:
         for cells in (line.split("|") for line in SPEC.read_text("utf-8").splitlines() if line.startswith("| `"))
         if cells[1].strip(" `") in KINDS
     }
-    for kind in ALL_REQUESTS:
+    for kind in OPERATIONS:
         named = [each.split("`")[1] for each in rows[operation_of(kind)].split(",") if "`" in each]
         assert sorted(named) == sorted(kind.__struct_encode_fields__), operation_of(kind)

@@ -8,10 +8,10 @@ from dep2p.client.transport import Transport
 from dep2p.control_api.errors import ControlError, unexpected_answer
 from dep2p.encoding.structs import S
 from dep2p.errors import MessageTooLargeError
-from dep2p.protocols.queues.wire.admin import parse_reply
+from dep2p.protocols.queues.admin import AdminRequest, CreateQueue, R, ReceiveMessages
+from dep2p.protocols.queues.operations.catalog import ANSWER_TIMEOUT_S, OPERATIONS
+from dep2p.protocols.queues.wire.admin import parse_reply, reply_fields, reply_type
 
-ANSWER_TIMEOUT_S: Final = 60.0
-"""Seconds for a call that waits for a commit, or for another member."""
 MALFORMED_CODES: Final = frozenset({"D1005", "D1006", "D1007"})
 """Codes of a call that the daemon refuses each time."""
 
@@ -60,6 +60,29 @@ class BrokerCalls:
     ) -> S:
         """Make a call whose answer is a ``kind``. Raises as `read_answer`."""
         return read_answer(kind, await self.call(method, path, body, params=params, timeout_s=timeout_s))
+
+    async def operate(self, request: AdminRequest[R]) -> R:
+        """Carry out an administrative request by the route of its operation."""
+        operation, fields = OPERATIONS[type(request)], reply_fields(request)
+        if operation.route is None:
+            raise ValueError(f"{fields['op']} is asked between nodes only")
+        del fields["op"]
+        timeout_s, repeatable = operation.timeout_s, False
+        if isinstance(request, CreateQueue):
+            fields["name"] = fields.pop("queue")
+        elif isinstance(request, ReceiveMessages):
+            fields["count"] = request.count  # the route's default is not the struct's
+            timeout_s, repeatable = timeout_s + request.wait_s, bool(request.attempt_id)
+        method, form = operation.route.split(" ")
+        path = form.format_map(
+            {name: quote(str(fields.pop(name)), safe="") for name in [*fields] if f"{{{name}}}" in form}
+        )
+        if method == "POST":
+            answer = await self.call(method, path, fields, timeout_s=timeout_s, repeatable=repeatable)
+        else:
+            params = {name: "true" if each is True else str(each) for name, each in fields.items()}
+            answer = await self.call(method, path, params=params, timeout_s=timeout_s)
+        return read_answer(reply_type(type(request)), answer)
 
 
 def read_answer(kind: type[S], answer: Mapping[str, object]) -> S:

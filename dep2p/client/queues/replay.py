@@ -1,8 +1,8 @@
-"""Browsing, importing and backups, over the control API."""
+"""Importing and backups, over the control API."""
 
 import time
 from base64 import b64encode
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -11,22 +11,12 @@ import anyio.to_thread
 
 from dep2p.client.queues.calls import BrokerCalls, queue_path
 from dep2p.control_api.queues import BackupSummary, BatchMessage, NewQueueBatch, PublishedBatch
-from dep2p.protocols.queues.admin import BrowseMessages, ExportPage, MessageInfo, QueueInfo
-from dep2p.protocols.queues.clients.replay import browsed, delay_left_s, import_batches
+from dep2p.protocols.queues.admin import MessageInfo, QueueInfo
+from dep2p.protocols.queues.clients.replay import delay_left_s, import_batches
 from dep2p.protocols.queues.wire.admin import reply_fields
 
 _ROOM_TIMEOUT_S: Final = 600.0
 """Seconds that a batch waits for room. The call waits longer, so that the daemon's refusal says what happened."""
-
-
-def browse(calls: BrokerCalls, first: BrowseMessages) -> AsyncGenerator[MessageInfo, None]:
-    """See `ClientQueues.browse`."""
-
-    async def ask(request: BrowseMessages) -> ExportPage:
-        fields = {name: value for name, value in reply_fields(request).items() if name not in ("op", "queue")}
-        return await calls.ask(ExportPage, "POST", f"{queue_path(request.queue)}/browse", fields)
-
-    return browsed(ask, first)
 
 
 async def import_messages(calls: BrokerCalls, queue: QueueInfo, messages: Iterable[MessageInfo]) -> int:

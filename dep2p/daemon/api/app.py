@@ -8,8 +8,10 @@ from typing import Final
 from dep2p.concurrency.imports import import_in_thread
 from dep2p.control_api.link import QueuePublishOp
 from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.link.operation import operations_of
 from dep2p.daemon.api.link.server import ControlLink, LinkApi
-from dep2p.daemon.api.route_rights import TOKEN_KEY
+from dep2p.daemon.api.route_rights import ROUTE_KEY, TOKEN_KEY, owner_only
+from dep2p.daemon.api.route_types import RouteTypes
 from dep2p.daemon.api.routes import delivery as routes_delivery
 from dep2p.daemon.api.routes import governance as routes_governance
 from dep2p.daemon.api.routes import messages as routes_messages
@@ -24,7 +26,7 @@ from dep2p.daemon.api.routes import sessions as routes_sessions
 from dep2p.daemon.api.routes import streams as routes_streams
 from dep2p.daemon.api.routes import topics as routes_topics
 from dep2p.daemon.api.routes import trace as routes_trace
-from dep2p.daemon.api.routing import ROUTE_KEY, ApiRoute, find_route
+from dep2p.daemon.api.routing import ApiRoute, find_route
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, HttpResponse, Message, Receive, Scope, Send
 from dep2p.daemon.http.connection import UPGRADE
 from dep2p.daemon.http.host_header import is_loopback_host
@@ -47,7 +49,7 @@ async def openapi(_control: Control, _request: HttpRequest) -> ASGIApp:
 _QUEUE_PREFIX: Final = "/v1/queue"
 """The paths of all routes of queues begin so, and no others. Those routes load at the first such call."""
 _ROUTES: Final = [
-    ApiRoute("GET", "/v1/openapi.json", openapi),
+    ApiRoute("GET", "/v1/openapi.json", openapi, owner_only, RouteTypes()),
     *routes_process.ROUTES,
     *routes_monitor.ROUTES,
     *routes_peers.ROUTES,
@@ -63,25 +65,19 @@ _ROUTES: Final = [
     *routes_trace.ROUTES,
     *routes_services.ROUTES,
 ]
-_OPERATIONS: Final = {
-    each.kind: each
-    for routes in (routes_messages, routes_topics, routes_delivery, routes_services)
-    for each in routes.OPERATIONS
-}
+_OPERATIONS: Final = operations_of(_ROUTES)
 
 
 async def _load_queue_routes() -> None:
     if QueuePublishOp not in _OPERATIONS:
         await load_queue_modules()
-        await import_in_thread("dep2p.daemon.api.routes.queues")
-        from dep2p.daemon.api.routes.queues import OPERATIONS
-
-        _OPERATIONS.update({each.kind: each for each in OPERATIONS})
+        await import_in_thread("dep2p.daemon.api.routes.queues.table")
+        _OPERATIONS.update(operations_of(_queue_routes()))
 
 
 @cache
 def _queue_routes() -> list[ApiRoute]:
-    from dep2p.daemon.api.routes.queues import ROUTES
+    from dep2p.daemon.api.routes.queues.table import ROUTES
 
     return ROUTES
 

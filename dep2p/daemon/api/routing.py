@@ -1,32 +1,48 @@
 """Turns functions into routes: errors become problems, and each route is known by its template."""
 
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property
+from typing import Any
 from urllib.parse import unquote
 
 from dep2p.concurrency.exception_groups import first_error
+from dep2p.control_api.link import Op
 from dep2p.daemon.api.context import Control
-from dep2p.daemon.api.route_rights import authorize
+from dep2p.daemon.api.route_rights import ROUTE_KEY, TOKEN_KEY, Rule
+from dep2p.daemon.api.route_types import RouteTypes
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest
 from dep2p.daemon.problems import Problem, problem_response
+from dep2p.errors import AccessDeniedError
 
-ROUTE_KEY = "dep2p.route"
 Action = Callable[[Control, HttpRequest], Awaitable[ASGIApp]]
 
 
 class ApiRoute:
-    """A route of the control API. Parts of the path in ``path_names`` may hold a slash."""
+    """A route of the control API. ``rule`` admits issued tokens; the daemon's owner may make every call.
+
+    ``link``: the operations of the link that are this call, with their functions. They have the same rule, and the
+    metrics count them under this route. Parts of the path in ``path_names`` may hold a slash.
+    """
 
     def __init__(
-        self, method: str, path: str, action: Action, *, path_names: tuple[str, ...] = (), successor: str = ""
+        self,
+        method: str,
+        path: str,
+        action: Action,
+        rule: Rule,
+        types: RouteTypes,
+        *,
+        link: Mapping[type[Op], Callable[[Control, Any], Any]] | None = None,
+        path_names: tuple[str, ...] = (),
     ) -> None:
         self.name: str = f"{method} {path}"
-        self.current_name: str = successor or self.name
-        """A deprecated route has the rights and the types of its successor."""
         self.methods: tuple[str, ...] = ("GET", "HEAD") if method == "GET" else (method,)
         self.path = path
         self.action = action
+        self.rule = rule
+        self.types = types
+        self.link: Mapping[type[Op], Callable[[Control, Any], Any]] = link or {}
         self._path_names = path_names
         self._prefix = path.partition("{")[0]
 
@@ -49,7 +65,12 @@ class ApiRoute:
         """Check the caller's rights and run the action; an error becomes a problem. Raises ClientDisconnect."""
         request.scope[ROUTE_KEY] = self.path
         try:
-            await authorize(self.current_name, control, request)
+            if (token := request.scope.get(TOKEN_KEY)) is not None:
+                try:
+                    await self.rule(token, control, request)
+                except AccessDeniedError:
+                    control.counts["token_denied"] += 1
+                    raise
             return await self.action(control, request)
         except ClientDisconnect:
             raise

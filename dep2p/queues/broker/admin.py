@@ -11,7 +11,8 @@ from dep2p.protocols.queues.aging.retention import with_retention
 from dep2p.protocols.queues.attributes import readable_attributes
 from dep2p.protocols.queues.names import message_id, parse_message_id
 from dep2p.protocols.queues.operations import deferred, limits, moves, schedules, stats
-from dep2p.queues.access import Right, Rights, parse_access
+from dep2p.protocols.queues.operations.catalog import OPERATIONS, Right
+from dep2p.queues.access import Rights, parse_access
 from dep2p.queues.broker.dead_letters import DeadLetter
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.inspector import StoredMessage
@@ -20,50 +21,6 @@ from dep2p.queues.broker.operations.deferred import DeferredMessages
 from dep2p.queues.broker.operations.limits import set_limits
 from dep2p.queues.broker.receive import ReceivedDelivery, parse_handle
 
-RIGHTS: Final[Mapping[type[AdminRequest[AdminReply]], Right]] = {
-    admin.ListQueues: Right.DESCRIBE,
-    admin.DescribeQueue: Right.DESCRIBE,
-    admin.CreateQueue: Right.CREATE,
-    admin.CreateChannel: Right.CONSUME,
-    admin.PeekMessages: Right.CONSUME,
-    admin.ExportMessages: Right.CONSUME,
-    admin.BrowseMessages: Right.CONSUME,
-    admin.SeekChannel: Right.ADMINISTER,
-    admin.SetRetention: Right.ADMINISTER,
-    admin.ListDeadLetters: Right.CONSUME,
-    admin.ReceiveMessages: Right.CONSUME,
-    admin.AckMessages: Right.CONSUME,
-    admin.ChangeInvisible: Right.CONSUME,
-    admin.EndReceive: Right.CONSUME,
-    admin.DeleteQueue: Right.ADMINISTER,
-    admin.DeleteChannel: Right.ADMINISTER,
-    admin.PauseQueue: Right.ADMINISTER,
-    admin.ResumeQueue: Right.ADMINISTER,
-    admin.EmptyQueue: Right.ADMINISTER,
-    admin.ReplayDeadLetters: Right.ADMINISTER,
-    admin.DeleteDeadLetters: Right.ADMINISTER,
-    admin.ExpandQueue: Right.ADMINISTER,
-    admin.DescribeRoute: Right.DESCRIBE,
-    admin.ListConsumers: Right.DESCRIBE,
-    admin.ListLocks: Right.DESCRIBE,
-    limits.LimitQueue: Right.ADMINISTER,
-    limits.LimitChannel: Right.ADMINISTER,
-    stats.ReadStats: Right.DESCRIBE,
-    deferred.ListDeferred: Right.CONSUME,
-    deferred.CancelDeferred: Right.ADMINISTER,
-    deferred.RescheduleDeferred: Right.ADMINISTER,
-    schedules.SetSchedule: Right.ADMINISTER,
-    schedules.ListSchedules: Right.CONSUME,
-    schedules.DeleteSchedule: Right.ADMINISTER,
-    moves.MovePartition: Right.ADMINISTER,
-    moves.StageShard: Right.ADMINISTER,
-    moves.CopyShard: Right.ADMINISTER,
-    moves.ReadShard: Right.DESCRIBE,  # and the secret of the move
-    admin.ServeRange: Right.ADMINISTER,
-    admin.ReadAckFloors: Right.DESCRIBE,
-    admin.MayCreate: Right.CREATE,
-}
-"""The kinds of requests, and the right that each needs."""
 _IN_ANY_STAGE: Final = (admin.DeleteQueue, moves.StageShard, moves.CopyShard)
 
 
@@ -85,14 +42,15 @@ class BrokerAdmin:
         """
         self._require_unmoved(request)
         self._engine.registry.at(self._engine.wall_us())
-        reply: R = await _OPERATIONS[type(request)](self, request)
+        reply: R = await _METHODS[type(request)](self, request)
         return reply
 
     def _require_unmoved(self, request: AdminRequest[AdminReply]) -> None:
         """Refuse a request whose effect the copy of a moving shard would lack."""
         if not isinstance(request, admin.QueueRequest) or isinstance(request, _IN_ANY_STAGE):
             return
-        queue, right = self._engine.registry.queues.get((self._namespace, request.queue)), RIGHTS[type(request)]
+        queue = self._engine.registry.queues.get((self._namespace, request.queue))
+        right = OPERATIONS[type(request)].right
         if queue is not None and (right is Right.ADMINISTER or isinstance(request, admin.CreateChannel)):
             queue.require_unfrozen()
         if queue is not None and right is Right.CONSUME and not queue.move.is_here:
@@ -374,7 +332,7 @@ class BrokerAdmin:
         )
 
 
-_OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, Any], Awaitable[Any]]]] = {
+_METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, Any], Awaitable[Any]]]] = {
     admin.ListQueues: BrokerAdmin.list_queues,
     admin.DescribeQueue: BrokerAdmin.describe,
     admin.CreateQueue: BrokerAdmin.create,

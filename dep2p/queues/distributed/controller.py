@@ -54,7 +54,6 @@ from dep2p.protocols.queues.admin import (
     QueueRoute,
     R,
     ReplayDeadLetters,
-    ResumeQueue,
     SeekChannel,
     ServeRange,
     SetRetention,
@@ -63,6 +62,7 @@ from dep2p.protocols.queues.admin import (
 )
 from dep2p.protocols.queues.flow.limits import NO_CHANNEL_LIMITS, NO_QUEUE_LIMITS
 from dep2p.protocols.queues.names import is_ephemeral
+from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
 from dep2p.protocols.queues.operations.deferred import CancelDeferred, ListDeferred, RescheduleDeferred
 from dep2p.protocols.queues.operations.limits import LimitChannel, LimitQueue
 from dep2p.protocols.queues.operations.moves import MovePartition
@@ -179,7 +179,7 @@ class QueueController:
                 return await self._messages.act(queue, request)
             case _ if _needs_no_shard(queue, request):
                 return await perform_locally(request)
-            case _ if isinstance(request, _CHANGES):
+            case _ if OPERATIONS[type(request)].pacing is Pacing.SERIAL:
                 async with self._alone(request.queue):
                     # Another queue may have that name since.
                     queue = await self._engine.loaded(self._realm_id, request.queue)
@@ -372,7 +372,7 @@ class QueueController:
             raise
 
     async def _change(
-        self, queue: Queue, request: "_Change", perform_locally: "PerformLocally", asker: PeerId | None
+        self, queue: Queue, request: QueueRequest[AdminReply], perform_locally: "PerformLocally", asker: PeerId | None
     ) -> AdminReply:
         if not isinstance(request, DeleteQueue):
             require_unfrozen(queue)
@@ -638,35 +638,6 @@ class PerformLocally(Protocol):
     async def __call__(self, request: AdminRequest[R]) -> R:
         """See `BrokerAdmin.perform`."""
         ...
-
-
-_Change = (
-    SeekChannel
-    | SetRetention
-    | LimitQueue
-    | LimitChannel
-    | ExpandQueue
-    | DeleteQueue
-    | CreateChannel
-    | DeleteChannel
-    | PauseQueue
-    | ResumeQueue
-    | EmptyQueue
-)
-_CHANGES: Final = (
-    LimitQueue,
-    LimitChannel,
-    SeekChannel,
-    SetRetention,
-    ExpandQueue,
-    DeleteQueue,
-    CreateChannel,
-    DeleteChannel,
-    PauseQueue,
-    ResumeQueue,
-    EmptyQueue,
-)
-"""Requests that change a queue: they run one after another."""
 
 
 def _needs_no_shard(queue: Queue, request: QueueRequest[AdminReply]) -> bool:

@@ -8,26 +8,8 @@ import trio
 from dep2p.errors import OverloadedError, QueueFullError
 from dep2p.limits import Limits
 from dep2p.protocols.fairness.rates import MemberRates
-from dep2p.protocols.queues.admin import (
-    AdminReply,
-    AdminRequest,
-    CreateChannel,
-    CreateQueue,
-    DeleteChannel,
-    DeleteDeadLetters,
-    DeleteQueue,
-    EmptyQueue,
-    ExpandQueue,
-    PauseQueue,
-    ReplayDeadLetters,
-    ResumeQueue,
-    SeekChannel,
-    SetRetention,
-)
-from dep2p.protocols.queues.operations.deferred import CancelDeferred, RescheduleDeferred
-from dep2p.protocols.queues.operations.limits import LimitChannel, LimitQueue
-from dep2p.protocols.queues.operations.moves import MovePartition
-from dep2p.protocols.queues.operations.schedules import DeleteSchedule, SetSchedule
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, CreateQueue
+from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
@@ -35,28 +17,6 @@ from dep2p.types import PeerId, RealmId
 
 CHANGES_BURST: Final = 200
 """Changes that may come at once: a program makes its queues when it starts."""
-_CHANGES: Final = (
-    SeekChannel,
-    SetRetention,
-    LimitQueue,
-    LimitChannel,
-    SetSchedule,
-    DeleteSchedule,
-    CancelDeferred,
-    RescheduleDeferred,
-    MovePartition,
-    CreateQueue,
-    CreateChannel,
-    DeleteQueue,
-    DeleteChannel,
-    PauseQueue,
-    ResumeQueue,
-    EmptyQueue,
-    ReplayDeadLetters,
-    DeleteDeadLetters,
-    ExpandQueue,
-)
-"""Each of them writes a definition, or reads a whole queue."""
 _MESSAGES_BURST_S: Final = 10.0
 
 
@@ -75,7 +35,7 @@ class QueueQuotas:
 
     def admit_change(self, peer: PeerId, realm_id: RealmId, request: AdminRequest[AdminReply]) -> None:
         """Admit a change of queues that this node keeps. A request that changes nothing has no rate."""
-        if not isinstance(request, _CHANGES):
+        if OPERATIONS[type(request)].pacing is Pacing.FREE:
             return
         wait_s = self._changes.wait_s(peer, 1, trio.current_time())
         if wait_s:

@@ -15,15 +15,17 @@ from dep2p.protocols.queues.admin import (
     DescribeRoute,
     QueueRequest,
     R,
+    ReadFailoverGroup,
     ReceiveMessages,
     operation_of,
 )
 from dep2p.protocols.queues.names import check_name, parse_message_id
+from dep2p.protocols.queues.operations.catalog import OPERATIONS, Right
 from dep2p.protocols.queues.wire.admin import checked
 from dep2p.protocols.queues.wire.frames import WireMessage
-from dep2p.queues.access import Right, Rights
+from dep2p.queues.access import Rights
 from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.admin import RIGHTS, BrokerAdmin
+from dep2p.queues.broker.admin import BrokerAdmin
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.client_metrics import FlowCounts
@@ -306,8 +308,8 @@ class LocalQueues(RealmQueues):
         other = self._active_broker
         if other is not None:
             return await other.ask_broker(request, on_sent=on_sent)
-        right = RIGHTS.get(type(request))
-        if right is None:
+        right = OPERATIONS[type(request)].right
+        if isinstance(request, ReadFailoverGroup):
             raise ValueError(f"{operation_of(request)} is asked between nodes only")
         if isinstance(request, QueueRequest) and right not in (Right.DESCRIBE, Right.CREATE):
             self._require(request.queue, right)

@@ -35,6 +35,7 @@ from dep2p.protocols.queues.admin import (
 )
 from dep2p.protocols.queues.message import author_mark
 from dep2p.protocols.queues.names import queue_protocol
+from dep2p.protocols.queues.operations.catalog import OPERATIONS, Right
 from dep2p.protocols.queues.operations.moves import ReadShard
 from dep2p.protocols.queues.operations.schedules import SetSchedule
 from dep2p.protocols.queues.ordering.placement import is_shard_of
@@ -44,9 +45,9 @@ from dep2p.protocols.queues.wire.exclusive import MEMBER_BYTES
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightSet
 from dep2p.protocols.wire.frame import encode_frame
-from dep2p.queues.access import Right, Rights, require_certified, require_host, rights_name
+from dep2p.queues.access import Rights, require_certified, require_host, rights_name
 from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.admin import RIGHTS, BrokerAdmin
+from dep2p.queues.broker.admin import BrokerAdmin
 from dep2p.queues.broker.connection import ServedQueueLink
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.interfaces import RealmReach
@@ -283,13 +284,13 @@ class QueueService:
     def _require_rights(self, request: AdminRequest[AdminReply], peer: PeerId | None) -> None:
         """Check the rights of a request. Raises QueueAccessError, QueueExistsError, QueueNotFoundError. ``peer``: None
         for a program of this node."""
+        right = OPERATIONS[type(request)].right
         if peer is not None and peer not in self._ownership.nodes:
             name = request.queue if isinstance(request, QueueRequest) else EVERY_NAME
-            self._require_certified(name, peer, RIGHTS.get(type(request), Right.ADMINISTER))
+            self._require_certified(name, peer, right)
         if isinstance(request, CreateQueue | MayCreate):
             self._require_create(request, peer)
         elif isinstance(request, QueueRequest) and peer is not None:
-            right = RIGHTS[type(request)]
             if right is not Right.DESCRIBE:
                 self._require(request.queue, peer, right)
             if isinstance(request, ReadShard):

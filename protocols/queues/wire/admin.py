@@ -31,12 +31,12 @@ from dep2p.protocols.queues.admin import (
     ReceivedMessages,
     operation_of,
 )
-from dep2p.protocols.queues.operations.catalog import ALL_REQUESTS
+from dep2p.protocols.queues.operations.catalog import OPERATIONS
 
 _UNKNOWN_NAME: Final = re.compile(r"no operation '\w+' on queues|\w+: there is no field '[\w.]+'", re.ASCII)
-_BY_OPERATION: Final = {operation_of(each): each for each in ALL_REQUESTS}
+_BY_OPERATION: Final = {operation_of(each): each for each in OPERATIONS}
 _REPLIES: Final[dict[type[AdminRequest[AdminReply]], type[AdminReply]]] = {
-    each: get_args(vars(each)["__orig_bases__"][0])[0] for each in ALL_REQUESTS
+    each: get_args(vars(each)["__orig_bases__"][0])[0] for each in OPERATIONS
 }
 
 
@@ -108,7 +108,7 @@ def encode_answer(request: AdminRequest[AdminReply], reply: AdminReply) -> bytes
 
 def decode_answer(request: AdminRequest[R], payload: bytes) -> R:
     """Decode the reply of an ANSWER frame. Raises :class:`ProtocolError` for one that does not answer this request."""
-    fields, kind = _decode_object(payload, "the answer"), reply_type(request)
+    fields, kind = _decode_object(payload, "the answer"), reply_type(type(request))
     if isinstance(request, _RENAMED):
         fields = _renamed(fields, _API_NAMES, _API_ROW_NAMES)
         if isinstance(request, ListDeadLetters):
@@ -119,9 +119,9 @@ def decode_answer(request: AdminRequest[R], payload: bytes) -> R:
         raise ProtocolError(f"the answer to {operation_of(request)!r} is malformed: {error}") from None
 
 
-def reply_type(request: AdminRequest[R]) -> type[R]:
+def reply_type(kind: type[AdminRequest[R]]) -> type[R]:
     """Return the struct of a request's reply."""
-    return cast("type[R]", _REPLIES[type(request)])
+    return cast("type[R]", _REPLIES[kind])
 
 
 def reply_fields(reply: Struct) -> dict[str, object]:

@@ -13,12 +13,13 @@ import pytest
 import trio
 
 from dep2p.config.loader import load_config
-from dep2p.daemon.api.app import ControlApp
+from dep2p.daemon.api.app import ControlApp, all_routes
 from dep2p.daemon.api.context import open_control
-from dep2p.daemon.api.openapi.operations import JSON, ROUTE_TYPES
+from dep2p.daemon.api.route_types import JSON
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.listeners import open_tcp
 from dep2p.daemon.http.server import HttpServer
+from dep2p.deprecated.routes import ROUTES as OLD_ROUTES
 from dep2p.testing import open_nodes
 from tests.daemon.api.harness import Served
 
@@ -31,7 +32,7 @@ CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,re
 def test_each_typed_route_exists_and_each_operation_has_an_id_of_its_own(served: Served) -> None:
     paths = served.http.get("/v1/openapi.json").json()["paths"]
     operations = {f"{method.upper()} {path}": each for path in paths for method, each in paths[path].items()}
-    assert set(ROUTE_TYPES) <= set(operations)
+    assert {each.name for each in all_routes()} == set(operations)
     assert len({each["operationId"] for each in operations.values()}) == len(operations)
 
 
@@ -55,7 +56,9 @@ async def test_generated_calls_get_the_answers_that_the_document_promises(tmp_pa
         things = {"queue": "jobs", "channel": "workers", "realm": "test", "topic": "chat", "peer": bob.peer_id}
         things["message"] = "00" * 8
         names = [
-            name for name, types in ROUTE_TYPES.items() if types.media_type == JSON and not name.endswith(LEFT_OUT)
+            each.name
+            for each in all_routes()
+            if each.types.media_type == JSON and not each.name.endswith((*LEFT_OUT, *OLD_ROUTES))
         ]
         kept = [name for name in names if not name.startswith("DELETE")]
         (tmp_path / "schemathesis.toml").write_text(

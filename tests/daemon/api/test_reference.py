@@ -10,15 +10,8 @@ import pytest
 
 from dep2p.config.loader import load_config
 from dep2p.config.reference import reference_markdown
-from dep2p.daemon.api.routes import messages as routes_messages
-from dep2p.daemon.api.routes import peers as routes_peers
-from dep2p.daemon.api.routes import process as routes_process
-from dep2p.daemon.api.routes import queues as routes_queues
-from dep2p.daemon.api.routes import realms as routes_realms
-from dep2p.daemon.api.routes import services as routes_services
-from dep2p.daemon.api.routes import sessions as routes_sessions
-from dep2p.daemon.api.routes import streams as routes_streams
-from dep2p.daemon.api.routes import topics as routes_topics
+from dep2p.daemon.api.app import all_routes
+from dep2p.deprecated.routes import ROUTES as OLD_ROUTES
 from dep2p.error_codes import ERRORS, error_info, find
 from dep2p.limits import Limits
 from dep2p.protocols.queues.flow.schedule import Timing
@@ -67,19 +60,10 @@ def test_labels_cannot_be_invented_by_clients(served: Served) -> None:
 
 def test_every_route_is_documented() -> None:
     page = (ROOT / "docs/reference/control-api.md").read_text()
-    for module in (
-        routes_process,
-        routes_peers,
-        routes_realms,
-        routes_messages,
-        routes_streams,
-        routes_topics,
-        routes_services,
-        routes_sessions,
-        routes_queues,
-    ):
-        for route in module.ROUTES:
-            assert f"`{route.current_name}`" in page, f"{route.name} is not in docs/reference/control-api.md"
+    for route in all_routes():
+        assert f"`{OLD_ROUTES.get(route.name, route.name)}`" in page, (
+            f"{route.name} is not in docs/reference/control-api.md"
+        )
     for code in re.findall(r"\bD\d{4}\b", page):
         assert code in ERRORS
 

@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from dep2p.daemon.api.app import all_routes
-from dep2p.daemon.api.route_rights import RULES
+from dep2p.daemon.api.route_rights import owner_only
 from dep2p.daemon.problems import Problem
 from dep2p.daemon.tokens import TokenTable
 from dep2p.identity import Identity
@@ -50,10 +50,6 @@ def open_routes(served: Served, *rights: str) -> set[str]:
     return found
 
 
-def test_every_rule_is_of_a_route(served: Served) -> None:
-    assert set(RULES) <= set(route_names(served))
-
-
 def test_a_scraper_reads_metrics_and_nothing_else(served: Served) -> None:
     assert open_routes(served, "metrics") == {*HEALTH, "GET /metrics"}
 
@@ -72,7 +68,7 @@ def test_rights_for_other_names_open_only_routes_that_need_a_secret_id(served: S
 
 def test_all_rights_together_do_not_make_an_owner(served: Served) -> None:
     opened = open_routes(served, *ALL_RIGHTS.to_wire())
-    assert opened == {each.name for each in all_routes() if each.current_name in RULES}
+    assert opened == {each.name for each in all_routes() if each.rule is not owner_only}
     assert not [name for name in opened if re.search("/(tokens|config|shutdown|drain|invite)", name)]
 
 

@@ -1,13 +1,15 @@
 """The operations of the link that have no routing: the calls that a program makes once for each message."""
 
+import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
 from dep2p.control_api.link import Op
 from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.route_rights import AnyName, NameRule
+from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.tokens import IssuedToken
-from dep2p.protocols.rights.right_set import RightKind
 
 OpRule = Callable[[IssuedToken, Control, Any], Awaitable[None]]
 """Raises AccessDeniedError unless the token may make the call."""
@@ -17,7 +19,6 @@ OpRule = Callable[[IssuedToken, Control, Any], Awaitable[None]]
 class LinkOperation:
     """An operation that runs in a task. Its HTTP route calls the same function."""
 
-    kind: type[Op]
     route: tuple[str, str]
     """Method and template of that route, under which the metrics count the operation."""
     rule: OpRule
@@ -28,18 +29,22 @@ class LinkOperation:
 class ImmediateOperation:
     """An operation that never waits, so that it runs in the order of its frame. The client may ask for no answer."""
 
-    kind: type[Op]
     route: tuple[str, str]
-    right: RightKind
+    rule: AnyName
     """For any name: the call has a random id that only a call with the right for its name has got."""
     perform: Callable[[Control, Any], None]
 
 
-def needs(right: RightKind, names: Callable[[Any], Iterable[str]]) -> OpRule:
-    """Return the rule that needs a right for each of a call's names."""
-
-    async def rule(token: IssuedToken, _control: Control, op: Op) -> None:
-        for name in names(op):
-            token.require(right, name)
-
-    return rule
+def operations_of(routes: Iterable[ApiRoute]) -> dict[type[Op], LinkOperation | ImmediateOperation]:
+    """Collect the operations that routes name. A plain function is an immediate operation."""
+    found: dict[type[Op], LinkOperation | ImmediateOperation] = {}
+    for route in routes:
+        for kind, perform in route.link.items():
+            label, waits = (route.methods[0], route.path), inspect.iscoroutinefunction(perform)
+            if waits and isinstance(route.rule, NameRule):
+                found[kind] = LinkOperation(label, route.rule.check_op, perform)
+            elif not waits and isinstance(route.rule, AnyName):
+                found[kind] = ImmediateOperation(label, route.rule, perform)
+            else:
+                raise TypeError(f"the rule of {route.name} cannot check {kind.__name__}")
+    return found

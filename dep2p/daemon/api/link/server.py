@@ -293,9 +293,12 @@ class ControlLink:
             self.put(_RESPONSE, number, _ENCODE(None), FINAL)
 
     def _perform_at_once(self, operation: ImmediateOperation, op: Op) -> None:
-        if self._token is not None and not self._token.rights.allows_some(operation.right):
-            self._control.counts["token_denied"] += 1
-            self._token.require(operation.right)
+        if self._token is not None:
+            try:
+                operation.rule.check(self._token)
+            except AccessDeniedError:
+                self._control.counts["token_denied"] += 1
+                raise
         operation.perform(self._control, op)
 
     async def run_call(self, call: _Call) -> None:

@@ -2,22 +2,20 @@
 
 import inspect
 import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
 
 import dep2p
-from dep2p.daemon.api.openapi.operations import EVENTS, JSON, LINES, ROUTE_TYPES, RouteTypes
+from dep2p.daemon.api.route_types import BETWEEN_NODES, EVENTS, JSON, LINES
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.deprecated.routes import describe_old_names
 from dep2p.protocols.queues import admin
 
 _Json = dict[str, Any]
 _REFERENCE: Final = "#/components/schemas/{name}"
-_BETWEEN_NODES: Final = ("op", "only_again", "of_placed")
-"""Fields of administrative requests that nodes send each other, and the control API does not take."""
 _RENAMED: Final = {
     "CreateQueue": ("queue", "name"),
     **dict.fromkeys(("MessageInfo", "DeadLetterInfo", "ReceivedMessage"), ("data", "body")),
@@ -43,9 +41,9 @@ class FeedLoss(msgspec.Struct, forbid_unknown_fields=True):
     error: ProblemDetails | msgspec.UnsetType = msgspec.UNSET
 
 
-def openapi_document(routes: Iterable[ApiRoute]) -> bytes:
+def openapi_document(routes: Sequence[ApiRoute]) -> bytes:
     """Return the document as JSON."""
-    structs = [kind for each in ROUTE_TYPES.values() for kind in (*each.replies, each.call) if kind is not None]
+    structs = [kind for each in routes for kind in (*each.types.replies, each.types.call) if kind is not None]
     _, schemas = msgspec.json.schema_components(
         [FeedLoss, *structs], schema_hook=lambda _: {"description": "Any value."}, ref_template=_REFERENCE
     )
@@ -53,11 +51,11 @@ def openapi_document(routes: Iterable[ApiRoute]) -> bytes:
     for route in routes:
         method, path = route.name.split(" ")
         names: list[str] = re.findall(r"\{(\w+)\}", path)
-        types = ROUTE_TYPES.get(route.current_name)
-        if types is not None and types.call is not None and issubclass(types.call, admin.AdminRequest):
-            for name in (*names, *_BETWEEN_NODES):
+        types = route.types
+        if types.call is not None and issubclass(types.call, admin.AdminRequest):
+            for name in (*names, *BETWEEN_NODES):
                 _rename(schemas[types.call.__name__], name, None)
-        paths.setdefault(path, {})[method.lower()] = _operation(route, names, types)
+        paths.setdefault(path, {})[method.lower()] = _operation(route, names)
     for struct, (old, new) in _RENAMED.items():
         _rename(schemas[struct], old, new)
     schemas["ReceiveMessages"]["properties"]["count"]["default"] = 1  # the route's own
@@ -95,7 +93,8 @@ def _one_of(*structs: type) -> _Json:
     return {} if not references else {"schema": references[0] if len(references) == 1 else {"anyOf": references}}
 
 
-def _operation(route: ApiRoute, path_names: list[str], types: RouteTypes | None) -> _Json:
+def _operation(route: ApiRoute, path_names: list[str]) -> _Json:
+    types = route.types
     words = [word for word in re.findall(r"\w+", route.name.lower().replace("{", "by_")) if word != "v1"]
     parameters: list[_Json] = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
@@ -111,11 +110,6 @@ def _operation(route: ApiRoute, path_names: list[str], types: RouteTypes | None)
         "parameters": parameters,
         "responses": responses,
     }
-    if types is None:
-        responses["2XX"] = {
-            "description": "The reference of the control API has the fields of this call and its answer."
-        }
-        return operation
     parameters += [
         {"name": name.rstrip("!"), "in": "query", "required": name.endswith("!"), "schema": msgspec.json.schema(kind)}
         for name, kind in types.query.items()

@@ -10,6 +10,7 @@ from dep2p.control_api.replies import (
     DeliveryReceipt,
     OutboxDropped,
     OutboxLeft,
+    OutboxList,
     OutboxReplayed,
     ReliablePublishReply,
 )
@@ -24,8 +25,9 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
-from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
+from dep2p.daemon.api.route_rights import OBSERVE, AnyName, InBody, owner_only
+from dep2p.daemon.api.route_types import REALM_QUERY, Flag, feed_of, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
@@ -202,14 +204,24 @@ async def follow(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("POST", "/v1/deliveries", send),
-    ApiRoute("GET", "/v1/deliveries", follow),
-    ApiRoute("GET", "/v1/deliveries/{id}", look),
-    ApiRoute("GET", "/v1/outbox", outbox),
-    ApiRoute("POST", "/v1/outbox/flush", flush),
-    ApiRoute("POST", "/v1/outbox/drop", drop),
-    ApiRoute("POST", "/v1/outbox/replay", replay),
-]
-OPERATIONS: list[LinkOperation | ImmediateOperation] = [
-    LinkOperation(SendOp, ("POST", "/v1/deliveries"), needs(RightKind.REQUEST, lambda op: [op.name]), send_reliably),
+    ApiRoute(
+        "POST",
+        "/v1/deliveries",
+        send,
+        InBody("name", RightKind.REQUEST),
+        takes(SendReliably, DeliveryReceipt, 202),
+        link={SendOp: send_reliably},
+    ),
+    ApiRoute("GET", "/v1/deliveries", follow, OBSERVE, feed_of(REALM_QUERY, DeliveryLine)),
+    ApiRoute(
+        "GET",
+        "/v1/deliveries/{id}",
+        look,
+        AnyName(RightKind.REQUEST, RightKind.PUBLISH, RightKind.OBSERVE),
+        returns(DeliveryReceipt, {"wait_s": float}),
+    ),
+    ApiRoute("GET", "/v1/outbox", outbox, OBSERVE, returns(OutboxList, {**REALM_QUERY, "failed": Flag})),
+    ApiRoute("POST", "/v1/outbox/flush", flush, owner_only, takes(FlushOutbox, OutboxLeft)),
+    ApiRoute("POST", "/v1/outbox/drop", drop, owner_only, takes(DropFromOutbox, OutboxDropped)),
+    ApiRoute("POST", "/v1/outbox/replay", replay, owner_only, takes(ReplayLost, OutboxReplayed)),
 ]

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from dep2p.control_api.governance import (
     AdmitMember,
     CreateInvite,
+    LedgerReport,
     ProposalReply,
     ProposeAuthority,
     RemoveMember,
@@ -16,6 +17,8 @@ from dep2p.control_api.replies import InviteReply
 from dep2p.control_api.reply import Reply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call
+from dep2p.daemon.api.route_rights import OBSERVE, Rule, owner_only
+from dep2p.daemon.api.route_types import RouteTypes, returns, takes
 from dep2p.daemon.api.routes.realms import check_invite_addrs
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
@@ -97,7 +100,9 @@ def _terms(call: TermsCall) -> MemberTerms:
     return MemberTerms(role=role, rights=None if call.rights is None else RightSet.parse(call.rights), name=call.name)
 
 
-def _route(method: str, path: str, action: Callable[[Control, HttpRequest], Awaitable[Reply]]) -> ApiRoute:
+def _route(
+    method: str, path: str, action: Callable[[Control, HttpRequest], Awaitable[Reply]], rule: Rule, types: RouteTypes
+) -> ApiRoute:
     async def answer(control: Control, request: HttpRequest) -> ASGIApp:
         try:
             return json_response(await action(control, request))
@@ -105,16 +110,18 @@ def _route(method: str, path: str, action: Callable[[Control, HttpRequest], Awai
             raise Problem("D1005", str(error)) from None
 
     answer.__doc__ = action.__doc__
-    return ApiRoute(method, path, answer)
+    return ApiRoute(method, path, answer, rule, types)
 
 
 ROUTES: list[ApiRoute] = [
-    _route("GET", "/v1/realms/{realm}/ledger", ledger),
-    _route("POST", "/v1/realms/{realm}/removals", remove),
-    _route("POST", "/v1/realms/{realm}/epochs", rotate),
-    _route("POST", "/v1/realms/{realm}/certificates", admit),
-    _route("POST", "/v1/realms/{realm}/invites", invite),
-    _route("DELETE", "/v1/realms/{realm}/invites/{invite}", withdraw),
-    _route("POST", "/v1/realms/{realm}/proposals", propose),
-    _route("POST", "/v1/realms/{realm}/authority", replace_authority),
+    _route("GET", "/v1/realms/{realm}/ledger", ledger, OBSERVE, returns(LedgerReport)),
+    _route("POST", "/v1/realms/{realm}/removals", remove, owner_only, takes(RemoveMember, LedgerReport)),
+    _route("POST", "/v1/realms/{realm}/epochs", rotate, owner_only, takes(RotateRealm, LedgerReport)),
+    _route("POST", "/v1/realms/{realm}/certificates", admit, owner_only, takes(AdmitMember, LedgerReport)),
+    _route("POST", "/v1/realms/{realm}/invites", invite, owner_only, takes(CreateInvite, InviteReply)),
+    _route("DELETE", "/v1/realms/{realm}/invites/{invite}", withdraw, owner_only, returns(LedgerReport)),
+    _route("POST", "/v1/realms/{realm}/proposals", propose, owner_only, takes(ProposeAuthority, ProposalReply)),
+    _route(
+        "POST", "/v1/realms/{realm}/authority", replace_authority, owner_only, takes(ReplaceAuthority, LedgerReport)
+    ),
 ]

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from dep2p.control_api.calls import ConfirmNotify, GiveReply, MessageMember, RequestMember, ServeRequests
 from dep2p.control_api.link import NotifyOp, ReplyOp, RequestOp
-from dep2p.control_api.replies import AcceptedReply, BroadcastReply, MemberResult, RequestReply
+from dep2p.control_api.replies import AcceptedReply, BroadcastReply, MemberResult, NotifyLine, RequestLine, RequestReply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     Fields,
@@ -19,8 +19,9 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
-from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
+from dep2p.daemon.api.route_rights import AnyName, InBody, InQuery
+from dep2p.daemon.api.route_types import REALM_QUERY, Flag, RouteTypes, feed_of, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response, problem_of
@@ -213,15 +214,39 @@ async def answer(control: Control, incoming: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("POST", "/v1/requests", request),
-    ApiRoute("POST", "/v1/notifies", notify),
-    ApiRoute("GET", "/v1/notifies", listen),
-    ApiRoute("POST", "/v1/notifies/{id}", confirm),
-    ApiRoute("POST", "/v1/replies", reply),
-    ApiRoute("POST", "/v1/replies/{id}", answer),
-]
-OPERATIONS: list[LinkOperation | ImmediateOperation] = [
-    LinkOperation(RequestOp, ("POST", "/v1/requests"), needs(RightKind.REQUEST, lambda op: [op.name]), request_member),
-    LinkOperation(NotifyOp, ("POST", "/v1/notifies"), needs(RightKind.REQUEST, lambda op: [op.name]), notify_member),
-    ImmediateOperation(ReplyOp, ("POST", "/v1/replies/{id}"), RightKind.SERVE, give_reply),
+    ApiRoute(
+        "POST",
+        "/v1/requests",
+        request,
+        InBody("name", RightKind.REQUEST),
+        RouteTypes((RequestReply, BroadcastReply), RequestMember),
+        link={RequestOp: request_member},
+    ),
+    ApiRoute(
+        "POST",
+        "/v1/notifies",
+        notify,
+        InBody("name", RightKind.REQUEST),
+        RouteTypes((AcceptedReply, BroadcastReply), MessageMember, statuses=(202,)),
+        link={NotifyOp: notify_member},
+    ),
+    ApiRoute(
+        "GET",
+        "/v1/notifies",
+        listen,
+        InQuery("name", RightKind.SERVE),
+        feed_of({**REALM_QUERY, "name!": str, "rate_per_s": float, "confirm": Flag}, NotifyLine),
+    ),
+    ApiRoute("POST", "/v1/notifies/{id}", confirm, AnyName(RightKind.SERVE), takes(ConfirmNotify, AcceptedReply, 202)),
+    ApiRoute(
+        "POST", "/v1/replies", reply, InBody("name", RightKind.SERVE), feed_of({}, RequestLine, call=ServeRequests)
+    ),
+    ApiRoute(
+        "POST",
+        "/v1/replies/{id}",
+        answer,
+        AnyName(RightKind.SERVE),
+        takes(GiveReply, AcceptedReply, 202),
+        link={ReplyOp: give_reply},
+    ),
 ]

@@ -7,14 +7,21 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dep2p.control_api.dashboard import DashboardClosed, OpenDashboard
+from dep2p.control_api.dashboard import DashboardClosed, DashboardLink, OpenDashboard
+from dep2p.control_api.monitor import MonitorQuery, MonitorView, TableName, TopicSample
+from dep2p.control_api.spread import MessageSpread
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import field_problem, query_fields, read_call
+from dep2p.daemon.api.route_rights import owner_only
+from dep2p.daemon.api.route_types import EVENTS, NETWORK_QUERY, REALM_QUERY, Flag, Query, RouteTypes, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
+from dep2p.daemon.tokens import IssuedToken
 from dep2p.encoding.structs import FieldError, convert_fields
+from dep2p.errors import AccessDeniedError
 from dep2p.node.queue_store import load_queue_modules
+from dep2p.protocols.rights.right_set import RightKind
 
 if TYPE_CHECKING:
     from dep2p.control_api.monitor import MonitorQuery
@@ -106,11 +113,31 @@ async def close_dashboard(control: Control, request: HttpRequest) -> ASGIApp:
     return json_response(DashboardClosed(logins=0 if control.dashboard is None else await control.dashboard.close()))
 
 
+async def _may_view(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
+    token.require(RightKind.OBSERVE)
+    if (table := query_fields(request).optional_text("table")) in ("log", "settings"):
+        raise AccessDeniedError(f"the table {table} is for the daemon's owner: no right of a token allows it")
+
+
+_VIEW: Final[Query] = {
+    **MonitorQuery.__annotations__,
+    "table": TableName,
+    "realm": str,
+    "history": Flag,
+}
+
+
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/monitor", view),
-    ApiRoute("GET", "/v1/monitor/events", views),
-    ApiRoute("GET", "/v1/monitor/topics/{topic}/samples", samples),
-    ApiRoute("GET", "/v1/monitor/messages/{message}/spread", spread),
-    ApiRoute("POST", "/v1/dashboard/logins", open_dashboard),
-    ApiRoute("DELETE", "/v1/dashboard/logins", close_dashboard),
+    ApiRoute("GET", "/v1/monitor", view, _may_view, returns(MonitorView, _VIEW)),
+    ApiRoute("GET", "/v1/monitor/events", views, _may_view, RouteTypes((MonitorView,), query=_VIEW, media_type=EVENTS)),
+    ApiRoute(
+        "GET",
+        "/v1/monitor/topics/{topic}/samples",
+        samples,
+        owner_only,
+        RouteTypes((TopicSample,), query=NETWORK_QUERY, media_type=EVENTS),
+    ),
+    ApiRoute("GET", "/v1/monitor/messages/{message}/spread", spread, owner_only, returns(MessageSpread, REALM_QUERY)),
+    ApiRoute("POST", "/v1/dashboard/logins", open_dashboard, owner_only, takes(OpenDashboard, DashboardLink, 201)),
+    ApiRoute("DELETE", "/v1/dashboard/logins", close_dashboard, owner_only, returns(DashboardClosed)),
 ]

@@ -2,8 +2,11 @@
 
 from dep2p.control_api.calls import CheckNetwork
 from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
+from dep2p.control_api.network import NetworkReport
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, within
+from dep2p.daemon.api.route_rights import owner_only
+from dep2p.daemon.api.route_types import takes
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
@@ -18,4 +21,4 @@ async def netcheck(control: Control, request: HttpRequest) -> ASGIApp:
     return json_response(await control.node.netcheck(realm=call.realm, timeout_s=timeout_s))
 
 
-ROUTES: list[ApiRoute] = [ApiRoute("POST", "/v1/netcheck", netcheck)]
+ROUTES: list[ApiRoute] = [ApiRoute("POST", "/v1/netcheck", netcheck, owner_only, takes(CheckNetwork, NetworkReport))]

@@ -3,14 +3,11 @@
 from collections.abc import Sequence
 
 from dep2p.control_api.calls import ConnectPeer, PingPeer
-from dep2p.control_api.replies import (
-    LimitedPeer,
-    PeerDisconnection,
-    PeerList,
-    PingTimes,
-)
+from dep2p.control_api.replies import ConnectedPeer, LimitedPeer, PeerDisconnection, PeerList, PingTimes
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, within, wrong_field
+from dep2p.daemon.api.route_rights import OBSERVE, owner_only
+from dep2p.daemon.api.route_types import returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
@@ -78,8 +75,8 @@ async def ping(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/peers", listing),
-    ApiRoute("POST", "/v1/peers", connect),
-    ApiRoute("DELETE", "/v1/peers/{peer}", disconnect),
-    ApiRoute("POST", "/v1/peers/{peer}/ping", ping),
+    ApiRoute("GET", "/v1/peers", listing, OBSERVE, returns(PeerList)),
+    ApiRoute("POST", "/v1/peers", connect, owner_only, takes(ConnectPeer, ConnectedPeer)),
+    ApiRoute("DELETE", "/v1/peers/{peer}", disconnect, owner_only, returns(PeerDisconnection)),
+    ApiRoute("POST", "/v1/peers/{peer}/ping", ping, owner_only, takes(PingPeer, PingTimes)),
 ]

@@ -14,6 +14,7 @@ from dep2p.control_api.replies import (
     ConnectionCounts,
     DaemonStatus,
     DrainState,
+    EventLine,
     Health,
     LimitsSummary,
     MemberQuotas,
@@ -26,11 +27,14 @@ from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_call
 from dep2p.daemon.api.resources.feeds import EVENT_KINDS
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
+from dep2p.daemon.api.route_rights import OBSERVE, AnyName, every_token, owner_only
+from dep2p.daemon.api.route_types import REALM_QUERY, RouteTypes, feed_of, returns, takes
 from dep2p.daemon.api.routes.peers import limited_peers
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse
 from dep2p.daemon.problems import json_response
 from dep2p.node.queue_store import load_queue_modules
+from dep2p.protocols.rights.right_set import RightKind
 
 _QUOTAS_SHOWN: Final = 16
 """Members whose quotas `status` shows."""
@@ -172,13 +176,15 @@ def plain(value: object) -> object:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/healthz", healthz),
-    ApiRoute("GET", "/readyz", readyz),
-    ApiRoute("GET", "/metrics", metrics),
-    ApiRoute("GET", "/v1/status", status),
-    ApiRoute("GET", "/v1/config", configuration),
-    ApiRoute("GET", "/v1/limits", limits),
-    ApiRoute("GET", "/v1/events", events),
-    ApiRoute("POST", "/v1/drain", drain),
-    ApiRoute("POST", "/v1/shutdown", shutdown),
+    ApiRoute("GET", "/healthz", healthz, every_token, RouteTypes((Health,), statuses=(200, 503))),
+    ApiRoute("GET", "/readyz", readyz, every_token, RouteTypes((Readiness,), statuses=(200, 503))),
+    ApiRoute(
+        "GET", "/metrics", metrics, AnyName(RightKind.METRICS, RightKind.OBSERVE), RouteTypes(media_type="text/plain")
+    ),
+    ApiRoute("GET", "/v1/status", status, OBSERVE, returns(DaemonStatus)),
+    ApiRoute("GET", "/v1/config", configuration, owner_only, returns(Configuration)),
+    ApiRoute("GET", "/v1/limits", limits, OBSERVE, returns(LimitsSummary)),
+    ApiRoute("GET", "/v1/events", events, OBSERVE, feed_of({**REALM_QUERY, "types": str}, EventLine)),
+    ApiRoute("POST", "/v1/drain", drain, owner_only, takes(EmptyCall, DrainState)),
+    ApiRoute("POST", "/v1/shutdown", shutdown, owner_only, takes(EmptyCall, ShutdownState, 202)),
 ]

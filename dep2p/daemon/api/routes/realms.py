@@ -7,9 +7,11 @@ from dataclasses import replace
 import trio
 
 from dep2p.control_api.calls import InviteToRealm, JoinRealm, SetFields
-from dep2p.control_api.replies import InviteReply, MemberFields, MemberList, RealmLeft, RealmList
+from dep2p.control_api.replies import InviteReply, MemberFields, MemberList, RealmLeft, RealmList, RealmSummary
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_call, wrong_field
+from dep2p.daemon.api.route_rights import OBSERVE, owner_only
+from dep2p.daemon.api.route_types import REALM_QUERY, RouteTypes, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
@@ -127,11 +129,11 @@ async def invite(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/realms", listing),
-    ApiRoute("POST", "/v1/realms", join),
-    ApiRoute("DELETE", "/v1/realms/{realm}", leave),
-    ApiRoute("GET", "/v1/realms/{realm}/members", members),
-    ApiRoute("GET", "/v1/fields", fields),
-    ApiRoute("POST", "/v1/fields", set_fields),
-    ApiRoute("POST", "/v1/realms/{realm}/invite", invite),
+    ApiRoute("GET", "/v1/realms", listing, OBSERVE, returns(RealmList)),
+    ApiRoute("POST", "/v1/realms", join, owner_only, RouteTypes((RealmSummary,), JoinRealm, statuses=(200, 201))),
+    ApiRoute("DELETE", "/v1/realms/{realm}", leave, owner_only, returns(RealmLeft)),
+    ApiRoute("GET", "/v1/realms/{realm}/members", members, OBSERVE, returns(MemberList)),
+    ApiRoute("GET", "/v1/fields", fields, OBSERVE, returns(MemberFields, REALM_QUERY)),
+    ApiRoute("POST", "/v1/fields", set_fields, owner_only, takes(SetFields, MemberFields)),
+    ApiRoute("POST", "/v1/realms/{realm}/invite", invite, owner_only, takes(InviteToRealm, InviteReply)),
 ]

@@ -1,15 +1,19 @@
 """Tokens: create, list, revoke. Blocked peers: add, list, remove."""
 
 from dep2p.control_api.rights import (
+    BlockedPeer,
     BlockedPeers,
     BlockPeer,
     CreatedToken,
     CreateToken,
     PeerUnblocked,
     TokenList,
+    TokenSummary,
 )
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, wrong_field
+from dep2p.daemon.api.route_rights import OBSERVE, owner_only
+from dep2p.daemon.api.route_types import returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
@@ -59,10 +63,10 @@ async def unblock(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/blocks", list_blocked),
-    ApiRoute("POST", "/v1/blocks", block),
-    ApiRoute("DELETE", "/v1/blocks/{peer}", unblock),
-    ApiRoute("GET", "/v1/tokens", list_tokens),
-    ApiRoute("POST", "/v1/tokens", create_token),
-    ApiRoute("DELETE", "/v1/tokens/{name}", revoke_token),
+    ApiRoute("GET", "/v1/blocks", list_blocked, OBSERVE, returns(BlockedPeers)),
+    ApiRoute("POST", "/v1/blocks", block, owner_only, takes(BlockPeer, BlockedPeer)),
+    ApiRoute("DELETE", "/v1/blocks/{peer}", unblock, owner_only, returns(PeerUnblocked)),
+    ApiRoute("GET", "/v1/tokens", list_tokens, owner_only, returns(TokenList)),
+    ApiRoute("POST", "/v1/tokens", create_token, owner_only, takes(CreateToken, CreatedToken, 201)),
+    ApiRoute("DELETE", "/v1/tokens/{name}", revoke_token, owner_only, returns(TokenSummary)),
 ]

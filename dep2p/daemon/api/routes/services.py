@@ -17,7 +17,8 @@ from dep2p.control_api.replies import (
 )
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import checked_name, checked_size, headers_of, payload_of, query_fields, read_call, within
-from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
+from dep2p.daemon.api.route_rights import OBSERVE, InPath
+from dep2p.daemon.api.route_types import REALM_QUERY, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response, problem_of
@@ -106,15 +107,22 @@ def _answer(peer: PeerId, answer: ServiceMemberInfo | Dep2pError) -> ServiceAnsw
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/services", listing),
-    ApiRoute("POST", "/v1/services/{name}/requests", request_any, path_names=("name",)),
-    ApiRoute("GET", "/v1/services/{name}", info, path_names=("name",)),
-]
-OPERATIONS: list[LinkOperation | ImmediateOperation] = [
-    LinkOperation(
-        RequestAnyOp,
-        ("POST", "/v1/services/{name}/requests"),
-        needs(RightKind.REQUEST, lambda op: [op.name]),
-        request_service,
+    ApiRoute("GET", "/v1/services", listing, OBSERVE, returns(ServiceList, REALM_QUERY)),
+    ApiRoute(
+        "POST",
+        "/v1/services/{name}/requests",
+        request_any,
+        InPath("name", RightKind.REQUEST),
+        takes(RequestAny, RequestReply),
+        link={RequestAnyOp: request_service},
+        path_names=("name",),
+    ),
+    ApiRoute(
+        "GET",
+        "/v1/services/{name}",
+        info,
+        InPath("name", RightKind.REQUEST, RightKind.OBSERVE),
+        returns(ServiceAnswers, REALM_QUERY),
+        path_names=("name",),
     ),
 ]

@@ -11,19 +11,25 @@ from dep2p.control_api.calls import (
 )
 from dep2p.control_api.replies import (
     PayloadReply,
+    PushedToSessions,
     PushReply,
     ResponseReply,
     SessionEnded,
     SessionList,
     SessionOpened,
     SessionTokenReply,
+    TakenPushes,
 )
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import checked_name, payload_of, query_fields, read_call, within
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
+from dep2p.daemon.api.route_rights import AnyName, InBody
+from dep2p.daemon.api.route_types import Flag, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
+from dep2p.daemon.tokens import IssuedToken
+from dep2p.protocols.rights.right_set import RightKind
 
 _TAKE_WAIT_MAX_S = 60.0
 
@@ -123,14 +129,48 @@ async def end(control: Control, request: HttpRequest) -> ASGIApp:
     return json_response(SessionEnded(id=session.id))
 
 
+async def _list_or_serve_sessions(token: IssuedToken, _control: Control, request: HttpRequest) -> None:
+    name = query_fields(request).optional_text("serve")
+    if name is None:
+        token.require(RightKind.OBSERVE)
+    else:
+        token.require(RightKind.SERVE, name)
+
+
+# The list of sessions shows their ids, so an id proves nothing here.
+
+
+async def _opened_session(token: IssuedToken, control: Control, request: HttpRequest) -> None:
+    AnyName(RightKind.SESSION).check(token)
+    token.require(RightKind.SESSION, control.sessions.opened(path_text(request, "id")).name)
+
+
+async def _served_session(token: IssuedToken, control: Control, request: HttpRequest) -> None:
+    AnyName(RightKind.SERVE).check(token)
+    token.require(RightKind.SERVE, control.node.sessions.find(path_text(request, "id")).name)
+
+
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/sessions", listing),
-    ApiRoute("POST", "/v1/sessions", open_session),
-    ApiRoute("POST", "/v1/sessions/pushes", push_all),
-    ApiRoute("POST", "/v1/sessions/{id}/take", take),
-    ApiRoute("POST", "/v1/sessions/{id}/requests", ask),
-    ApiRoute("POST", "/v1/sessions/{id}/pushes", push),
-    ApiRoute("POST", "/v1/sessions/{id}/responses", respond),
-    ApiRoute("POST", "/v1/sessions/{id}/end", end),
-    ApiRoute("DELETE", "/v1/sessions/{id}", close),
+    # With ?serve=NAME the list becomes a feed, which OpenAPI cannot say of one operation.
+    ApiRoute("GET", "/v1/sessions", listing, _list_or_serve_sessions, returns(SessionList)),
+    ApiRoute(
+        "POST",
+        "/v1/sessions",
+        open_session,
+        InBody("name", RightKind.SESSION),
+        takes(OpenSessionCall, SessionOpened, 201),
+    ),
+    ApiRoute(
+        "POST",
+        "/v1/sessions/pushes",
+        push_all,
+        InBody("name", RightKind.SERVE),
+        takes(PushToSessions, PushedToSessions, 202),
+    ),
+    ApiRoute("POST", "/v1/sessions/{id}/take", take, _opened_session, takes(TakePushes, TakenPushes)),
+    ApiRoute("POST", "/v1/sessions/{id}/requests", ask, _opened_session, takes(AskSession, PayloadReply)),
+    ApiRoute("POST", "/v1/sessions/{id}/pushes", push, _served_session, takes(PushToSession, PushReply, 202)),
+    ApiRoute("POST", "/v1/sessions/{id}/responses", respond, _served_session, takes(RespondInSession, ResponseReply)),
+    ApiRoute("POST", "/v1/sessions/{id}/end", end, _served_session, takes(EndSession, SessionEnded)),
+    ApiRoute("DELETE", "/v1/sessions/{id}", close, _opened_session, returns(SessionTokenReply, {"keep": Flag})),
 ]

@@ -2,21 +2,25 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from typing import Final
 
 import msgspec
 import trio
 
 from dep2p.control_api.calls import OpenStreamCall
 from dep2p.control_api.encoding import ITEM_ABORT, LENGTH_BYTES, ItemSplitter, ItemTooLargeError, encode_item
-from dep2p.control_api.replies import StreamClosed, StreamItems, StreamOpenedReply
+from dep2p.control_api.replies import StreamClosed, StreamItems, StreamLine, StreamOpenedReply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import body_piece, checked_name, headers_of, payload_of, query_fields, read_call
 from dep2p.daemon.api.resources.streams import ControlStream
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
+from dep2p.daemon.api.route_rights import AnyName, InBody, InQuery
+from dep2p.daemon.api.route_types import ITEMS, REALM_QUERY, Flag, RouteTypes, feed_of, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, Message, Receive, Scope, Send
 from dep2p.daemon.problems import Problem, json_response, problem_of
 from dep2p.errors import Dep2pError, StreamClosedError
+from dep2p.protocols.rights.right_set import RightKind
 
 
 async def open_stream(control: Control, request: HttpRequest) -> ASGIApp:
@@ -136,10 +140,30 @@ async def close(control: Control, request: HttpRequest) -> ASGIApp:
     return json_response(StreamClosed(id=entry.id))
 
 
+_STREAM_END: Final = AnyName(RightKind.STREAM, RightKind.SERVE)
+
 ROUTES: list[ApiRoute] = [
-    ApiRoute("POST", "/v1/streams", open_stream),
-    ApiRoute("GET", "/v1/streams", accept),
-    ApiRoute("POST", "/v1/streams/{id}/items", send_items),
-    ApiRoute("GET", "/v1/streams/{id}/items", receive_items),
-    ApiRoute("DELETE", "/v1/streams/{id}", close),
+    ApiRoute(
+        "POST",
+        "/v1/streams",
+        open_stream,
+        InBody("name", RightKind.STREAM),
+        takes(OpenStreamCall, StreamOpenedReply, 201),
+    ),
+    ApiRoute(
+        "GET",
+        "/v1/streams",
+        accept,
+        InQuery("accept", RightKind.SERVE),
+        feed_of({**REALM_QUERY, "accept!": str}, StreamLine),
+    ),
+    ApiRoute(
+        "POST",
+        "/v1/streams/{id}/items",
+        send_items,
+        _STREAM_END,
+        RouteTypes((StreamItems,), query={"eof": Flag}, uploads=(ITEMS,)),
+    ),
+    ApiRoute("GET", "/v1/streams/{id}/items", receive_items, _STREAM_END, RouteTypes(media_type=ITEMS)),
+    ApiRoute("DELETE", "/v1/streams/{id}", close, _STREAM_END, returns(StreamClosed)),
 ]

@@ -7,9 +7,25 @@ import trio
 
 from dep2p.control_api.calls import PublishCall, PublishedLine
 from dep2p.control_api.encoding import ItemSplitter, ItemTooLargeError, LineSplitter
-from dep2p.control_api.gathers import AnswerCall, AnswerOutcomeReply, GatherCall
+from dep2p.control_api.gathers import (
+    AnswerCall,
+    AnswerOutcomeReply,
+    GatherAnswerLine,
+    GatherAskedLine,
+    GatherCall,
+    GatherResultLine,
+)
 from dep2p.control_api.link import BatchOutcome, PublishBatchOp, PublishOp, TopicBodies
-from dep2p.control_api.replies import PublishManyReply, PublishReply, TopicList
+from dep2p.control_api.replies import (
+    PublishManyReply,
+    PublishReply,
+    ReliablePublishReply,
+    TopicJoined,
+    TopicLine,
+    TopicList,
+    TopicPeers,
+    TopicsNotJoinedLine,
+)
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     Fields,
@@ -26,9 +42,10 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
-from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, needs
 from dep2p.daemon.api.resources.gathers import GatherLines
 from dep2p.daemon.api.resources.topics import Reading
+from dep2p.daemon.api.route_rights import OBSERVE, AnyName, InPath
+from dep2p.daemon.api.route_types import ITEMS, LINES, NETWORK_QUERY, Positive, RouteTypes, feed_of, returns, takes
 from dep2p.daemon.api.routes.delivery import publish_reliably
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
@@ -382,18 +399,64 @@ async def look(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/topics", listing),
-    ApiRoute("POST", "/v1/topics/{topic}/messages", publish, path_names=("topic",)),
-    ApiRoute("GET", "/v1/topics/{topic}/messages", read, path_names=("topic",)),
-    ApiRoute("GET", "/v1/topics/{topic}/handle", hold, path_names=("topic",)),
-    ApiRoute("POST", "/v1/topics/{topic}/gathers", gather, path_names=("topic",)),
-    ApiRoute("POST", "/v1/answers", answer),
-    ApiRoute("GET", "/v1/topics/{topic}", look, path_names=("topic",)),
-]
-_PUBLISH = ("POST", "/v1/topics/{topic}/messages")
-OPERATIONS: list[LinkOperation | ImmediateOperation] = [
-    LinkOperation(PublishOp, _PUBLISH, needs(RightKind.PUBLISH, lambda op: [op.topic]), publish_one),
-    LinkOperation(
-        PublishBatchOp, _PUBLISH, needs(RightKind.PUBLISH, lambda op: {each.topic for each in op.parts}), publish_batch
+    ApiRoute("GET", "/v1/topics", listing, OBSERVE, returns(TopicList)),
+    ApiRoute(
+        "POST",
+        "/v1/topics/{topic}/messages",
+        publish,
+        InPath("topic", RightKind.PUBLISH),
+        RouteTypes(
+            (PublishReply, ReliablePublishReply, PublishManyReply),
+            PublishCall,
+            {**NETWORK_QUERY, "on_no_peers": OnNoPeers, "headers": str},
+            (202,),
+            uploads=(ITEMS, LINES),
+        ),
+        link={PublishOp: publish_one, PublishBatchOp: publish_batch},
+        path_names=("topic",),
+    ),
+    ApiRoute(
+        "GET",
+        "/v1/topics/{topic}/messages",
+        read,
+        InPath("topic", RightKind.SUBSCRIBE),
+        feed_of(
+            {
+                **NETWORK_QUERY,
+                "buffer": Positive,
+                "buffer_bytes": Positive,
+                "on_full": OnFull,
+                "group": str,
+                "handle": str,
+            },
+            TopicLine,
+            TopicsNotJoinedLine,
+        ),
+        path_names=("topic",),
+    ),
+    ApiRoute(
+        "GET",
+        "/v1/topics/{topic}/handle",
+        hold,
+        InPath("topic", RightKind.SUBSCRIBE, RightKind.PUBLISH),
+        feed_of({**NETWORK_QUERY, "handle!": str}, TopicJoined),
+        path_names=("topic",),
+    ),
+    ApiRoute(
+        "POST",
+        "/v1/topics/{topic}/gathers",
+        gather,
+        InPath("topic", RightKind.PUBLISH),
+        feed_of({}, GatherAskedLine, GatherAnswerLine, GatherResultLine, call=GatherCall),
+        path_names=("topic",),
+    ),
+    ApiRoute("POST", "/v1/answers", answer, AnyName(RightKind.SUBSCRIBE), takes(AnswerCall, AnswerOutcomeReply)),
+    ApiRoute(
+        "GET",
+        "/v1/topics/{topic}",
+        look,
+        InPath("topic", RightKind.SUBSCRIBE, RightKind.PUBLISH, RightKind.OBSERVE),
+        returns(TopicPeers, NETWORK_QUERY),
+        path_names=("topic",),
     ),
 ]

@@ -10,6 +10,8 @@ from dep2p.control_api.encoding import fields_of
 from dep2p.control_api.replies import TraceSettingsSummary, TraceState, parse_reply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call
+from dep2p.daemon.api.route_rights import OBSERVE, owner_only
+from dep2p.daemon.api.route_types import returns, takes
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
@@ -59,7 +61,7 @@ async def stop(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/trace", look),
-    ApiRoute("POST", "/v1/trace/start", start),
-    ApiRoute("POST", "/v1/trace/stop", stop),
+    ApiRoute("GET", "/v1/trace", look, OBSERVE, returns(TraceState)),
+    ApiRoute("POST", "/v1/trace/start", start, owner_only, takes(StartTrace, TraceState, 201)),
+    ApiRoute("POST", "/v1/trace/stop", stop, owner_only, takes(EmptyCall, TraceState)),
 ]

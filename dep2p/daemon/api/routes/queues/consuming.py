@@ -1,0 +1,150 @@
+"""Consuming from queues: the feed of deliveries, and their results."""
+
+from typing import Final
+
+from dep2p.control_api.link import FinishOp
+from dep2p.control_api.queues import (
+    IN_FLIGHT_MAX,
+    RESULTS_MAX,
+    ConsumerLoss,
+    ConsumerOpened,
+    DeliveredMessage,
+    Do,
+    MessageResult,
+    SettledMessages,
+    SettleMessages,
+)
+from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.fields import line_format, read_json
+from dep2p.daemon.api.queue_choice import chosen_queues
+from dep2p.daemon.api.resources.queue_consumers import Consuming
+from dep2p.daemon.api.route_rights import AnyName, OnQueue
+from dep2p.daemon.api.route_types import BROKER_QUERY, Flag, Positive, Whole, feed_of, takes
+from dep2p.daemon.api.routes.queues.reading import query_alone
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest
+from dep2p.daemon.problems import Problem, json_response
+from dep2p.protocols.queues.filters import Filter
+from dep2p.protocols.queues.names import check_name, parse_message_id
+from dep2p.protocols.queues.operations.catalog import CHANNEL
+from dep2p.protocols.queues.wire.admin import reply_fields
+from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.queues.types import SubscribeOptions
+
+_KINDS: Final[dict[Do, Settle]] = {
+    "finish": Settle.FINISH,
+    "requeue": Settle.REQUEUE,
+    "touch": Settle.TOUCH,
+    "release": Settle.RELEASE,
+    "reject": Settle.REJECT,
+}
+
+
+async def consume(control: Control, request: HttpRequest) -> ASGIApp:
+    """Send deliveries to this client, until it hangs up."""
+    query = query_alone(request)
+    queues = chosen_queues(control, query)
+    in_flight = query.integer_text("max_in_flight", 1, low=1, high=IN_FLIGHT_MAX)
+    from_start, exclusive = query.text("from_start", "0"), query.text("exclusive", "0")
+    losses, receipts = query.text("losses", "0"), query.text("receipts", "0")
+    for name, flag in (
+        ("from_start", from_start),
+        ("exclusive", exclusive),
+        ("losses", losses),
+        ("receipts", receipts),
+    ):
+        if flag not in ("0", "1"):
+            raise query.wrong(name, "is neither 0 nor 1")
+    count = query.integer_text("count", 0, low=0, high=10**15)
+    most = control.bounds.subscription_bytes_max
+    bytes_max = query.integer_text("bytes_max", most, low=1, high=2**53)
+    filter_text = query.text("filter", "")
+    query.finish()
+    queue, channel = path_text(request, "queue"), path_text(request, "channel")
+    try:
+        check_name(queue)
+        check_name(channel, "channel")
+        if filter_text:
+            Filter(filter_text)
+    except ValueError as error:
+        raise Problem("D1005", str(error)) from error
+    control.lifecycle.require_running()
+    return control.queue_consumers.lines(
+        Consuming(
+            queues,
+            queue,
+            channel,
+            SubscribeOptions(
+                max_in_flight=in_flight,
+                bytes_max=min(bytes_max, most),
+                from_start=from_start == "1",
+                filter=filter_text,
+                exclusive=exclusive == "1",
+            ),
+            count,
+            gives_losses=losses == "1",
+            sends_receipts=receipts == "1",
+            form=line_format(request),
+        )
+    )
+
+
+async def results(control: Control, request: HttpRequest) -> ASGIApp:
+    """Take results of deliveries."""
+    given = (await read_json(request, control.bounds)).struct(SettleMessages, "results")
+    wanted = [_result(each) for each in given.results]
+    settled = await control.queue_consumers.settle(path_text(request, "consumer"), wanted, given)
+    return json_response(reply_fields(settled))
+
+
+def finish(control: Control, op: FinishOp) -> None:
+    """Finish deliveries. Raises NotInFlightError for the first that is not held; the others are finished."""
+    if len(op.ids) > RESULTS_MAX or (op.read or 0) < 0:
+        raise Problem("D1005", f"a call finishes at most {RESULTS_MAX} messages, and 'read' is not negative")
+    control.queue_consumers.finish(
+        op.consumer, [_result(MessageResult(id=each, do="finish")) for each in op.ids], op.read
+    )
+
+
+def _result(result: MessageResult) -> DeliveryResult:
+    try:
+        partition, seq = parse_message_id(result.id)
+    except ValueError as error:
+        raise Problem("D1005", f"results: the field 'id': {error}", field="id") from None
+    delay_ms = min(round(result.delay_s * 1000), 0xFFFF_FFFF)
+    return DeliveryResult(_KINDS[result.do], partition, seq, delay_ms, result.reason)
+
+
+ROUTES: list[ApiRoute] = [
+    ApiRoute(
+        "POST",
+        f"{CHANNEL}/consume",
+        consume,
+        OnQueue(RightKind.QUEUE_CONSUME),
+        feed_of(
+            {
+                **BROKER_QUERY,
+                "max_in_flight": Positive,
+                "bytes_max": Positive,
+                "count": Whole,
+                "filter": str,
+                "from_start": Flag,
+                "exclusive": Flag,
+                "losses": Flag,
+                "receipts": Flag,
+            },
+            ConsumerOpened,
+            DeliveredMessage,
+            ConsumerLoss,
+        ),
+    ),
+    ApiRoute(
+        "POST",
+        "/v1/queue-consumers/{consumer}/results",
+        results,
+        AnyName(RightKind.QUEUE_CONSUME),
+        takes(SettleMessages, SettledMessages),
+        link={FinishOp: finish},
+    ),
+]

@@ -1,0 +1,89 @@
+"""Copies of stored messages: the export of a queue, and the backup of the store."""
+
+import os
+from typing import Final
+
+import trio
+
+from dep2p.control_api.encoding import encode_line
+from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.queue_choice import chosen_queues
+from dep2p.daemon.api.route_rights import OnQueue, owner_only
+from dep2p.daemon.api.route_types import BROKER_QUERY, RouteTypes, feed_of
+from dep2p.daemon.api.routes.queues.reading import query_alone
+from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.asgi import ASGIApp, HttpRequest, Receive, Scope, Send
+from dep2p.daemon.problems import problem_of, problem_response
+from dep2p.deprecated import routes as deprecated
+from dep2p.errors import Dep2pError
+from dep2p.protocols.queues.admin import MessageInfo
+from dep2p.protocols.queues.operations.catalog import QUEUE
+from dep2p.protocols.queues.wire.admin import reply_fields
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.queues.api.queues import Queues
+from dep2p.queues.broker.backup import stage_backup
+
+_BATCH_BYTES: Final = 262_144
+
+
+class _ExportLines:
+    """Every message of a log as NDJSON."""
+
+    def __init__(self, queues: Queues, queue: str) -> None:
+        self._queues = queues
+        self._queue = queue
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        started = False
+        last = b""
+        try:
+            await self._queues.info(self._queue)  # a refusal comes before any line is sent
+            headers = [(b"content-type", b"application/x-ndjson"), (b"cache-control", b"no-store")]
+            started = True
+            await send({"type": "http.response.start", "status": 200, "headers": headers})
+            batch: list[bytes] = []
+            size = 0
+            async with self._queues.export(self._queue) as messages:
+                async for message in messages:
+                    batch.append(encode_line(deprecated.with_old_fields(reply_fields(message))))
+                    size += len(batch[-1])
+                    if size >= _BATCH_BYTES:
+                        await send({"type": "http.response.body", "body": b"".join(batch), "more_body": True})
+                        batch, size = [], 0
+            last = b"".join(batch)
+        except Dep2pError as error:
+            if not started:
+                await problem_response(error)(scope, receive, send)
+                return
+            last = encode_line({"error": problem_of(error)})
+        await send({"type": "http.response.body", "body": last, "more_body": False})
+
+
+async def export(control: Control, request: HttpRequest) -> ASGIApp:
+    """Send the whole log."""
+    query = query_alone(request)
+    queues = chosen_queues(control, query)
+    query.finish()
+    return _ExportLines(queues, path_text(request, "queue"))
+
+
+async def backup(control: Control, request: HttpRequest) -> ASGIApp:
+    """Send a copy of the embedded store."""
+    query_alone(request).finish()
+    file = await stage_backup(control.node.queues.ownership.engine)
+
+    async def answer(_scope: Scope, _receive: Receive, send: Send) -> None:
+        with file:
+            size = os.fstat(file.fileno()).st_size
+            headers = [(b"content-type", b"application/vnd.sqlite3"), (b"content-length", b"%d" % size)]
+            await send({"type": "http.response.start", "status": 200, "headers": headers})
+            while piece := await trio.to_thread.run_sync(file.read, _BATCH_BYTES):
+                await send({"type": "http.response.body", "body": piece, "more_body": file.tell() < size})
+
+    return answer
+
+
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", f"{QUEUE}/export", export, OnQueue(RightKind.QUEUE_CONSUME), feed_of(BROKER_QUERY, MessageInfo)),
+    ApiRoute("GET", "/v1/queue-backup", backup, owner_only, RouteTypes(media_type="application/vnd.sqlite3")),
+]
