@@ -28,8 +28,7 @@ class GuestLink(AsyncioLink):
         self._guest.run()
 
     def _write(self, data: bytes) -> None:
-        self._pipe.send(data)
-        self._guest.run()
+        self._pipe.send(data, self._guest.run)
 
     def _disconnect(self) -> None:
         super()._disconnect()

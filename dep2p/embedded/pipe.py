@@ -25,19 +25,32 @@ class Pipe:
         self._flush_soon = flush_soon
         self._link: ControlLink | None = None
         self._parts = [_SWITCHED]
+        self._is_sending = False
         self._closed = trio.Event()
         self._error: ProtocolError | None = None
 
     # The client's end
 
-    def send(self, data: bytes) -> None:
-        """Give bytes to the node."""
-        if self._link is not None:
-            try:
-                self._link.feed(data)
-            except ProtocolError as error:
-                self._error = error
-                self.close()
+    def send(self, data: bytes, run_node: Callable[[], None] | None = None) -> None:
+        """Give bytes to the node, and let ``run_node`` run the tasks that they wake.
+
+        Answers of that time wait for a later step. Else a task that calls in a loop would never yield: it could not be
+        cancelled, and the node would read from no socket.
+        """
+        if self._link is None:
+            return
+        try:
+            self._is_sending = True
+            self._link.feed(data)
+            if run_node is not None:
+                run_node()
+        except ProtocolError as error:
+            self._error = error
+            self.close()
+        finally:
+            self._is_sending = False
+        if self._parts:
+            self._flush_soon()
 
     def close(self) -> None:
         """End the link. Idempotent."""
@@ -62,19 +75,20 @@ class Pipe:
         try:
             await link.serve(self, read)
         finally:
+            self._is_sending = False
             self.flush()
             self._client.on_data(b"")
 
     def put(self, data: bytes) -> None:
         """Add bytes for the client, which gets them with the others of this step."""
-        if not self._parts:
+        if not (self._parts or self._is_sending):
             self._flush_soon()
         self._parts.append(data)
 
     def put_now(self, data: bytes) -> None:
         """Give bytes to the client."""
         self._parts.append(data)
-        if self._link is not None:  # else the client would answer the welcome before the node reads
+        if self._link is not None:  # else the client could answer the welcome before the node reads
             self.flush()
 
     async def written(self) -> None:
@@ -83,7 +97,7 @@ class Pipe:
 
     def flush(self) -> None:
         """Give all bytes to the client."""
-        if self._parts:
+        if self._parts and not self._is_sending:
             data = b"".join(self._parts)
             self._parts.clear()
             self._client.on_data(data)
