@@ -13,7 +13,7 @@ from bench.harness import servers
 from bench.harness.compare import Pair, Run, alternate
 from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result, Sample
-from bench.messaging.daemon import ready_daemon
+from bench.messaging.daemon import directory_in, ready_daemon
 from dep2p.realm.credentials import Realm
 
 _WORKER: Final = "bench.apps.worker"
@@ -24,7 +24,10 @@ _WORKS: Final = {
     "queue": ("put", 64),
 }
 """The call of each work, and the tasks that make it."""
-_TARGETS: Final = {"daemon": {"request/1": 0.4, "request/64": 0.5, "publish": 0.25, "queue": 0.5}}
+_TARGETS: Final = {
+    "daemon": {"request/1": 0.4, "request/64": 0.5, "publish": 0.25, "queue": 0.5},
+    "embedded": {"request/1": 1.0, "request/64": 1.0, "publish": 0.35, "queue": 1.0},
+}
 _DAEMON_OPTIONS: Final = (
     *("--listen", "/ip4/127.0.0.1/tcp/0"),
     *("--set", "node.port_mapping=off"),
@@ -82,4 +85,13 @@ async def _on_daemons(crew: Crew, stack: AsyncExitStack) -> Pair:
     return await _pair(crew, "daemon", (first[1], second[1]), (first[0], second[0]))
 
 
-_WAYS: Final[dict[str, Callable[[Crew, AsyncExitStack], Awaitable[Pair]]]] = {"daemon": _on_daemons}
+async def _embedded(crew: Crew, stack: AsyncExitStack) -> Pair:
+    realm = Realm.generate("bench")
+    first, second = [stack.enter_context(directory_in(realm)) for _ in range(2)]
+    return await _pair(crew, "embedded", (first, second), ())
+
+
+_WAYS: Final[dict[str, Callable[[Crew, AsyncExitStack], Awaitable[Pair]]]] = {
+    "daemon": _on_daemons,
+    "embedded": _embedded,
+}

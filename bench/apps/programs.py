@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 if TYPE_CHECKING:
     from nats.aio.msg import Msg
 
-    from dep2p.client import Client, Request
+    from dep2p.client import Client, ClientQueues, Request
 
 TIMEOUT_S: Final = 20.0
 IN_FLIGHT: Final = 256
@@ -69,11 +69,14 @@ class OnDaemon:
         async def echo(request: "Request") -> bytes:  # pyright: ignore[reportUnusedFunction]
             return await look_up(request.body)
 
-        await client.queues.create("jobs")
+        await self._served(client).create("jobs")
         await client.handlers_ready()
         self._start(self._read(client))
         self._start(self._work(client))
         return (await client.listen_addrs())[0]
+
+    def _served(self, client: "Client") -> "ClientQueues":
+        return client.queues
 
     def _start(self, work: Coroutine[object, object, None]) -> None:
         self._tasks.append(asyncio.create_task(work))
@@ -86,20 +89,24 @@ class OnDaemon:
                 self.arrived += not isinstance(message, Lagged)
 
     async def _work(self, client: "Client") -> None:
-        async with client.queues.consume("jobs", "workers", max_in_flight=IN_FLIGHT) as messages:
+        async with self._served(client).consume("jobs", "workers", max_in_flight=IN_FLIGHT) as messages:
             async for message in messages:
                 await message.finish()
                 self.arrived += 1
 
     async def connect(self, place: str, server: str, broker: str) -> Calls:
-        client, queues = await self._open(place), (await self._open(broker)).queues
+        client = await self._open(place)
         peer = await self._meet(client, server)
+        queues = await self._queues(client, peer, broker)
         return Calls(
             lambda body: client.request(peer, "echo", body, timeout_s=TIMEOUT_S),
             lambda body: client.publish_buffered("events", body),
             lambda body: queues.publish("jobs", body, timeout_s=TIMEOUT_S),
             client.flush,
         )
+
+    async def _queues(self, client: "Client", server: str, broker: str) -> "ClientQueues":
+        return (await self._open(broker)).queues
 
     async def _meet(self, client: "Client", server: str) -> str:
         """Connect to the server's node, and wait until its subscription is known; return its id."""
@@ -108,6 +115,23 @@ class OnDaemon:
         while peer not in await topic.mesh():  # noqa: ASYNC110  # the mesh has no event
             await asyncio.sleep(0.05)
         return peer
+
+
+class Embedded(OnDaemon):
+    """`Client.embedded`; a place is a data directory with a realm. The queue is in the server's process."""
+
+    async def _open(self, place: str) -> "Client":
+        from dep2p import Limits
+        from dep2p.client import Client
+
+        opening = Client.embedded(data_dir=place, limits=Limits(pubsub_publish_per_s=0))
+        return await self._stack.enter_async_context(opening)
+
+    def _served(self, client: "Client") -> "ClientQueues":
+        return client.queues.of()
+
+    async def _queues(self, client: "Client", server: str, broker: str) -> "ClientQueues":
+        return client.queues.at(server)
 
 
 class OnNats:
@@ -148,4 +172,8 @@ class OnNats:
         )
 
 
-PROGRAMS: Final[dict[str, Callable[[AsyncExitStack], Program]]] = {"daemon": OnDaemon, "nats": OnNats}
+PROGRAMS: Final[dict[str, Callable[[AsyncExitStack], Program]]] = {
+    "daemon": OnDaemon,
+    "embedded": Embedded,
+    "nats": OnNats,
+}

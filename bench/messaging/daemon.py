@@ -3,8 +3,8 @@
 import os
 import sys
 import tempfile
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import trio
@@ -35,13 +35,20 @@ async def idle_daemon_kb(bootstrap: str) -> float:
         return process_rss_kb(pid)
 
 
-@asynccontextmanager
-async def ready_daemon(realm: Realm, *options: str) -> AsyncGenerator[tuple[int, str], None]:
-    """Run a daemon, and give its process id and data directory when it is ready. Raises WorkerError."""
+@contextmanager
+def directory_in(realm: Realm) -> Generator[str, None, None]:
+    """Give a new data directory whose node joins the realm."""
     with tempfile.TemporaryDirectory(prefix="dep2p-bench-") as directory:
         realms = Path(directory) / "realms"
         realms.mkdir(mode=0o700)
         realm.save(realms / "bench.realm")
+        yield directory
+
+
+@asynccontextmanager
+async def ready_daemon(realm: Realm, *options: str) -> AsyncGenerator[tuple[int, str], None]:
+    """Run a daemon, and give its process id and data directory when it is ready. Raises WorkerError."""
+    with directory_in(realm) as directory:
         said = str(Path(directory) / "said")
         with trio.socket.socket(AF_UNIX, SOCK_DGRAM) as listener:
             await listener.bind(said)

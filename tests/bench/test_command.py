@@ -14,7 +14,11 @@ _ROOT = Path(__file__).parents[2]
 _TIMEOUT_S = 100
 
 NAMES = {
-    "apps": {f"apps/daemon/{work}" for work in ("request/1", "request/64", "publish", "queue")},
+    "apps": {
+        f"apps/{way}/{work}"
+        for way in ("daemon", "embedded")
+        for work in ("request/1", "request/64", "publish", "queue")
+    },
     "request": {"request/1", "request/1/tcp", "request/64"},
     "local": {"local/request/1", "local/request/64", "local/notify", "local/publish"},
     "notify": {"notify"},
