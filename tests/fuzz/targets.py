@@ -53,6 +53,7 @@ from dep2p.traces.libp2p import TraceFormatError, import_files
 from dep2p.types import parse_peer_id, peer_id_bytes, with_base58_peers
 from tests.fuzz.engine import Target, split
 from tests.fuzz.ledger_targets import LEDGER_TARGETS
+from tests.fuzz.link_targets import LINK_TARGETS
 from tests.fuzz.test_fuzz_yamux import Side
 from tests.host.certificates import NOW, Recipe
 
@@ -351,6 +352,7 @@ _TOML = (
 
 TARGETS: dict[str, Target] = {
     **LEDGER_TARGETS,
+    **LINK_TARGETS,
     "member-messages": Target(
         _members,
         [

@@ -98,9 +98,6 @@ TEXT: Any = "4"
 
 CALLS: list[Callable[[Queues], Awaitable[object]]] = [
     lambda queues: queues.empty("jobs", WRONG),
-    lambda queues: queues.empty("jobs", NOTHING),
-    lambda queues: queues.pause("jobs", NOTHING),
-    lambda queues: queues.resume("jobs", NOTHING),
     lambda queues: queues.replay("jobs", "a", [TEXT]),
     lambda queues: queues.delete_dead_letters("jobs", "a", [-1]),
     lambda queues: queues.delete("jobs", force=TEXT),

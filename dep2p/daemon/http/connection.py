@@ -20,7 +20,7 @@ PIECES_WRITTEN: Final = "dep2p.pieces_written"
 """The extension of a scope that counts the parts of the answer's body that the socket has. `send` alone does not say
 that: it writes nothing to a client that is gone."""
 UPGRADE: Final = "dep2p.upgrade"
-"""The extension of a scope that takes an `Upgraded`, in place of an answer."""
+"""The extension of a scope that takes an `OtherProtocol`, in place of an answer."""
 
 _logger = logging.getLogger("dep2p.daemon.http")
 _READ_BYTES = 262_144
@@ -30,7 +30,7 @@ _CLOSE = (b"connection", b"close")
 _BODYLESS_STATUSES = (204, 304)
 
 
-class Upgraded(Protocol):
+class OtherProtocol(Protocol):
     """Another protocol that takes a connection over (RFC 9110, 7.8)."""
 
     @property
@@ -122,7 +122,7 @@ class HttpConnection:
         self._closing = False
         self._head_scope: trio.CancelScope | None = None
         self._exchange: _Exchange | None = None
-        self._upgraded: Upgraded | None = None
+        self._upgraded: OtherProtocol | None = None
 
     async def run(self) -> None:
         """Serve until either side ends the connection. An application at work then is cancelled. Never raises because
@@ -217,7 +217,7 @@ class HttpConnection:
                 self._upgraded.end_when_idle()
             await self._upgraded.run(self._stream, http.trailing_data[0] + self._unread)
 
-    def _upgrade(self, upgraded: Upgraded) -> None:
+    def _upgrade(self, upgraded: OtherProtocol) -> None:
         self._upgraded = upgraded
 
     async def refuse(self, http: h11.Connection, status: int, why: str) -> None:

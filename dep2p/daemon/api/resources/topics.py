@@ -2,7 +2,7 @@
 gone."""
 
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import TypedDict
@@ -14,7 +14,7 @@ from dep2p.control_api.encoding import NDJSON, PACKED, LineFormat, encode_header
 from dep2p.control_api.link import TopicRow
 from dep2p.control_api.replies import TopicJoined, TopicLine
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
-from dep2p.daemon.asgi import Receive, Scope, Send
+from dep2p.daemon.asgi import Message, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import NodeInterface, TopicInterface, TopicMessages
 from dep2p.daemon.problems import Problem, problem_of, problem_response
@@ -235,8 +235,7 @@ class TopicLines:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_on_disconnect, receive, nursery.cancel_scope)
             nursery.start_soon(self._close_at_end, ending, messages)
-            async for lines in self._batches(messages):
-                await send({"type": "http.response.body", "body": lines, "more_body": True})
+            await self._send_batches(messages, send)
             nursery.cancel_scope.cancel()
         last = self._last or form.encode({"error": problem_of(Problem("D4003", "the node left the topic's realm"))})
         await send({"type": "http.response.body", "body": last, "more_body": False})
@@ -245,7 +244,7 @@ class TopicLines:
         self._last = await ending.take()
         messages.close()
 
-    async def _batches(self, messages: TopicMessages) -> AsyncIterator[bytes]:
+    async def _send_batches(self, messages: TopicMessages, send: Send) -> None:
         encode, has_rows = self._reading.form.encode, self._reading.form is PACKED
         lines: list[bytes] = []
         rows: list[TopicRow] = []
@@ -270,11 +269,11 @@ class TopicLines:
                 lines += [*_row_lines(rows), encode(self._line(item))]
                 size += len(lines[-1])
             if size >= _BATCH_BYTES or not len(messages):
-                yield b"".join([*lines, *_row_lines(rows)])
+                await send(_more([*lines, *_row_lines(rows)]))
                 lines.clear()
                 size = 0
         if size:
-            yield b"".join([*lines, *_row_lines(rows)])
+            await send(_more([*lines, *_row_lines(rows)]))
 
     def _line(self, item: TopicMessage | Lagged) -> TopicLine | dict[str, object]:
         if isinstance(item, MatchedTopicsFull):
@@ -283,6 +282,10 @@ class TopicLines:
             self._counts["lagged_topics"] += item.count
             return {"lagged": item.count}
         return _topic_line(item)
+
+
+def _more(lines: list[bytes]) -> Message:
+    return {"type": "http.response.body", "body": b"".join(lines), "more_body": True}
 
 
 def _row_lines(rows: list[TopicRow]) -> list[bytes]:

@@ -2,7 +2,7 @@
 
 Shows: Client.join, Client.subscribe, Client.publish, Client.publish_from, Client.topics, Client.topic_peers,
 ClientTopic.publish, ClientTopic.subscribe, ClientTopic.leave, ClientTopic, ClientSubscription, PublishedMany,
-OnFull, OnNoPeers
+OnFull, OnNoPeers, Client.publish_buffered, Client.flush
 """
 
 import asyncio
@@ -22,10 +22,12 @@ async def main() -> None:
         print(result.sent_to, result.local_subscriptions)  # () 1
         done = await client.publish_from("sensors.hall.temp", readings())
         print(done.messages)  # 2
-        for _ in range(3):
+        await client.publish_buffered("sensors.hall.temp", b"21.5")
+        await client.flush()
+        for _ in range(4):
             message = await anext(messages)
             if isinstance(message, TopicMessage):
-                print(message.body)  # b'20.0' | b'20.5' | b'21.0'
+                print(message.body)  # b'20.0' | b'20.5' | b'21.0' | b'21.5'
 
         topic = await client.join("chat")
         async with topic.subscribe() as chat:

@@ -1,0 +1,230 @@
+"""The daemon's end of a link, driven frame by frame."""
+
+import socket
+from contextlib import contextmanager
+
+import pytest
+from msgspec import msgpack
+
+from dep2p.control_api.link import (
+    FEATURES,
+    FinishOp,
+    NotifyOp,
+    PublishBatchOp,
+    PublishOp,
+    QueuePublishOp,
+    ReplyOp,
+    RequestAnyOp,
+    RequestOp,
+    RouteOp,
+    SendOp,
+    TopicBodies,
+)
+from dep2p.daemon.bounds import ControlBounds
+from dep2p.protocols.control_link.opening import HttpAnswer, upgrade_request
+from dep2p.protocols.wire.frame import FINAL, FrameDecoder, FrameType, encode_frame, encode_header
+from tests.daemon.api.fake_node import ANN
+from tests.daemon.api.harness import serving
+
+
+class RawLink:
+    def __init__(self, connection, token):
+        self._connection, self._decoder, self._frames = connection, FrameDecoder(2**24), []
+        credentials = [] if token is None else [("authorization", f"Bearer {token}")]
+        connection.sendall(upgrade_request([("host", "dep2p"), *credentials], FEATURES))
+        self.http = HttpAnswer()
+        while not self.http.feed(connection.recv(65_536)):
+            pass
+        if self.http.status == 101:
+            self._frames = self._decoder.feed(self.http.body)
+            self.welcome = msgpack.decode(self.next().payload)
+
+    def send(self, *frames):
+        self._connection.sendall(b"".join(frames))
+
+    def next(self):
+        """The next frame; None at the end of the link."""
+        while not self._frames:
+            try:
+                data = self._connection.recv(65_536)
+            except ConnectionResetError:
+                data = b""
+            if not data:
+                return None
+            self._frames = self._decoder.feed(data)
+        return self._frames.pop(0)
+
+    def ask(self, op):
+        self.send(call(7, op))
+        return msgpack.decode(self.next().payload)
+
+    def goodbye(self):
+        """The problem with which the daemon ends the link."""
+        while not ((frame := self.next()).req_id == 0 and frame.flags & FINAL):
+            pass
+        assert frame.type == FrameType.ERROR and self.next() is None
+        return msgpack.decode(frame.payload)
+
+
+@contextmanager
+def linked(served, token=None):
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(60)
+        connection.connect(str(served.socket))
+        yield RawLink(connection, token)
+
+
+def call(number, op):
+    return encode_frame(FrameType.REQUEST, msgpack.encode(op), req_id=number)
+
+
+@pytest.fixture
+def served():
+    with serving(ControlBounds(link_calls_max=4)) as started:
+        yield started
+
+
+HANG = RequestOp(ANN, "hang", b"")
+UPLOAD = RouteOp("POST", "/v1/topics/t/messages", content_type="application/octet-stream", is_streamed=True)
+
+
+def test_a_call_overtakes_one_that_waits_and_cancel_ends_that_one_s_work(served):
+    with linked(served) as link:
+        link.send(call(1, HANG))
+        served.call(served.node.hanging.wait)
+        assert link.ask(RequestOp(ANN, "x", b"\x00\xff")) == b"\xff\x00"
+        link.send(encode_frame(FrameType.CANCEL, b"", req_id=1))
+        served.call(served.node.hang_cancelled.wait)
+        link.send(call(1, RequestOp(ANN, "x", b"ab")))
+        assert msgpack.decode(link.next().payload) == b"ba"
+    assert served.control.requests["POST", "/v1/requests", 200] == 2
+
+
+def test_a_client_that_hangs_up_cancels_its_calls_and_holds_nothing(served):
+    with linked(served) as link:
+        link.send(call(1, HANG))
+        served.call(served.node.hanging.wait)
+    served.call(served.node.hang_cancelled.wait)
+    served.wait_until(lambda: not served.server.connection_count, "the link has ended")
+    assert served.control.link_bytes == 0
+
+
+BAD = {
+    "another version": b"\x02" + bytes(11),
+    "a frame of the daemon": encode_frame(FrameType.RESPONSE, b"", req_id=1),
+    "no MessagePack": encode_frame(FrameType.REQUEST, b"\xc1", req_id=1),
+    "too large": encode_header(FrameType.REQUEST, 2**30, req_id=1),
+    "an open id": call(1, HANG) + call(1, HANG),
+    "too many calls": b"".join(call(number, HANG) for number in range(1, 6)),
+    "data for no stream": call(1, HANG) + encode_frame(FrameType.STREAM_DATA, b"x", req_id=1),
+    "data behind the end": call(1, UPLOAD) + 2 * encode_frame(FrameType.STREAM_END, b"", req_id=1),
+    "a piece that is too large": call(1, UPLOAD) + encode_frame(FrameType.STREAM_DATA, bytes(262_145), req_id=1),
+}
+
+
+@pytest.mark.parametrize("kind", BAD)
+def test_a_bad_frame_ends_its_link_and_no_other(served, kind):
+    with linked(served) as bystander, linked(served) as link:
+        link.send(BAD[kind])
+        assert link.goodbye()["code"] == "D1005"
+        assert bystander.ask(RequestOp(ANN, "x", b"ab")) == b"ba"
+    assert served.control.counts["link_protocol_errors"] == 1
+
+
+@pytest.mark.parametrize(
+    ("op", "named"),
+    [
+        ({"op": "teleport"}, "teleport"),
+        ({"op": "request", "peer": ANN, "name": "x", "body": b"", "timout_s": 1}, "timout_s"),
+        ({"op": "request", "peer": ANN, "name": "x", "body": "text"}, "body"),
+        (RequestOp(ANN, "", b""), "name"),
+        (RequestOp(ANN, "x", b"", float("nan")), "timeout_s"),
+        (PublishOp("a.*", b""), "pattern"),
+        (QueuePublishOp("jobs", b"", priority=256), "priority"),
+    ],
+)
+def test_a_wrong_field_fails_its_call_alone_and_is_named(served, op, named):
+    with linked(served) as link:
+        refused = link.ask(op)
+        assert refused["code"] == "D1005" and named in refused["detail"]
+        assert link.ask(RequestOp(ANN, "x", b"ab")) == b"ba"
+
+
+def test_a_feed_without_credit_stops_and_holds_up_no_other_call(served):
+    with linked(served) as link:
+        link.send(call(1, RouteOp("GET", "/v1/topics/t/messages")))
+        assert link.next().type == FrameType.RESPONSE
+        for _ in range(20):
+            served.do(served.node.pubsub().deliver, bytes(100_000), 1, "t")
+        received = 0
+        while received < link.welcome["window_bytes"]:
+            received += len(link.next().payload)
+        assert link.ask(RequestOp(ANN, "x", b"ab")) == b"ba"
+        link.send(encode_frame(FrameType.ACK, (2**20).to_bytes(4, "big"), req_id=1))
+        assert link.next().type == FrameType.STREAM_DATA
+
+
+def test_a_feed_that_gets_no_credit_for_too_long_is_ended():
+    with serving(ControlBounds(write_stall_timeout_s=0.2)) as served, linked(served) as link:
+        link.send(call(1, RouteOp("GET", "/v1/topics/t/messages")))
+        link.next()
+        for _ in range(20):
+            served.do(served.node.pubsub().deliver, bytes(100_000), 1, "t")
+        while (frame := link.next()).type == FrameType.STREAM_DATA:
+            pass
+        assert frame.type == FrameType.CANCEL
+        served.wait_until(lambda: not served.control.subscriptions.by_kind(), "the subscription has ended")
+
+
+def test_a_daemon_that_stops_answers_open_calls_before_its_goodbye(served):
+    with linked(served) as link:
+        link.send(call(1, RequestOp(ANN, "slow", b"ab")))
+        served.call(served.node.hanging.wait)
+        served.do(served.server.end_keep_alive)
+        served.do(served.node.let_go.set)
+        assert msgpack.decode(link.next().payload) == b"ba"
+        assert link.goodbye()["code"] == "D3006"
+
+
+def test_a_link_without_calls_is_closed():
+    with serving(ControlBounds(keep_alive_timeout_s=0.05)) as served, linked(served) as link:
+        assert link.goodbye()["code"] == "D3006"
+
+
+def issue(served, *rights):
+    return served.http.post("/v1/tokens", json={"name": "app", "rights": list(rights)}).json()["secret"]
+
+
+OPERATIONS = [
+    RouteOp("GET", "/v1/status"),
+    RequestOp(ANN, "closed", b""),
+    RequestAnyOp("closed", b""),
+    NotifyOp(ANN, "closed", b""),
+    SendOp(ANN, "closed", b""),
+    ReplyOp("1"),
+    PublishOp("closed", b""),
+    PublishBatchOp([TopicBodies("open", [b""]), TopicBodies("closed", [b""])]),
+    QueuePublishOp("closed", b""),
+    FinishOp("1", []),
+]
+
+
+def test_each_operation_needs_its_right_for_its_name(served):
+    assert {op.__struct_config__.tag for op in OPERATIONS} == set(FEATURES)
+    with linked(served, issue(served, "request:open", "publish:open", "queue-publish:open")) as link:
+        for op in OPERATIONS:
+            assert link.ask(op)["status"] == 403, op
+        assert link.ask(RequestOp(ANN, "open", b"ab")) == b"ba"
+    assert served.control.counts["token_denied"] == len(OPERATIONS) and not served.node.pubsub().published
+
+
+def test_a_revoked_token_ends_its_link_and_opens_no_other(served):
+    token = issue(served, "request")
+    with linked(served, token) as link:
+        link.send(call(1, HANG))
+        served.call(served.node.hanging.wait)
+        assert served.http.delete("/v1/tokens/app").is_success
+        assert link.goodbye()["code"] == "D1008"
+        served.call(served.node.hang_cancelled.wait)
+    with linked(served, token) as link:
+        assert link.http.status == 401
