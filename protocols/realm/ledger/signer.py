@@ -122,7 +122,8 @@ class LedgerSigner:
         if peer == self._identity.peer_id and ledger.is_admin(peer) and grant.role is not Role.ADMIN:
             raise GovernanceError("an admin does not lower its own role: do that at another admin")
         kept = () if grant.role is Role.ADMIN else ledger.signed_by(peer)
-        number = 1 if held is None else held[1].number + 1
+        # By the clock, too: a ledger from a backup lacks later certificates, which must not outrank this one.
+        number = 1 if held is None else max(held[1].number + 1, self._now_ms // 1000)
         self._sign(replace(self._certificate(peer, grant), number=number, kept=kept), signer)
 
     def invite(self, terms: InviteTerms) -> InviteTicket:

@@ -277,3 +277,14 @@ def test_the_holder_of_a_dead_invite_puts_no_claim_into_the_ledger() -> None:
     world.wires[link].waiting[0] += [LedgerEntries((claim.encoded,)), LedgerClaim(claim.encoded)]
     world.calm()
     assert claim.id not in world.nodes[0].ledger.entries and not world.nodes[0].admits(link)
+
+
+def test_new_terms_of_an_admin_from_a_backup_outrank_those_that_it_has_forgotten() -> None:
+    world = founded()
+    for _ in range(2):  # admin 1 stands for the time after the backup, which admin 0 knows nothing of
+        world.act(1, lambda signer: signer.admit(peer(2), MemberTerms(role=Role.MEMBER)))
+    world.wait(5.0)
+    world.act(0, lambda signer: signer.admit(peer(2), MemberTerms(role=Role.READER)))
+    world.connect(0, 1)
+    world.calm()
+    assert [world.nodes[each].ledger.certificates[peer(2)][1].grant.role for each in (0, 1)] == [Role.READER] * 2
