@@ -23,6 +23,7 @@ from dep2p.protocols.rights.sealing import SealedKind
 from dep2p.protocols.wire.compression import Zstd
 from dep2p.protocols.wire.payload import payload_bytes_max
 from dep2p.realm.interface import RealmGate
+from dep2p.storage.wall_clock import WallClock
 from dep2p.token_bucket import TokenBucket
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import RealmId, Rng
@@ -53,6 +54,7 @@ class DeliveryContext:
     """The turns and quotas of the node."""
     quota: OutboxQuota = field(init=False)
     zstd: Zstd = field(init=False)
+    clock: WallClock = field(default_factory=WallClock)
     due: DueTimes = field(default_factory=DueTimes)
     counts: Counter[str] = field(default_factory=Counter[str])
     nursery: trio.Nursery | None = None

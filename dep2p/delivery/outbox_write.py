@@ -1,6 +1,5 @@
 """A reliable message on its way into a durable outbox."""
 
-import time
 from collections.abc import Callable
 
 import trio
@@ -45,7 +44,7 @@ class OutboxWrite(Struct, eq=False):
             context.realm_id,
             receipt.peer,
             receipt.number,
-            time.time_ns() // 1000,
+            context.clock.unix_us(trio.current_time()),
             receipt.name,
             receipt.topic,
             receipt.head,

@@ -1,7 +1,6 @@
 """Reliable delivery in one joined realm: a message is handled once by its receiver, or the sender knows why not."""
 
 import logging
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
@@ -172,7 +171,7 @@ class ReliableDelivery:
             return
         stored = await self._journal.load(self.realm_id)
         now = trio.current_time()
-        wall_us = time.time_ns() // 1000
+        wall_us = self.context.clock.unix_us(now)
         for peer, inbox in stored.inboxes.items():
             self.inbound.restore(PeerId(peer), inbox)
         by_peer: dict[str, list[Receipt]] = {}
@@ -444,7 +443,7 @@ class ReliableDelivery:
 
     def _lose(self, message: Receipt) -> LostMessage:
         """Keep a message that failed or expired, and say so."""
-        ended_us = time.time_ns() // 1000
+        ended_us = self.context.clock.unix_us(trio.current_time())
         age_s = trio.current_time() - message.created_s
         lost = LostMessage(
             peer=message.peer,
@@ -525,7 +524,7 @@ class ReliableDelivery:
     def lost(self) -> list[OutboxItem]:
         """List the messages that failed or expired and are still kept, in the order of their ends; the ages are those
         of today."""
-        now_us = time.time_ns() // 1000
+        now_us = self.context.clock.unix_us(trio.current_time())
         return [
             OutboxItem(
                 id=message.id,

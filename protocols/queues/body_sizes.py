@@ -47,6 +47,17 @@ class BodySizes:
         for seq in range(max(low, self.earlier_to + 1), min(high + 1, self._recent_from)):
             del self._scattered[seq]
 
+    def skip_to(self, seq: int, stored: Callable[[int, int], Iterable[tuple[int, int]]]) -> None:
+        """Let the next size be that of the number ``seq``. ``stored`` as for `shrink`."""
+        self._scatter(len(self._recent), stored)
+        del self._recent[:]
+        self._recent_from = seq
+
+    def _scatter(self, count: int, stored: Callable[[int, int], Iterable[tuple[int, int]]]) -> None:
+        start = self._recent_from
+        for low, high in stored(start, start + count - 1) if count else ():
+            self._scattered.update(enumerate(self._recent[low - start : high + 1 - start], low))
+
     def shrink(self, trimmed: int, items: int, stored: Callable[[int, int], Iterable[tuple[int, int]]]) -> None:
         """Keep the memory in proportion to the ``items`` of the log. ``stored`` gives the parts of a range that have
         messages."""
@@ -56,7 +67,6 @@ class BodySizes:
             count = len(recent)
             if count <= 2 * _SLACK_ITEMS + _SPARSE * items:
                 return
-            for low, high in stored(start, start + count - 1):
-                self._scattered.update(enumerate(recent[low - start : high + 1 - start], low))
+            self._scatter(count, stored)
         del recent[:count]
         self._recent_from += count

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from dep2p.protocols.queues.consumer import ChannelConsumer, HeldMessage, not_in_flight
 from dep2p.protocols.queues.cursor import PartitionCursor
-from dep2p.protocols.queues.failure_history import add_failure
+from dep2p.protocols.queues.failure_history import add_failure, failures_of
 from dep2p.protocols.queues.filters import Filter
 from dep2p.protocols.queues.flow.deferred import DeferredHeap
 from dep2p.protocols.queues.flow.limits import DeliveryPace
@@ -321,7 +321,11 @@ class Channel:
             return False
         due_us = message.due_us if state is None else state.due_us
         if due_us > wall_us:
-            self._defer(position.log.id, message, now + (due_us - wall_us) / 1e6)
+            # A delay that began in the future was set by a clock that was ahead: it counts from now.
+            failures_us = [each.at_us for each in failures_of(position.history(seq))]
+            self._defer(
+                position.log.id, message, now + (due_us - max(wall_us, message.published_us, *failures_us)) / 1e6
+            )
             return False
         self._make_ready(position.log.id, message)
         return True

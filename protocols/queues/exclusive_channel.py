@@ -14,6 +14,7 @@ from dep2p.protocols.queues.channel import Channel, ChannelQueue, ChannelRegistr
 from dep2p.protocols.queues.consumer import ChannelConsumer, ConsumerWindow, HeldMessage, HeldRun
 from dep2p.protocols.queues.cursor import PartitionCursor
 from dep2p.protocols.queues.filters import Filter
+from dep2p.protocols.queues.fresh_numbers import FreshNumbers
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.names import logical_partition
 from dep2p.protocols.queues.ordering.consumer_group import Freed, Granted, Group, Lease
@@ -61,6 +62,8 @@ class ExclusiveChannelConsumer(ChannelConsumer):
 
 class ExclusiveRegistry(ChannelRegistry, Protocol):
     """The registry, as an exclusive channel uses it: it stores the locks, too."""
+
+    fresh: FreshNumbers
 
     def define(self, key: str, value: object | None) -> None:
         """Put a small value into the next batch; None removes it."""
@@ -151,6 +154,7 @@ class ExclusiveChannel(Channel):
         if self._attached.get(consumer.member) is consumer:
             self._now = now
             wall_us = self.queue.registry.wall_us
+            self.group.locks.epochs_above = self.queue.registry.fresh.epoch
             self.group.heartbeat(consumer.member, consumer.id, beat, seen, held, now, wall_us)
             self.queue.registry.active[self] = None
             self._perform()

@@ -149,7 +149,7 @@ class PartitionLog:
         self.gaps: Ranges = Ranges(record.gaps)
         """Numbers without a message. Up to `visible`, every channel has them as done."""
         self.unused: Ranges = Ranges()
-        """The gaps above `visible`, of commits that failed. The store gives these numbers again after a restart."""
+        """The gaps above `visible`: skipped, or of failed commits. The store does not know them yet."""
         self.rows: dict[int, QueuedMessage] = {}
         self.wanted: int = 0
         """The start of the page that was asked for; 0: none is under way."""
@@ -165,6 +165,13 @@ class PartitionLog:
         """The last number that a message has, or may get by a commit that is under way."""
         unused = self.unused.around(self.last_seq)
         return self.last_seq if unused is None else unused[0] - 1
+
+    def skip_to(self, seq: int) -> None:
+        """Leave the numbers up to this one unused."""
+        self._sizes.skip_to(seq + 1, self.stored)
+        self.gaps.add_range(self.last_seq + 1, seq)
+        self.unused.add_range(self.last_seq + 1, seq)
+        self.last_seq = seq
 
     def reserve(self, count: int) -> int:
         """Reserve numbers for new messages; return the first."""

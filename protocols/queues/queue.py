@@ -50,6 +50,8 @@ class QueueRegistryView(ExclusiveRegistry, Protocol):
     """Queues that need a `Queue.sweep` each second."""
     gaps: dict[PartitionLog, list[int]]
     """By log, one number of each gap that goes to the store with the next batch."""
+    skipped: dict[PartitionLog, None]
+    """Logs with skipped numbers, which go to the store as a gap together with the next message."""
     trims: dict[int, int]
     """By partition: messages up to this number leave the store with the next batch."""
     freed: dict["Queue", None]
@@ -328,7 +330,7 @@ class Queue:
         for log, group in (
             self._by_partition(messages, is_joined) if only is None or not messages else ((only, messages),)
         ):
-            seq = first = log.reserve(len(group))
+            seq = first = self._reserve(log, len(group))
             partition = log.id
             made = made_for.setdefault(log, [])
             for each in group:
@@ -355,6 +357,14 @@ class Queue:
         else:
             self.registry.publish(self, publish)
         return publish
+
+    def _reserve(self, log: PartitionLog, count: int) -> int:
+        registry = self.registry
+        if log.last_seq < registry.fresh.seq:
+            log.skip_to(registry.fresh.seq)
+            if not self.is_ephemeral:
+                registry.skipped[log] = None
+        return log.reserve(count)
 
     def _admit(self, given: Sequence[NewMessage], wall_us: int) -> Sequence[NewMessage]:
         """Return the messages to store: ``given`` itself unless some have dedup ids. Raises as `publish`."""
@@ -687,7 +697,7 @@ class Queue:
         publish = PendingPublish(done)
         log = self.logs.get(row.partition) or next(iter(self.logs.values()))
         dead = decode_row(MessageRow(row.partition, row.seq, row.meta, row.body))
-        seq = log.reserve(1)
+        seq = self._reserve(log, 1)
         message = structs.replace(dead, seq=seq, published_us=wall_us, due_us=0, expires_us=0, only_channel=channel.id)
         log.add([message])
         publish.rows.append(MessageRow(log.id, seq, encode_meta(message), row.body))

@@ -3,7 +3,6 @@ one."""
 
 import copy
 import logging
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -21,6 +20,7 @@ from dep2p.queues.broker.pending_changes import PendingChange, PendingChanges
 from dep2p.queues.trace_events import TracedQueues
 from dep2p.storage.queue_commit import QueueCommit
 from dep2p.storage.queue_store import QueueStore, open_and_load
+from dep2p.storage.wall_clock import WallClock
 from dep2p.tracing.event_log import TraceLog
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
@@ -30,8 +30,6 @@ _RETRY_S: Final = 0.5
 """The pause after a store has failed to read."""
 _SWEEP_S: Final = 1.0
 _LOOK_AT_DEADLINES_S: Final = 0.02
-_LOOK_AT_CLOCK_S: Final = 0.001
-"""Seconds between two checks whether the machine's clock has moved."""
 
 
 class _Flush:
@@ -82,8 +80,7 @@ class CommitLoop:
         self._waiting_for: dict[int, tuple[list[Callable[[], None]], list[_Flush]]] = {}
         """The same calls by the batch that is being written."""
         self._clock_s: Callable[[], float] = trio.current_time
-        self._checked_s = float("-inf")
-        self._offset_s = float("-inf")
+        self._wall_clock = WallClock()
         self._timer = trio.CancelScope()
         self._sweep_s = float("-inf")
         """The earliest time of the next sweep."""
@@ -188,14 +185,8 @@ class CommitLoop:
         return trio.current_time()
 
     def wall_us(self) -> int:
-        """Unix microseconds that never go back in this process, whatever is done to the machine's clock."""
-        now = self._clock_s()
-        if not 0.0 <= now - self._checked_s < _LOOK_AT_CLOCK_S:
-            self._checked_s = now
-            offset_s = time.time() - now
-            if offset_s > self._offset_s:
-                self._offset_s = offset_s
-        return int((self._offset_s + now) * 1e6)
+        """Unix microseconds that follow a step of the machine's clock only when it has lasted a minute."""
+        return self._wall_clock.unix_us(self._clock_s())
 
     # Time
 

@@ -121,7 +121,7 @@ class QueueEngine:
         self.now: Callable[[], float] = loop.now
         """The clock of deadlines: trio's, in seconds."""
         self.wall_us: Callable[[], int] = loop.wall_us
-        """Unix microseconds that never go back in this process."""
+        """Unix microseconds, without the short glitches of the machine's clock."""
         self.changed: Callable[[], None] = loop.changed
         """Wake the loop: there may be changes to commit or messages to deliver."""
         self.when_durable: Callable[[Callable[[], None]], None] = loop.when_durable

@@ -22,6 +22,8 @@ _ENTRY: Final = struct.Struct(">16sQ")
 _INDEX_BITS: Final = 16
 _ID_BYTES: Final = 160
 """About the memory of one id."""
+_AHEAD_US: Final = 1_000_000
+"""A chunk that is further in the future was dated by a clock that was ahead."""
 
 
 class WindowQueue(Protocol):
@@ -49,11 +51,13 @@ class DedupWindow:
         self._chunks: deque[IdChunk] = deque()
         self._restored: list[IdChunk] = []
         """Chunks of an earlier run. They are read at the queue's first use, so that they do not slow the start."""
+        self._ahead: deque[tuple[int, IdChunk]] = deque()
+        """Chunks that are dated in the future, and since when that is known: their window counts from then."""
         self._known: dict[bytes, int] = {}
         self._pending: dict[bytes, None] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._chunks or self._restored)
+        return bool(self._chunks or self._restored or self._ahead)
 
     @property
     def size_bytes(self) -> int:
@@ -72,26 +76,37 @@ class DedupWindow:
 
     def keys(self) -> list[str]:
         """Return the keys of all its definitions."""
-        return [self.key(chunk) for chunk in (*self._restored, *self._chunks)]
+        return [self.key(chunk) for chunk in (*self._restored, *self._chunks, *(each for _, each in self._ahead))]
 
     def expire(self, wall_us: int) -> None:
         """Forget the ids that are too old, or too many."""
         restored, self._restored = self._restored, []
         for chunk in sorted(restored):
             self.committed(chunk)
-        options, known = self._queue.options, self._known
-        while self._chunks:
-            chunk = self._chunks[0]
-            if wall_us - chunk.published_us < options.dedup_window_s * 1e6:
-                if len(known) <= options.dedup_items_max:
-                    return
-                self._queue.counts["dedup_ids_forgotten_early"] += len(chunk.entries) // _ENTRY.size
+        while self._chunks and self._chunks[-1].published_us > wall_us + _AHEAD_US:
+            self._ahead.append((wall_us, self._chunks.pop()))
+        while self._ahead:
+            seen_us, chunk = self._ahead[0]
+            # When the clock has reached the chunk's time, it may have been behind before.
+            if not self._forget(chunk, wall_us - (seen_us if chunk.published_us > wall_us else chunk.published_us)):
+                break
+            self._ahead.popleft()
+        while self._chunks and self._forget(self._chunks[0], wall_us - self._chunks[0].published_us):
             self._chunks.popleft()
-            for digest, place in _ENTRY.iter_unpack(chunk.entries):
-                if known.get(digest) == place:
-                    del known[digest]
-            if self._store is not None:
-                self._store(self.key(chunk), None)
+
+    def _forget(self, chunk: IdChunk, age_us: int) -> bool:
+        """Forget the ids of a chunk if it is too old, or there are too many; return whether it did."""
+        options, known = self._queue.options, self._known
+        if age_us < options.dedup_window_s * 1e6:
+            if len(known) <= options.dedup_items_max:
+                return False
+            self._queue.counts["dedup_ids_forgotten_early"] += len(chunk.entries) // _ENTRY.size
+        for digest, place in _ENTRY.iter_unpack(chunk.entries):
+            if known.get(digest) == place:
+                del known[digest]
+        if self._store is not None:
+            self._store(self.key(chunk), None)
+        return True
 
     def new_of(self, messages: Sequence[NewMessage], wall_us: int) -> list[NewMessage]:
         """Return the messages that are no repeats.

@@ -53,6 +53,8 @@ class Retention:
         self._periods: dict[int, list[LogRange]] = {}
         """The messages that were finished in each period, by its end in Unix microseconds."""
         self._dated_us = 0
+        self._seen_us: dict[int, int] = {}
+        """For each period whose end is in the future, since when that is known: its time counts from then."""
         self._is_swept = False
 
     def restore(self, end_us: int, raw: bytes) -> None:
@@ -68,7 +70,8 @@ class Retention:
     def sweep(self, options: QueueOptions, logs: Mapping[int, PartitionLog], wall_us: int) -> None:
         """Date the messages that were finished lately. The next `due` looks at times, too."""
         self._is_swept = True
-        if not options.retention_s or wall_us - self._dated_us < options.retention_s * 1e6 / _PERIODS:
+        self._seen_us = {each: min(wall_us, self._seen_us.get(each, each)) for each in self._periods if each > wall_us}
+        if not options.retention_s or abs(wall_us - self._dated_us) < options.retention_s * 1e6 / _PERIODS:
             return
         self._dated_us = wall_us
         undated = {log.id: Ranges(log.kept) for log in logs.values()}
@@ -104,7 +107,7 @@ class Retention:
                     yield LogRange(log.id, *next(iter(log.kept)))
         else:
             for end_us in sorted(self._periods) if self._is_swept and options.retention_s else ():
-                if wall_us - end_us >= options.retention_s * 1e6:
+                if wall_us - self._seen_us.get(end_us, end_us) >= options.retention_s * 1e6:
                     yield from _kept_of(self._periods[end_us], logs)
                     self._set(end_us, [])
             yield from _over_items(logs.values(), options.retention_items or options.items_max)

@@ -50,7 +50,7 @@ class ShardPart(AdminReply, frozen=True, kw_only=True):
     """A part of a shard, as it is stored."""
 
     end: Whole = 0
-    """The last number of the log, or the bytes of the whole state."""
+    """The number of the last message here plus the count of those behind it, or the bytes of the whole state."""
     messages: tuple[tuple[Seq, bytes, bytes], ...] = ()
     """Number, meta and body."""
     dead: tuple[tuple[Whole, Seq, Whole, Attempts, bytes, bytes, bytes], ...] = ()

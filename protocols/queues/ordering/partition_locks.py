@@ -26,6 +26,8 @@ class PartitionLocks:
         self._until: dict[int, float] = {}
         self._epochs: dict[int, int] = {}
         """The last epoch of each partition, also of partitions without a holder."""
+        self.epochs_above: int = 0
+        """New epochs are above this one, too: the stored ones may be those of a backup."""
 
     def restore(self, locks: Mapping[int, Lock], epochs: Mapping[int, int], until: float) -> None:
         """Restore the stored locks. Their holders may still work, so each lock counts as renewed just now."""
@@ -55,7 +57,7 @@ class PartitionLocks:
         before = self._locks.get(partition)
         if before is not None and before.holder != holder:
             raise ValueError(f"the partition {partition} is held by another consumer")
-        epoch = self._epochs[partition] = self._epochs.get(partition, 0) + 1
+        epoch = self._epochs[partition] = max(self._epochs.get(partition, 0), self.epochs_above) + 1
         lock = self._locks[partition] = Lock(partition, epoch, holder, wall_us)
         self._until[partition] = until
         return lock

@@ -16,12 +16,14 @@ from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.consumer import ChannelConsumer, HeldRun
 from dep2p.protocols.queues.deduplication import PendingPublish, PublishedQueue
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
+from dep2p.protocols.queues.fresh_numbers import FreshNumbers, fresh_numbers
 from dep2p.protocols.queues.message import damaged as damaged_message
 from dep2p.protocols.queues.message import decode_row
 from dep2p.protocols.queues.names import check_name, is_ephemeral
 from dep2p.protocols.queues.options import QueueOptions, options_as_dict
 from dep2p.protocols.queues.partition_log import PAGE_BYTES, LogCache, PartitionLog, Read
 from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, PartitionRecord, Run, StoreBatch
 from dep2p.protocols.queues.registry.codec import (
     QueueDefinition,
@@ -90,6 +92,9 @@ class QueueRegistry:
         self.aging: dict[Queue, None] = {}
         """Queues that need a `sweep` each second."""
         self.gaps: dict[PartitionLog, list[int]] = {}
+        self.skipped: dict[PartitionLog, None] = {}
+        self.fresh: FreshNumbers = FreshNumbers()
+        """New numbers are above these. They are 0 in the first run of a store, which cannot be a restored one."""
         self.trims: dict[int, int] = {}
         self.freed: dict[Queue, None] = {}
         """Queues in which there may be room now; the owner clears it."""
@@ -126,6 +131,12 @@ class QueueRegistry:
         for key, raw in groups.items():
             self._restore_one(key, raw, options, exclusive)
         self._restore_aging(definitions)
+        if definitions:
+            self.skip_numbers()
+
+    def skip_numbers(self) -> None:
+        """Give no message number or epoch again that was given before now, also if this store does not know it."""
+        self.fresh = max(self.fresh, fresh_numbers(self.wall_us))
 
     def _restore_aging(self, definitions: Mapping[str, bytes]) -> None:
         """Give the restored queues their schedules, and their definitions that end with time."""
@@ -516,6 +527,8 @@ class QueueRegistry:
             if publish.replaces is not None:
                 batch.dead_removed.append(publish.replaces)
         del self._publishes[:count]
+        if self.skipped:
+            self._take_skipped(batch)
         for channel, partition in self.changed:
             change = channel.take_change(partition)
             if change is not None and not channel.queue.is_ephemeral and not channel.is_ephemeral:
@@ -556,10 +569,19 @@ class QueueRegistry:
         gaps, self.gaps = self.gaps, {}
         found: dict[int, list[tuple[int, int]]] = {}
         for log, seqs in gaps.items():
-            whole = [gap for gap in dict.fromkeys(map(log.gaps.around, seqs)) if gap is not None]
+            whole = [gap for gap in dict.fromkeys(map(log.gaps.around, seqs)) if gap and gap[0] <= log.visible]
             if whole and log.id in self._queue_of:
                 found[log.id] = sorted([(low, min(high, log.visible)) for low, high in whole])
         return found
+
+    def _take_skipped(self, batch: StoreBatch) -> None:
+        """Store skipped numbers with the message behind them: after a crash they would count as messages."""
+        self.skipped = {log: None for log in self.skipped if log.unused and log.id in self._queue_of}
+        last = {row.partition: row.seq for row in batch.appends}
+        for log in self.skipped:
+            whole = [gap for low, _high in log.unused.inside(0, last.get(log.id, 0)) if (gap := log.gaps.around(low))]
+            if whole:
+                batch.gaps[log.id] = joined(sorted([*batch.gaps.get(log.id, ()), *whole]))
 
     def _take_publishers(self, batch: StoreBatch, taken: _Taken) -> None:
         """Put the producers' memory of these publishes into the same batch, never into an earlier one."""

@@ -70,7 +70,7 @@ async def test_what_was_in_flight_comes_back_after_a_restart(autojump_clock: tri
         [delivery] = await again.receive()
         assert (delivery.body, delivery.attempts) == (b"in flight", 2)
         again.finish([(delivery.partition, delivery.seq)])
-        assert await engine.publish("", "jobs", messages(b"new")) == [(delivery.partition, delivery.seq + 1)]
+        assert await engine.publish("", "jobs", messages(b"new")) > [(delivery.partition, delivery.seq)]
 
 
 async def test_an_acknowledged_message_does_not_come_back(autojump_clock: trio.testing.MockClock) -> None:

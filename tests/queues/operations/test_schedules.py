@@ -1,8 +1,6 @@
 """Schedules: their times where the clock changes, missed runs, and each run once over crashes."""
 
-import time
 from datetime import datetime
-from types import SimpleNamespace
 from typing import Literal
 from zoneinfo import ZoneInfo
 
@@ -14,19 +12,13 @@ from dep2p import Timing
 from dep2p.errors import QueueAccessError, QueueMessageNotFoundError, StoreError
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker import commit_loop
 from dep2p.queues.broker.operations.timetable import Timetable
+from tests.queues.conftest import MachineClock
 from tests.queues.distributed.test_distributed import cluster, make
 from tests.queues.nodes import exported, queue_sides
 
-START_S = int(time.time()) // 3_600 * 3_600
+START_S = MachineClock.START_S
 BERLIN = "Europe/Berlin"
-
-
-@pytest.fixture
-def wall(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The wall clock follows the virtual one, also over a restart."""
-    monkeypatch.setattr(commit_loop, "time", SimpleNamespace(time=lambda: START_S + autojump_clock.current_time()))
 
 
 async def _runs(queues: Queues) -> list[int]:
@@ -57,7 +49,10 @@ def test_runs_where_the_clock_changes(cron: str, every_s: int, since: str, expec
     ("missed", "expected"), [("all", [300, 600, 900, 1200]), ("latest", [300, 900, 1200]), ("skip", [300, 1200])]
 )
 async def test_missed_runs_follow_the_policy(
-    autojump_clock: MockClock, wall: None, missed: Literal["all", "latest", "skip"], expected: list[int]
+    autojump_clock: MockClock,
+    machine_clock: MachineClock,
+    missed: Literal["all", "latest", "skip"],
+    expected: list[int],
 ) -> None:
     async with cluster(1) as nodes:
         timing = Timing(cron="*/5 * * * *", missed=missed)
@@ -78,7 +73,7 @@ async def test_missed_runs_follow_the_policy(
 
 @pytest.mark.parametrize("is_distributed", [False, True])
 async def test_a_crash_between_a_run_and_its_record_repeats_nothing(
-    autojump_clock: MockClock, wall: None, is_distributed: bool
+    autojump_clock: MockClock, machine_clock: MachineClock, is_distributed: bool
 ) -> None:
     async with cluster(2) as nodes:
         side = nodes.sides[0]
@@ -107,7 +102,9 @@ async def test_a_crash_between_a_run_and_its_record_repeats_nothing(
         assert not [key for key in side.engine.store.load() if key.startswith("schedule/")]
 
 
-async def test_a_schedule_that_cannot_run_or_may_not_publish_is_refused(autojump_clock: MockClock, wall: None) -> None:
+async def test_a_schedule_that_cannot_run_or_may_not_publish_is_refused(
+    autojump_clock: MockClock, machine_clock: MachineClock
+) -> None:
     async with queue_sides(2) as [broker, member]:
         await broker.queues.create("jobs", access={"publish": "owner", "administer": "members"})
         zones = ["Mars/Olympus", "../../etc/passwd", "/etc/passwd", "Europe", "", "a\0"]

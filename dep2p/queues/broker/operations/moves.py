@@ -83,6 +83,8 @@ class MovingShards:
             scan = partial(engine.store.scan, log.id, after + 1, items_max=_PAGE_ITEMS, bytes_max=ANSWER_BYTES)
             rows = [row for row in await engine.call(scan) if row.seq <= end]
             rows = rows[: _fitting([len(row.meta) + len(row.body) for row in rows])]
+            last = rows[-1].seq if rows else end
+            end = last + sum([high - low + 1 for low, high in log.stored(last + 1, end)])
             return ShardPart(end=end, messages=tuple((row.seq, row.meta, row.body) for row in rows))
         if queue.move.stage != "frozen" or not is_at_rest(queue) or not _is_written(queue):
             raise ValueError(f"{queue.name!r} still changes")

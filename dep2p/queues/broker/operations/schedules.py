@@ -35,6 +35,7 @@ from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.registry.changes import QueueChanges
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.protocols.timing.backoff import Backoff
+from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.queues.broker.interfaces import OperatingEngine
 from dep2p.queues.broker.operations.timetable import Timetable
 from dep2p.queues.types import new_messages
@@ -163,6 +164,8 @@ class QueueSchedules:
                 try:
                     if wait_s <= 0:
                         await self._run_due(queue, name, schedule)
+                    elif await self._rewind(queue, name, schedule):
+                        continue
                     task.problem, failures = "", 0
                 except (Dep2pError, ValueError) as error:
                     if not failures:
@@ -174,6 +177,21 @@ class QueueSchedules:
                     await task.wake.wait()
         finally:
             del self._tasks[queue, name]
+
+    async def _rewind(self, queue: Queue, name: str, schedule: StoredSchedule) -> bool:
+        """Begin anew from now if a clock that was ahead has moved the schedule past two or more runs; return whether
+        it did. A single run that was published early is not repeated."""
+        now_s = self._now_s
+        made_s = min(schedule.made_s, now_s)
+        table = Timetable(schedule.timing, made_s)
+        next_s = table.after(now_s)
+        if now_s < EARLIEST_S or next_s >= schedule.next_s or not 0 < table.after(next_s) < schedule.next_s:
+            return False
+        # As another producer: the queue would refuse the lower numbers of the same one.
+        rewound = replace(schedule, made_s=made_s, next_s=next_s, publisher=secrets.token_bytes(16))
+        await self._note(queue, name, schedule, replace(rewound, last_s=min(schedule.last_s, now_s)))
+        logger.warning("the clock has gone back: the schedule %r of the queue %r begins anew", name, queue.name)
+        return True
 
     async def _run_due(self, queue: Queue, name: str, schedule: StoredSchedule) -> None:
         runs, missed, following_s = Timetable(schedule.timing, schedule.made_s).due(schedule.next_s, self._now_s)

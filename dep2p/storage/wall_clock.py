@@ -1,0 +1,26 @@
+"""The Unix time that goes into stores."""
+
+import time
+from typing import Final
+
+from dep2p.operating_system import boot_s
+from dep2p.protocols.timing.steady_clock import SteadyClock
+
+_LOOK_S: Final = 0.001
+"""Seconds between two looks at the machine's clock."""
+
+
+class WallClock:
+    """The machine's clock without its short glitches: see `SteadyClock`."""
+
+    def __init__(self) -> None:
+        self._steady = SteadyClock()
+        self._looked_s = float("-inf")
+        self._offset_s = 0.0
+
+    def unix_us(self, now_s: float) -> int:
+        """Return Unix microseconds. ``now_s``: trio's time."""
+        if not 0.0 <= now_s - self._looked_s < _LOOK_S:
+            self._looked_s = now_s
+            self._offset_s = self._steady.offset_s(now_s, time.time(), boot_s())
+        return int((self._offset_s + now_s) * 1e6)
