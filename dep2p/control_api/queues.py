@@ -159,6 +159,8 @@ class ConsumerOpened(Struct, frozen=True, kw_only=True, omit_defaults=True):
     channel: str
     takes_receipts: bool = False
     """Whether the daemon reads ``read`` and ``stop`` in `SettleMessages`."""
+    resume: str = ""
+    """In an exclusive channel: the ``resume`` parameter with which this consumer gets its partitions back at once."""
 
 
 class DeliveredMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,7 +1,8 @@
 """Messages of queues on their way in and out: attributes, ids, deliveries, options of consumers."""
 
+import hashlib
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
@@ -30,6 +31,14 @@ class SubscribeOptions:
     exclusive: bool = False
     of_distributed: bool = False
     """Whether the queue is a shard: then its controller makes the channel."""
+    resume_token: str = field(default="", repr=False)
+    """A secret text. In an exclusive channel, a consumer takes over at once from an earlier one with the same token,
+    which must not work any more."""
+
+    def member_name(self, random: bytes) -> bytes:
+        """Return the consumer's name in its group: made from its token, or else ``random``."""
+        token = self.resume_token.encode("utf-8", "surrogatepass")
+        return hashlib.blake2b(token, digest_size=len(random)).digest() if token else random
 
 
 class MessageDelivery(Struct, frozen=True, gc=False):

@@ -82,6 +82,8 @@ class QueueSummary(AdminReply, frozen=True, kw_only=True):
     is_paused: bool
     counts: dict[str, Whole]
     """Counts since the broker has loaded the queue: published, expired, and so on."""
+    away: tuple[Whole, ...] = ()
+    """The partitions of a queue on several nodes that are missing from these numbers: their shards did not answer."""
 
 
 class QueueList(AdminReply, frozen=True, kw_only=True):
@@ -319,6 +321,8 @@ class PartitionInfo(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether its node has answered; None: this request did not ask it."""
     moving: str = ""
     """The target and the step of its move, human-readable; empty when it does not move."""
+    problem: str = ""
+    """What an operator has to repair, and how; human-readable."""
 
 
 class RangeBarrier(Struct, frozen=True, kw_only=True):
@@ -678,6 +682,8 @@ class ServeRange(QueueRequest[RangeServed], frozen=True, kw_only=True, tag="serv
 
     low: RangeEnd
     high: RangeEnd
+    skips_numbers: bool = False
+    """Whether it replaces a lost shard, whose message numbers and epochs it must not give again."""
 
     def __post_init__(self) -> None:
         if self.low >= self.high:

@@ -771,6 +771,10 @@ class Queue:
         self.locations = {**self.locations, partition: self.locations[partition]._replace(node=node)}
         self._routes = RouteTable(self.routes.version + 1, self.routes.routes)
 
+    def lower_barriers(self, partition: int, last_seq: int) -> None:
+        """Wait for no message behind ``last_seq`` in a partition: its shard has lost them."""
+        self._routes = self.routes.lowered(partition, last_seq)
+
     def require_unfrozen(self) -> None:
         """Raises PartitionMovedError for a shard that takes nothing, because of a move."""
         if not self.move.takes:

@@ -179,6 +179,14 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
         ]
         heads = ["QUEUE", "MESSAGES", "SIZE", "IN FLIGHT", "DEFERRED", "DEAD", "CHANNELS", "CONSUMERS", ""]
         run.print(table(heads, rows, right=[1, 2, 3, 4, 5, 6, 7]))
+        for each in queues:
+            _warn_of_missing_partitions(run, each)
+
+
+def _warn_of_missing_partitions(run: Invocation, queue: "QueueSummary") -> None:
+    if queue.away:
+        partitions = ", ".join(map(str, queue.away))
+        run.warn(f"the numbers of {printable(queue.name)} lack the partitions {partitions}: see `dep2p queue route`")
 
 
 @with_target
@@ -199,6 +207,7 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
         f"options     {_options(found.options)}\n"
         f"access      {_access(found.access)}"
     )
+    _warn_of_missing_partitions(run, found)
     if not found.channels:
         run.say("no channel yet: the first one gets all messages; `dep2p queue consume QUEUE CHANNEL` makes one")
         return

@@ -1,4 +1,4 @@
-"""``dep2p queue expand``, ``move``, ``route``, ``consumers`` and ``locks``: partitions, their keys and holders."""
+"""``dep2p queue expand``, ``move``, ``replace``, ``route``, ``consumers`` and ``locks``: partitions and holders."""
 
 import time
 from typing import TYPE_CHECKING, Annotated, Final
@@ -9,6 +9,8 @@ from dep2p.cli.commands.queue.options import (
     ChannelArgument,
     QueueArgument,
     QueueTarget,
+    YesOption,
+    ask,
     nodes_of,
     reply_fields,
     with_target,
@@ -106,6 +108,31 @@ def move(
 
 
 @with_target
+def replace(
+    run: Invocation,
+    queue: QueueArgument,
+    partition: Annotated[int, typer.Argument(help="The partition, as `route` shows it.", metavar="PARTITION", min=0)],
+    node: Annotated[str, typer.Argument(help="The member that gets it, or self: the controller.", metavar="PEER")],
+    yes: YesOption = False,
+    force: Annotated[bool, typer.Option("--force", help="Also when the shard's node cannot be reached.")] = False,
+    *,
+    at: QueueTarget,
+) -> None:
+    """Give a partition whose shard is lost an empty one, so that its keys work again."""
+    ask(run, f"give up the messages and dead letters in partition {partition} of {printable(queue)}?", yes=yes)
+
+    async def body(client: "Client") -> "QueueRoute":
+        (target,) = await nodes_of(run, client, [node])
+        return await (await at.queues(client)).replace(queue, partition, target, force=force)
+
+    replaced = next(each for each in run.with_calls(body).partitions if each.partition == partition)
+    if run.json:
+        run.emit(reply_fields(replaced))
+    else:
+        run.say(printable(f"partition {partition} is at {replaced.node}"))
+
+
+@with_target
 def route(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     """Show which partition has which keys, and what each holds."""
 
@@ -137,10 +164,12 @@ def route(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     run.print(table(heads, rows, right=[1, 2, 3]))
     for moving in [each for each in found.partitions if each.moving]:
         run.say(printable(f"partition {moving.partition} moves {moving.moving}"))
+    for broken in [each for each in found.partitions if each.problem]:
+        run.warn(printable(f"partition {broken.partition}: {broken.problem}"))
 
 
 def _up(partition: "PartitionInfo") -> str:
-    return "up" if partition.is_up else "AWAY"
+    return "BROKEN" if partition.problem else "up" if partition.is_up else "AWAY"
 
 
 @with_target
@@ -260,6 +289,16 @@ def register_order(queue: typer.Typer) -> None:
         "publishers wait for the rest of the copy. The move goes on when this command ends; a move to the old node "
         "undoes it.",
     )(move)
+    command(
+        queue,
+        "replace",
+        examples=[
+            ("dep2p queue replace orders 3 f3Qa --realm team", "f3Qa has lost its store: begin there anew"),
+            ("dep2p queue replace orders 3 c9Wd --realm team --force", "the partition's node is gone for good"),
+        ],
+        notes="It refuses a shard that works. The new shard gets the queue's channels, limits and access, and new "
+        "message ids. After --force the old shard is deleted if its node comes back.",
+    )(replace)
     command(queue, "route", examples=[("dep2p queue route orders", "")])(route)
     command(queue, "consumers", examples=[("dep2p queue consumers orders billing", "")])(consumers)
     command(

@@ -344,6 +344,7 @@ class ClientMessages:
         self._transport = transport
         self._feed = feed
         self._opened = opened
+        keep_partitions(feed, opened)
         self._left = count
         self._settling = Settling(transport, opened, self._has_more)
         self._next: ClientQueueMessage | None = None
@@ -411,6 +412,12 @@ class ClientMessages:
                     self._settling = Settling(self._transport, convert(line, ConsumerOpened), self._has_more)
                 except ValueError as error:  # of another version
                     raise FeedEndedError(self._feed.name, unexpected_answer(str(error))) from error
+
+
+def keep_partitions(feed: Feed, opened: ConsumerOpened) -> None:
+    """Let the feed's next opening continue this consumer, so that it does not wait for its own former lease."""
+    if opened.resume:
+        feed.call.params = {**feed.call.params, "resume": opened.resume}
 
 
 def _not_held(message_id: str) -> NotInFlightError:

@@ -21,7 +21,7 @@ from msgspec import convert
 from dep2p.arguments import check_handler
 from dep2p.client.models import FeedInterrupted
 from dep2p.client.queues.calls import BrokerCalls, channel_path, is_malformed, queue_path
-from dep2p.client.queues.consumer import ClientQueueMessage, Settling
+from dep2p.client.queues.consumer import ClientQueueMessage, Settling, keep_partitions
 from dep2p.client.reconnection.feeds import Feed, FeedCall, opened_feed
 from dep2p.control_api.errors import DaemonUnreachableError, FeedEndedError, unexpected_answer
 from dep2p.control_api.queues import (
@@ -379,7 +379,7 @@ class ClientPushConsumer:
                     self._lose_connection(core)
                 elif not isinstance(line, Lagged):
                     try:
-                        self._take(core, line)
+                        self._take(core, feed, line)
                     except ValueError as error:  # of another version
                         raise FeedEndedError(feed.name, unexpected_answer(str(error))) from error
                 if not feed.has_line:
@@ -396,12 +396,13 @@ class ClientPushConsumer:
             if not await self._receipts.still_holds(self._arrivals[0].deadline - anyio.current_time()):
                 self._arrivals.clear()
 
-    def _take(self, core: PushCore, line: dict[str, object]) -> None:
+    def _take(self, core: PushCore, feed: Feed, line: dict[str, object]) -> None:
         now = anyio.current_time()
         if "consumer" in line or "loss" in line:
             self._take_arrivals(core)
         if "consumer" in line:
             self._opened = convert(line, ConsumerOpened)
+            keep_partitions(feed, self._opened)
             self._receipts = Settling(self._calls.transport, self._opened)
             self._takes_no_more = core.is_stopping
             self._has_reports.ring()

@@ -292,8 +292,8 @@ class BrokerAdmin:
         """Delete a schedule."""
         return await self._engine.schedules.delete(self._namespace, request)
 
-    async def move(self, request: moves.MovePartition) -> admin.QueueRoute:
-        """Refuse: a controller moves partitions."""
+    async def move(self, request: moves.MovePartition | moves.ReplacePartition) -> admin.QueueRoute:
+        """Refuse: a controller moves and replaces partitions."""
         self._engine.registry.find(self._namespace, request.queue)
         raise ValueError(f"the queue {request.queue!r} is on this node alone: only one that was made with --node moves")
 
@@ -311,6 +311,8 @@ class BrokerAdmin:
 
     async def serve(self, request: admin.ServeRange) -> admin.RangeServed:
         """Set the range of keys of a shard."""
+        if request.skips_numbers:
+            self._engine.registry.skip_numbers()
         last_seq = await self._engine.serve(self._namespace, request.queue, request.low, request.high)
         return admin.RangeServed(last_seq=last_seq)
 
@@ -369,6 +371,7 @@ _METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, A
     schedules.ListSchedules: BrokerAdmin.list_schedules,
     schedules.DeleteSchedule: BrokerAdmin.delete_schedule,
     moves.MovePartition: BrokerAdmin.move,
+    moves.ReplacePartition: BrokerAdmin.move,
     moves.StageShard: BrokerAdmin.stage_shard,
     moves.CopyShard: BrokerAdmin.copy_shard,
     moves.ReadShard: BrokerAdmin.read_shard,

@@ -609,7 +609,7 @@ class QueueEngine:
             name,
             channel,
             options,
-            member=secrets.token_bytes(MEMBER_BYTES),
+            member=options.member_name(secrets.token_bytes(MEMBER_BYTES)),
         )
         assert isinstance(kept, BrokerGroupMember)
         if self._loop.nursery is None:

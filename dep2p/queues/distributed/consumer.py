@@ -14,7 +14,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueConsumerClosedError, QueueNotFoundError
+from dep2p.errors import Dep2pError, QueueConsumerClosedError, QueueNotFoundError
 from dep2p.protocols.queues.wire.frames import DeliveryResult, QueueCode, Settle, Settled
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.queues.client_metrics import Handovers
@@ -91,9 +91,9 @@ class _ShardSubscription:
                         await self._receive(consumer)
                     if isinstance(consumer, ExclusiveConsumer):
                         await consumer.drain()
-            except ChannelNotFoundError as error:  # channels are made in all partitions before the first consumer comes
-                self._owner.ended(f"its channel was deleted ({error})")
-            except (Dep2pError, ValueError) as error:  # an error of one node stops one partition only
+            except (Dep2pError, ValueError) as error:
+                # An error of one node stops one partition only. A restored shard may lack the channel until it is
+                # repaired; the controller reports a channel that was deleted.
                 self._owner.counters["shards_lost"] += 1
                 logger.info("partition %d of %r: %s", self.partition, self._owner.queue, error)
             finally:

@@ -43,6 +43,7 @@ from dep2p.protocols.queues.admin import (
     ListConsumers,
     ListDeadLetters,
     ListLocks,
+    ListQueues,
     MessageCount,
     PauseQueue,
     PeekMessages,
@@ -50,6 +51,7 @@ from dep2p.protocols.queues.admin import (
     QueueDeleted,
     QueueExpanded,
     QueueInfo,
+    QueueList,
     QueueRequest,
     QueueRoute,
     R,
@@ -60,12 +62,12 @@ from dep2p.protocols.queues.admin import (
     ShardInfo,
     operation_of,
 )
-from dep2p.protocols.queues.flow.limits import NO_CHANNEL_LIMITS, NO_QUEUE_LIMITS
+from dep2p.protocols.queues.flow.limits import NO_QUEUE_LIMITS
 from dep2p.protocols.queues.names import is_ephemeral
 from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
 from dep2p.protocols.queues.operations.deferred import CancelDeferred, ListDeferred, RescheduleDeferred
-from dep2p.protocols.queues.operations.limits import LimitChannel, LimitQueue
-from dep2p.protocols.queues.operations.moves import MovePartition
+from dep2p.protocols.queues.operations.limits import LimitQueue
+from dep2p.protocols.queues.operations.moves import MovePartition, ReplacePartition
 from dep2p.protocols.queues.operations.schedules import DeleteSchedule, ListSchedules, SetSchedule
 from dep2p.protocols.queues.operations.stats import ReadStats
 from dep2p.protocols.queues.ordering.placement import ShardLocation, narrowed_by, nodes_for, ranges_of, shard_name
@@ -80,6 +82,7 @@ from dep2p.queues.distributed.failover_sync import FailoverGroupSync, create_sha
 from dep2p.queues.distributed.interfaces import Asker
 from dep2p.queues.distributed.moves import PartitionMoves, former_locations, require_unfrozen
 from dep2p.queues.distributed.pending_deletions import PendingDeletions
+from dep2p.queues.distributed.repair import ShardRepair, channel_differences
 from dep2p.queues.distributed.shard_client import ShardClient, all_locations
 from dep2p.types import PeerId, RealmId, parse_peer_id
 
@@ -106,6 +109,9 @@ class QueueController:
         self._messages = ControllerMessages(self._shards)
         self._pending_deletions = PendingDeletions(ownership, realm_id, self._shards, self._alone)
         self._moves = PartitionMoves(ownership, self._shards, self._access, self._look_again)
+        self._repair = ShardRepair(
+            ownership, realm_id, self._shards, self._alone, self._access, self._pending_deletions
+        )
         self._wake = trio.Event()
         self._steps: dict[tuple[str, str], None] = {}
         """Queues with an open step, each followed by its own task: a node that hangs holds up no queue without it."""
@@ -122,9 +128,9 @@ class QueueController:
     # Requests
 
     def handles(self, request: AdminRequest[AdminReply]) -> bool:
-        """Whether a request is about a distributed queue, or makes one."""
+        """Whether a request is about a distributed queue, makes one, or lists all queues."""
         if not isinstance(request, QueueRequest):
-            return False
+            return isinstance(request, ListQueues)
         found = self._engine.registry.queues.get((self._realm_id, request.queue))
         is_distributed = found is not None and bool(found.locations)
         return is_distributed or (isinstance(request, CreateQueue) and bool(request.nodes))
@@ -138,8 +144,21 @@ class QueueController:
         Raises QueueIsDistributedError for a request that takes one partition at a time, and what ``perform_locally``
         and the nodes raise.
         """
-        assert isinstance(request, QueueRequest)
+        if not isinstance(request, QueueRequest):
+            return cast(R, await self._list(await perform_locally(ListQueues())))
         return cast(R, await self._perform(cast("QueueRequest[AdminReply]", request), perform_locally, asker))
+
+    async def _list(self, local: QueueList) -> QueueList:
+        shown, queues = list(local.queues), self._engine.registry.queues
+
+        async def add_up(at: int, queue: Queue) -> None:
+            shown[at] = await self._inspector.totals(queue, shown[at])
+
+        async with trio.open_nursery() as nursery:
+            for at, each in enumerate(shown):
+                if (queue := queues.get((self._realm_id, each.name))) is not None and queue.locations:
+                    nursery.start_soon(add_up, at, queue)
+        return QueueList(queues=tuple(shown))
 
     async def _perform(
         self, request: QueueRequest[AdminReply], perform_locally: "PerformLocally", asker: PeerId | None
@@ -157,12 +176,14 @@ class QueueController:
             case DescribeRoute():
                 await self._require_made(queue)
                 return await self._route(queue, perform_locally, is_brief=request.brief)
-            case MovePartition():
+            case MovePartition() | ReplacePartition():
                 return await self._move(queue, request, perform_locally, asker)
             case ReadStats() | ListDeferred() | CancelDeferred() | RescheduleDeferred():
                 return await self._messages.of_all(queue, request)
             case DescribeQueue():
-                return replace(await perform_locally(request), shards=_shards(queue.locations))
+                return replace(
+                    await self._inspector.totals(queue, await perform_locally(request)), shards=_shards(queue.locations)
+                )
             case ListConsumers():
                 return await self._inspector.consumers(queue, request.channel, await perform_locally(request))
             case ListLocks():
@@ -196,15 +217,25 @@ class QueueController:
 
     async def _route(self, queue: Queue, perform_locally: "PerformLocally", *, is_brief: bool) -> QueueRoute:
         local = self._moves.shown(queue, await perform_locally(DescribeRoute(queue=queue.name)))
-        return await self._inspector.route(queue, local, is_brief=is_brief)
+        problems = self._repair.problems(queue)
+        partitions = tuple(replace(each, problem=problems.get(each.partition, "")) for each in local.partitions)
+        return await self._inspector.route(queue, replace(local, partitions=partitions), is_brief=is_brief)
 
     async def _move(
-        self, queue: Queue, request: MovePartition, perform_locally: "PerformLocally", asker: PeerId | None
+        self,
+        queue: Queue,
+        request: MovePartition | ReplacePartition,
+        perform_locally: "PerformLocally",
+        asker: PeerId | None,
     ) -> QueueRoute:
         await self._require_made(queue)
         async with self._alone(queue.name):
             _require_there(queue)
-            await self._moves.begin(queue, request.partition, self._nodes([request.node])[0], asker)
+            (node,) = self._nodes([request.node])
+            if isinstance(request, MovePartition):
+                await self._moves.begin(queue, request.partition, node, asker)
+            else:
+                await self._repair.replace(queue, request.partition, node, asker, force=request.force)
             return await self._route(queue, perform_locally, is_brief=True)
 
     async def _require_made(self, queue: Queue) -> None:
@@ -506,30 +537,17 @@ class QueueController:
 
     async def _make_channel(self, queue: Queue, location: ShardLocation, name: str) -> None:
         channel = queue.channels.get(name)
-        if channel is None:
-            return
-        await self._shards.ask(
-            location.node,
-            CreateChannel(
-                queue=location.shard,
-                channel=name,
-                from_start=True,
-                filter="" if channel.filter is None else channel.filter.text,
-                exclusive=channel.is_exclusive,
-            ),
-        )
-        if (limits := channel.pace.limits) != NO_CHANNEL_LIMITS:
-            await self._shards.ask(location.node, LimitChannel(queue=location.shard, channel=name, limits=limits))
-        if channel.is_paused:
-            await self._shards.ask(location.node, PauseQueue(queue=location.shard, channel=name))
+        for request in () if channel is None else channel_differences(location.shard, channel, None):
+            await self._shards.ask(location.node, request)
 
     def values(self) -> dict[str, int]:
         """See `ControllerInspector.values`; empty while another node is the broker of the queues."""
         engine = self._ownership.engine_if_here
         if engine is None:
-            return self._inspector.values([], 0)
+            return self._inspector.values([], 0, 0)
         queues = [each for key, each in engine.registry.queues.items() if key[0] == self._realm_id and each.locations]
-        return self._inspector.values(queues, self._pending_deletions.items)
+        to_repair = sum(len(self._repair.problems(each)) for each in queues)
+        return self._inspector.values(queues, self._pending_deletions.items, to_repair)
 
     # Barriers
 
@@ -554,6 +572,7 @@ class QueueController:
         """Do the same in one term."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._pending_deletions.run)
+            nursery.start_soon(self._repair.run)
             if self._ownership.is_shared:
                 nursery.start_soon(self._failover_sync.run)
             releasing: set[Queue] = set()

@@ -1,15 +1,37 @@
 """Read-only requests to the controller of distributed queues: it asks the nodes of their partitions."""
 
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, TypeVar
 
 import trio
 from msgspec.structs import replace
 
-from dep2p.errors import Dep2pError, ProtocolError
-from dep2p.protocols.queues.admin import AckFloors, ChannelConsumers, ChannelLocks, ListLocks, QueueRoute, ReadAckFloors
+from dep2p.errors import Dep2pError, ProtocolError, QueueNotFoundError
+from dep2p.protocols.queues.admin import (
+    AckFloors,
+    ChannelConsumers,
+    ChannelInfo,
+    ChannelLocks,
+    DescribeQueue,
+    ListLocks,
+    QueueInfo,
+    QueueRoute,
+    QueueSummary,
+    ReadAckFloors,
+)
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
-from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient, all_locations
+from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient, all_locations, lost
+
+S = TypeVar("S", bound=QueueSummary)
+_N = TypeVar("_N", bound=QueueSummary | ChannelInfo)
+_AWAY_S: Final = 0.25
+"""The wait for a node that did not answer the last time: producers and consumers ask for the totals when they start."""
+_QUEUE_SUMS: Final = ("messages", "bytes", "kept", "kept_bytes", "in_flight", "deferred", "dead")
+_CHANNEL_SUMS: Final = ("ready", "in_flight", "deferred", "dead", "delivered", "finished", "requeued", "timed_out")
+"""Consumers are not added up: each one subscribes at the controller, too."""
 
 
 class ControllerInspector:
@@ -32,6 +54,8 @@ class ControllerInspector:
             with trio.move_on_after(INSPECT_S):
                 try:
                     found = await self._shards.ask(location.node, ReadAckFloors(queue=location.shard))
+                except QueueNotFoundError:
+                    shown[partition] = replace(shown[partition], problem=lost(queue.name, partition))
                 except (Dep2pError, ValueError):
                     found = None
             before = shown[partition]
@@ -51,6 +75,30 @@ class ControllerInspector:
                 for partition, location in located.items():
                     nursery.start_soon(inspect, partition, location)
         return replace(local, partitions=tuple(shown.values()), placement=placement.to_value())
+
+    async def totals(self, queue: Queue, local: S) -> S:
+        """Add the numbers of the shards to the controller's own, and name the partitions that are missing."""
+        found: dict[int, QueueInfo] = {}
+
+        async def inspect(partition: int, location: ShardLocation) -> None:
+            with trio.move_on_after(_AWAY_S if location.node in self._shards.away else INSPECT_S) as scope:
+                with suppress(Dep2pError, ValueError):
+                    found[partition] = await self._shards.ask(location.node, DescribeQueue(queue=location.shard))
+            if scope.cancelled_caught:
+                self._shards.away[location.node] = None
+
+        locations = dict(queue.locations)
+        async with trio.open_nursery() as nursery:
+            for partition, location in locations.items():
+                nursery.start_soon(inspect, partition, location)
+        total = _added(local, list(found.values()), _QUEUE_SUMS)
+        changed: dict[str, object] = {"away": tuple(sorted(each for each in locations if each not in found))}
+        if isinstance(local, QueueInfo):
+            parts = [channel for shard in found.values() for channel in shard.channels]
+            changed["channels"] = tuple(
+                _added(own, [each for each in parts if each.name == own.name], _CHANNEL_SUMS) for own in local.channels
+            )
+        return replace(total, **changed)
 
     async def consumers(self, queue: Queue, channel: str, local: ChannelConsumers) -> ChannelConsumers:
         """List the consumers that the controller knows, with the locks at the nodes of the partitions."""
@@ -98,9 +146,10 @@ class ControllerInspector:
             raise malformed[0]
         return ack_floors
 
-    def values(self, queues: Sequence[Queue], to_remove: int) -> dict[str, int]:
+    def values(self, queues: Sequence[Queue], to_remove: int, to_repair: int) -> dict[str, int]:
         """Return numbers on present work: queues, creations and expansions that are not complete, ranges that a channel
-        may not read yet, nodes, nodes that did not answer the last time, and pending deletions."""
+        may not read yet, nodes, nodes that did not answer the last time, pending deletions, and shards that
+        need an operator."""
         nodes = {location.node: None for queue in queues for location in all_locations(queue).values()}
         steps = [queue.moves.plan.step for queue in queues if queue.moves.plan is not None]
         return {
@@ -112,4 +161,13 @@ class ControllerInspector:
             "nodes": len(nodes),
             "nodes_away": sum(node in self._shards.away for node in nodes),
             "to_remove": to_remove,
+            "to_repair": to_repair,
         }
+
+
+def _added(own: _N, parts: Sequence[QueueSummary | ChannelInfo], fields: Sequence[str]) -> _N:
+    counts = Counter(own.counts)
+    for each in parts:
+        counts.update(each.counts)
+    sums = {name: sum(getattr(each, name) for each in (own, *parts)) for name in fields}
+    return replace(own, counts=dict(counts), **sums)

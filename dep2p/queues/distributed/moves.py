@@ -11,20 +11,19 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, QueueExistsError, QueueNotFoundError
-from dep2p.protocols.queues.admin import AccessChange, QueueRoute
+from dep2p.protocols.queues.admin import AccessChange, DescribeQueue, QueueRoute
 from dep2p.protocols.queues.flow.moves import MovePlan, MoveStep, QueueMoves, ShardStage
 from dep2p.protocols.queues.operations.moves import CopyShard, ShardProgress, StageShard
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.distributed.failover_sync import create_shard
-from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient
+from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient, lost
 from dep2p.queues.types import UNREACHABLE_ERRORS
 from dep2p.types import PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
 
-_VISITED_MAX: Final = 4_096
 _FROZEN_MAX: Final = 64
 """Older ones keep their copies until the queue is deleted."""
 
@@ -62,16 +61,18 @@ class PartitionMoves:
             return
         if node == location.node:
             return
-        await self._shards.reach({location.node: location.shard})
+        try:
+            await self._shards.ask(location.node, DescribeQueue(queue=location.shard))
+        except QueueNotFoundError:
+            raise QueueNotFoundError(f"partition {partition} cannot move: {lost(queue.name, partition)}") from None
         await self._shards.may_create({node: location.shard}, asker)
         await self.forget(queue, await self.release_frozen(queue, node))
         if any(each.source == node for _number, each in queue.moves.frozen):
             raise QueueExistsError(f"{node} has not emptied its shard of an earlier move yet: ask again")
         plan = MovePlan(partition=partition, source=location.node, target=node, secret=secrets.token_hex(16))
-        visited = dict.fromkeys([*queue.moves.visited, (partition, plan.source), (partition, node)])
-        await self._store(
-            queue, replace(queue.moves, number=queue.moves.number + 1, visited=tuple(visited)[-_VISITED_MAX:])
-        )
+        # Shards refuse a number that they have seen, and a restored controller does not know its latest ones.
+        number = max(queue.moves.number, self._ownership.engine.registry.fresh.epoch) + 1
+        await self._store(queue, replace(queue.moves.visiting(partition, plan.source, node), number=number))
         try:
             await self._stage(queue, plan, node, "arriving")
         except QueueNotFoundError:

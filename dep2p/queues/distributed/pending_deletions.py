@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueNotFoundError
-from dep2p.protocols.queues.admin import DeleteChannel, DeleteQueue
+from dep2p.protocols.queues.admin import DeleteChannel, DeleteQueue, DescribeQueue
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
@@ -71,6 +71,10 @@ class PendingDeletions:
             self._engine.registry.set_pending_deletion(self._realm_id, location.shard, channel, None)
         self._engine.changed()
 
+    def has(self, location: ShardLocation, channel: str) -> bool:
+        """Whether a channel of a shard is to be deleted."""
+        return (self._realm_id, location.shard, channel) in self._engine.registry.pending_deletions
+
     def _by_node(self) -> dict[str, list[tuple[str, str]]]:
         found: dict[str, list[tuple[str, str]]] = {}
         for (namespace, shard, channel), node in self._engine.registry.pending_deletions.items():
@@ -111,12 +115,26 @@ class PendingDeletions:
             self._engine.registry.set_pending_deletion(self._realm_id, shard, channel, None)
             self._engine.changed()
 
+    def _is_in_use(self, name: str, location: ShardLocation) -> bool:
+        """Whether a partition has come back to a node from which it was taken by force."""
+        queue = self._engine.registry.queues.get((self._realm_id, name))
+        if queue is None:
+            return False
+        plan = queue.moves.plan
+        arriving = None if plan is None else queue.locations[plan.partition]._replace(node=plan.target)
+        return location == arriving or location in queue.locations.values()
+
     async def _remove(self, node: str, shard: str, channel: str) -> None:
-        if not channel or channel.startswith(_FORMER):  # its name never comes again
-            await self._shards.ask(node, DeleteQueue(queue=shard))
-            logger.info("the shard %r was removed from %s: its queue is gone", shard, node)
+        name = shard.rsplit(".", 2)[0]
+        if not channel or channel.startswith(_FORMER):
+            await self._shards.ask(node, DescribeQueue(queue=shard))  # a node that is away must not hold the lock
+            async with self._alone(name):
+                if not self._is_in_use(name, ShardLocation(node, shard)):
+                    with trio.fail_after(INSPECT_S):
+                        await self._shards.ask(node, DeleteQueue(queue=shard))
+                    logger.info("the shard %r was removed from %s: no queue uses it", shard, node)
             return
-        async with self._alone(shard.rsplit(".", 2)[0]):
+        async with self._alone(name):
             if (self._realm_id, shard, channel) in self._engine.registry.pending_deletions:  # else it is wanted again
                 with trio.fail_after(INSPECT_S):
                     await self._shards.ask(node, DeleteChannel(queue=shard, channel=channel))

@@ -104,6 +104,14 @@ def all_locations(queue: Queue) -> dict[int, ShardLocation]:
     return {**queue.locations, **queue.pending_expansion}
 
 
+def lost(queue: str, partition: int) -> str:
+    """Return the text for a shard that its node does not have."""
+    return (
+        "its node has lost the shard. Restore that node's store, or give up the messages with "
+        f"`dep2p queue replace {queue} {partition} NODE`"
+    )
+
+
 def away(error: Dep2pError, queue: str, partition: int, node: str) -> Dep2pError:
     """Return the same error with partition and node in its text."""
     return type(error)(f"partition {partition} of the queue {queue!r}, at {node}: {error}")

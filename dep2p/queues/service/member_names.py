@@ -6,7 +6,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from dep2p.protocols.queues.admin import AccessChange, AdminRequest, CreateQueue, ExpandQueue, R, Who
-from dep2p.protocols.queues.operations.moves import MovePartition
+from dep2p.protocols.queues.operations.moves import MovePartition, ReplacePartition
 from dep2p.types import PeerId
 
 
@@ -27,4 +27,4 @@ def with_peer_ids(request: AdminRequest[R], resolve: Callable[[str], PeerId]) ->
         request = replace(request, access=access)
     if isinstance(seen, CreateQueue | ExpandQueue):
         return replace(request, nodes=tuple(map(node, seen.nodes)))
-    return replace(request, node=node(seen.node)) if isinstance(seen, MovePartition) else request
+    return replace(request, node=node(seen.node)) if isinstance(seen, MovePartition | ReplacePartition) else request

@@ -488,7 +488,7 @@ class QueueService:
             fields["p"] = True
         consumer: RemoteConsumer
         if options.exclusive:
-            member = self._rng.randbytes(MEMBER_BYTES)
+            member = options.member_name(self._rng.randbytes(MEMBER_BYTES))
             consumer = RemotePort(
                 self._broker_directory.to(peer), name, channel, fields, self._limits, self._counters, member
             )

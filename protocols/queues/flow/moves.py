@@ -12,6 +12,7 @@ from msgspec.structs import replace
 ShardStage = Literal["serving", "copying", "draining", "frozen", "arriving", "arrived", "left"]
 MoveStep = Literal["copying", "draining", "freezing", "finishing", "undoing"]
 
+_VISITED_MAX: Final = 4_096
 _BEFORE: Final[dict[ShardStage, tuple[ShardStage, ...]]] = {
     "draining": ("copying",),
     "frozen": ("draining",),
@@ -81,6 +82,17 @@ class QueueMoves(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The partitions and nodes of all moves: the empty shards there go with the queue."""
     frozen: tuple[tuple[int, MovePlan], ...] = ()
     """Complete moves, with their numbers, whose old node was away at the end: its shard is still frozen."""
+
+    def visiting(self, partition: int, *nodes: str) -> "QueueMoves":
+        """Return the same, with these nodes among the `visited`."""
+        visited = dict.fromkeys([*self.visited, *((partition, node) for node in nodes)])
+        return replace(self, visited=tuple(visited)[-_VISITED_MAX:])
+
+    def replaced(self, partition: int, source: str, target: str) -> "QueueMoves":
+        """Return the state after the replacement of a lost shard, which ends the move of its partition."""
+        plan = None if self.plan is not None and self.plan.partition == partition else self.plan
+        frozen = tuple(each for each in self.frozen if (each[1].partition, each[1].source) != (partition, target))
+        return replace(self.visiting(partition, source, target), plan=plan, frozen=frozen)
 
 
 NOT_MOVED: Final = ShardMove()

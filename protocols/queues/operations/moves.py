@@ -20,6 +20,16 @@ class MovePartition(QueueRequest[QueueRoute], frozen=True, kw_only=True, tag="mo
     """A peer id; "home" is the controller."""
 
 
+class ReplacePartition(QueueRequest[QueueRoute], frozen=True, kw_only=True, tag="replace"):
+    """Give a partition whose shard is lost an empty one at a node."""
+
+    partition: Partition
+    node: str
+    """A peer id; "home" is the controller."""
+    force: bool = False
+    """Whether a shard counts as lost when its node is unreachable. It is deleted if that node comes back."""
+
+
 class ShardProgress(AdminReply, frozen=True, kw_only=True):
     """The progress of a shard in its stage."""
 

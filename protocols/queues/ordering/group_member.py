@@ -133,6 +133,9 @@ class MemberCore:
     def on_lease(self, lease: Lease, now: float) -> None:
         """Take a lease of the broker."""
         self.on_deadline(now)
+        if not self.is_joined:
+            # It has asked for nothing yet, so these are locks of an earlier consumer of its name: it takes them anew.
+            self._over.update(lease.assigned)
         self.is_joined = True
         self.lease_s = lease.lease_s
         sent = self._sent.get(lease.beat)

@@ -52,6 +52,7 @@ CALLS: Final[dict[str, Call]] = {
     "schedules": Call("GET", f"{QUEUE}/schedules"),
     "delete_schedule": Call("DELETE", f"{QUEUE}/schedules/s"),
     "move": Call("POST", f"{QUEUE}/move", body=("partition", "node")),
+    "replace": Call("POST", f"{QUEUE}/replace", body=("partition", "node", "force")),
     "route": Call("GET", f"{QUEUE}/route"),
     "consumers": Call("GET", f"{CHANNEL}/consumers"),
     "locks": Call("GET", f"{CHANNEL}/locks"),

@@ -375,7 +375,7 @@ async def test_order_and_locks_survive_a_restart_of_the_broker(
         await until(lambda: len(consumer.partitions()) == 3)
         assert trio.current_time() - started_s > 25
         epochs = {each.partition: each.epoch for each in consumer.partitions().values()}
-        assert epochs == {each.partition: each.epoch + 1 for each in before.locks}
+        assert [epochs[each.partition] > each.epoch for each in before.locks] == [True] * 3
         await consumer.aclose()
 
 

@@ -1,6 +1,7 @@
 """A queue store that is restored from a backup gives no message id and no fencing epoch again."""
 
 import copy
+import math
 import shutil
 
 import pytest
@@ -42,6 +43,7 @@ async def _take(engine, count):
 
 
 async def test_ids_after_a_restore_are_new(autojump_clock, tmp_path):
+    autojump_clock.autojump_threshold, autojump_clock.rate = math.inf, 1  # the store has a thread
     path, backup = tmp_path / "queues.sqlite", tmp_path / "backup.sqlite"
     async with running_engine(SqliteStore(path)) as engine:
         await engine.create_queue("", "jobs")
@@ -49,7 +51,7 @@ async def test_ids_after_a_restore_are_new(autojump_clock, tmp_path):
         given = await engine.publish("", "jobs", messages(b"old"))
     shutil.copy(path, backup)
     for _restore in range(2):
-        await trio.sleep(1)
+        autojump_clock.jump(1)
         shutil.copy(backup, path)
         async with running_engine(SqliteStore(path)) as engine:
             await engine.create_queue("", "later")  # its partition gets the same number each time

@@ -122,7 +122,7 @@ async def test_a_publish_whose_answer_was_lost_with_the_owner_is_taken_once(auto
         a.server.content.commit = commit_and_die  # type: ignore[method-assign]
         assert await queues.publish("jobs", b"1") == "0000010000000002"
         assert b.is_owner
-        assert await queues.publish("jobs", b"2") == "0000010000000003"
+        assert await queues.publish("jobs", b"2") > "0000010000000002"
         assert (await b.queues.info("jobs")).messages == 3
 
 

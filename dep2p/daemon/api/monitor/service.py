@@ -311,6 +311,11 @@ class NodeMonitor:
                 *control.problems,
                 *node.unreached_bootstrap(),
                 *(f"Realm {realm.name}: {problem}" for realm in realms for problem in realm.problems),
+                *(
+                    f"Realm {realm.name}: {count} shards of distributed queues need repair (`dep2p queue route`)"
+                    for realm in realms
+                    if queue_rows and (count := node.queues.distributed_values(realm.name).get("to_repair"))
+                ),
             ],
             store_problem=node.queue_store.problem(),
             store_checks=msgspec.convert(node.queue_store.status(), StoreOwnershipSummary).checks,

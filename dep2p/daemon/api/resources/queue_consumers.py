@@ -189,6 +189,7 @@ class ConsumerLines:
             queue=consumer.queue,
             channel=consumer.channel,
             takes_receipts=self._consuming.sends_receipts,
+            resume=self._consuming.options.resume_token,
         )
         first = self._encode(reply_fields(opened))
         await send({"type": "http.response.body", "body": first, "more_body": True})

@@ -197,6 +197,20 @@ def _lease(beat: int, assigned: dict[int, int], serial: int = 1) -> Lease:
     return Lease(beat, 30.0, serial, 1, tuple(assigned.items()))
 
 
+def _joined() -> MemberCore:
+    core = MemberCore()
+    core.on_lease(_lease(0, {}), 0.0)
+    return core
+
+
+def test_a_lock_in_the_first_lease_is_of_an_earlier_consumer_and_is_taken_anew() -> None:
+    core = MemberCore()
+    core.on_lease(_lease(core.beat(0.0).beat, {1: 3}), 0.1)
+    assert core.beat(0.1).held == ((1, 0),)
+    core.on_lease(_lease(0, {1: 4}), 0.2)
+    assert core.epoch_of(1, 0.2) == 4
+
+
 def test_a_lease_counts_from_when_the_heartbeat_was_sent() -> None:
     core = MemberCore()
     beat = core.beat(100.0)
@@ -210,7 +224,7 @@ def test_a_lease_counts_from_when_the_heartbeat_was_sent() -> None:
 
 
 def test_an_answer_that_comes_after_its_lease_gives_nothing() -> None:
-    core = MemberCore()
+    core = _joined()
     beat = core.beat(100.0)
     core.on_lease(_lease(beat.beat, {1: 1}), 131.0)
     assert core.epoch_of(1, 131.0) == 0
@@ -218,7 +232,7 @@ def test_an_answer_that_comes_after_its_lease_gives_nothing() -> None:
 
 
 def test_handing_over_waits_for_what_is_in_work() -> None:
-    core = MemberCore()
+    core = _joined()
     beat = core.beat(0.0)
     core.on_lease(_lease(beat.beat, {1: 1, 2: 1}), 0.1)
     core.opened(1, 1)
@@ -237,7 +251,7 @@ def test_handing_over_waits_for_what_is_in_work() -> None:
 
 
 def test_what_runs_under_a_lost_lock_ends_before_the_partition_is_wanted_again() -> None:
-    core = MemberCore()
+    core = _joined()
     beat = core.beat(0.0)
     core.on_lease(_lease(beat.beat, {1: 1}), 0.1)
     core.opened(1, 1)
@@ -249,7 +263,7 @@ def test_what_runs_under_a_lost_lock_ends_before_the_partition_is_wanted_again()
 
 
 def test_after_a_lost_link_results_count_and_the_lock_is_taken_anew_when_nothing_is_in_work() -> None:
-    core = MemberCore()
+    core = _joined()
     beat = core.beat(0.0)
     core.on_lease(_lease(beat.beat, {1: 3, 2: 4}), 0.1)
     core.opened(1, 3)

@@ -1,5 +1,6 @@
 """Consuming from queues: the feed of deliveries, and their results."""
 
+import secrets
 from typing import Final
 
 from dep2p.control_api.link import FinishOp
@@ -59,7 +60,7 @@ async def consume(control: Control, request: HttpRequest) -> ASGIApp:
     count = query.integer_text("count", 0, low=0, high=10**15)
     most = control.bounds.subscription_bytes_max
     bytes_max = query.integer_text("bytes_max", most, low=1, high=2**53)
-    filter_text = query.text("filter", "")
+    filter_text, resume_token = query.text("filter", ""), query.text("resume", "")
     query.finish()
     queue, channel = path_text(request, "queue"), path_text(request, "channel")
     try:
@@ -81,6 +82,7 @@ async def consume(control: Control, request: HttpRequest) -> ASGIApp:
                 from_start=from_start == "1",
                 filter=filter_text,
                 exclusive=exclusive == "1",
+                resume_token=(resume_token or secrets.token_hex(16)) if exclusive == "1" else "",
             ),
             count,
             gives_losses=losses == "1",
@@ -133,6 +135,7 @@ ROUTES: list[ApiRoute] = [
                 "exclusive": Flag,
                 "losses": Flag,
                 "receipts": Flag,
+                "resume": str,
             },
             ConsumerOpened,
             DeliveredMessage,
