@@ -7,14 +7,8 @@ from dep2p.distributions import explain_missing_node
 from dep2p.lazy_names import lazy_names
 
 if TYPE_CHECKING:
-    from dep2p.arguments import (
-        WrongTypeError,
-    )
-    from dep2p.control_api.errors import (
-        ControlError,
-        DaemonUnreachableError,
-        FeedEndedError,
-    )
+    from dep2p.arguments import WrongTypeError
+    from dep2p.control_api.errors import ControlError, DaemonUnreachableError, FeedEndedError
     from dep2p.control_api.governance import (
         AuthoritySummary,
         CertifiedMember,
@@ -34,10 +28,7 @@ if TYPE_CHECKING:
         TopicSummary,
     )
     from dep2p.control_api.rights import BlockedPeer
-    from dep2p.delivery.receipts import (
-        Receipt,
-        TopicPublish,
-    )
+    from dep2p.delivery.receipts import Receipt, TopicPublish
     from dep2p.encoding.bodies import Payload, decode_body, encode_body
     from dep2p.errors import (
         AccessDeniedError,
@@ -110,15 +101,9 @@ if TYPE_CHECKING:
         TraceRunningError,
         WireError,
     )
-    from dep2p.gossipsub.events import (
-        Verdict,
-    )
-    from dep2p.gossipsub.params import (
-        GossipParams,
-    )
-    from dep2p.gossipsub.scoring.params import (
-        ScoreParams,
-    )
+    from dep2p.gossipsub.events import Verdict
+    from dep2p.gossipsub.params import GossipParams
+    from dep2p.gossipsub.scoring.params import ScoreParams
     from dep2p.gossipsub.topic_types import (
         AcknowledgementOptions,
         InvalidMessage,
@@ -130,57 +115,20 @@ if TYPE_CHECKING:
         PublishResult,
         TopicMessage,
     )
-    from dep2p.identity import (
-        Identity,
-    )
-    from dep2p.limits import (
-        Limits,
-    )
-    from dep2p.messaging.message_stream import (
-        MessageStream,
-    )
-    from dep2p.messaging.service import (
-        Messaging,
-    )
-    from dep2p.node.node import (
-        Node,
-    )
-    from dep2p.node.outbox import (
-        Outbox,
-    )
-    from dep2p.node.queues_api import (
-        NodeQueues,
-    )
-    from dep2p.node.sessions import (
-        Sessions,
-    )
-    from dep2p.node.tracer import (
-        Tracer,
-        TraceStatus,
-    )
-    from dep2p.protocols.delivery.states import (
-        DeliveryState,
-        DeliveryStatus,
-    )
-    from dep2p.protocols.fairness.ledger import (
-        MemberUsage,
-    )
-    from dep2p.protocols.messaging.answers import (
-        GatherOptions,
-        GatherResult,
-        TopicAnswer,
-    )
-    from dep2p.protocols.messaging.incoming import (
-        IncomingRequest,
-        Notification,
-        Request,
-        RequestOptions,
-        SendOptions,
-    )
-    from dep2p.protocols.netcheck.report import (
-        NetworkReport,
-        NetworkSummary,
-    )
+    from dep2p.identity import Identity
+    from dep2p.limits import Limits
+    from dep2p.messaging.message_stream import MessageStream
+    from dep2p.messaging.service import Messaging
+    from dep2p.node.node import Node
+    from dep2p.node.outbox import Outbox
+    from dep2p.node.queues_api import NodeQueues
+    from dep2p.node.sessions import Sessions
+    from dep2p.node.tracer import Tracer, TraceStatus
+    from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
+    from dep2p.protocols.fairness.ledger import MemberUsage
+    from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
+    from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
+    from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
     from dep2p.protocols.queues.admin import (
         ChannelConsumers,
         ChannelLocks,
@@ -193,114 +141,46 @@ if TYPE_CHECKING:
         QueueSummary,
         ReceivedMessage,
     )
-    from dep2p.protocols.queues.clients.settings import (
-        ConsumerOptions,
-        ProducerOptions,
-    )
+    from dep2p.protocols.queues.clients.settings import ConsumerOptions, ProducerOptions
     from dep2p.protocols.queues.flow.limits import ChannelLimits, QueueLimits
     from dep2p.protocols.queues.flow.schedule import Timing
     from dep2p.protocols.queues.operations.schedules import ScheduleInfo
     from dep2p.protocols.queues.operations.stats import ChannelLatency, ChannelStats
-    from dep2p.protocols.queues.options import (
-        ConsumeOptions,
-        MessageOptions,
-        QueueOptions,
-    )
+    from dep2p.protocols.queues.options import ConsumeOptions, MessageOptions, QueueOptions
     from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
     from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
-    from dep2p.protocols.realm.member_update import (
-        MemberUpdate,
-    )
-    from dep2p.protocols.realm.statement import (
-        ServiceOffer,
-    )
+    from dep2p.protocols.realm.member_update import MemberUpdate
+    from dep2p.protocols.realm.statement import ServiceOffer
     from dep2p.protocols.rights.right_set import RightKind, RightSet
     from dep2p.protocols.rights.roles import Role
     from dep2p.protocols.rights.sealing import SealedNames
-    from dep2p.protocols.services.options import (
-        AnyOptions,
-        ServiceOptions,
-    )
-    from dep2p.protocols.sessions.options import (
-        SessionOptions,
-    )
-    from dep2p.protocols.sessions.wire import (
-        Push,
-    )
-    from dep2p.protocols.timing.backoff import (
-        Backoff,
-    )
-    from dep2p.pubsub.seqno_validator import (
-        SeqnoValidator,
-    )
-    from dep2p.pubsub.subscription import (
-        Subscription,
-    )
-    from dep2p.pubsub.topic import (
-        Topic,
-    )
-    from dep2p.pubsub.wire_formats import (
-        PublicPubSub,
-    )
-    from dep2p.queues.api.outbox import (
-        OutboxRelay,
-    )
-    from dep2p.queues.api.producer import (
-        PendingSend,
-        Producer,
-    )
-    from dep2p.queues.api.push_consumer import (
-        PushConsumer,
-        PushedMessage,
-    )
-    from dep2p.queues.api.queues import (
-        QueueHandle,
-        Queues,
-    )
-    from dep2p.queues.api.simple_consumer import (
-        SimpleConsumer,
-    )
-    from dep2p.queues.consumer import (
-        Messages,
-        QueueMessage,
-    )
-    from dep2p.queues.settings import (
-        QueueSettings,
-    )
-    from dep2p.realm.credentials import (
-        Invite,
-        Realm,
-    )
-    from dep2p.realm.interface import (
-        MemberEvent,
-    )
+    from dep2p.protocols.services.options import AnyOptions, ServiceOptions
+    from dep2p.protocols.sessions.options import SessionOptions
+    from dep2p.protocols.sessions.wire import Push
+    from dep2p.protocols.timing.backoff import Backoff
+    from dep2p.pubsub.seqno_validator import SeqnoValidator
+    from dep2p.pubsub.subscription import Subscription
+    from dep2p.pubsub.topic import Topic
+    from dep2p.pubsub.wire_formats import PublicPubSub
+    from dep2p.queue_clients.producer import PendingSend
+    from dep2p.queues.api.outbox import OutboxRelay
+    from dep2p.queues.api.producer import Producer
+    from dep2p.queues.api.push_consumer import PushConsumer, PushedMessage
+    from dep2p.queues.api.queues import QueueHandle, Queues
+    from dep2p.queues.api.simple_consumer import SimpleConsumer
+    from dep2p.queues.consumer import Messages, QueueMessage
+    from dep2p.queues.settings import QueueSettings
+    from dep2p.realm.credentials import Invite, Realm
+    from dep2p.realm.interface import MemberEvent
     from dep2p.realm.ledger.governance import Governance
     from dep2p.rights.block_list import BlockList
-    from dep2p.services.gathers import (
-        Gathering,
-    )
-    from dep2p.services.service import (
-        ServiceMember,
-        ServiceMemberInfo,
-    )
-    from dep2p.sessions.server_session import (
-        SessionRequest,
-    )
-    from dep2p.sessions.service import (
-        OpenSession,
-        Session,
-    )
-    from dep2p.sql.app_outbox import (
-        create_outbox,
-        publish_in,
-    )
-    from dep2p.tracing.settings import (
-        TraceSettings,
-    )
-    from dep2p.types import (
-        PeerId,
-        RealmId,
-    )
+    from dep2p.services.gathers import Gathering
+    from dep2p.services.service import ServiceMember, ServiceMemberInfo
+    from dep2p.sessions.server_session import SessionRequest
+    from dep2p.sessions.service import OpenSession, Session
+    from dep2p.sql.app_outbox import create_outbox, publish_in
+    from dep2p.tracing.settings import TraceSettings
+    from dep2p.types import PeerId, RealmId
 
 __all__ = [
     "AccessDeniedError",
@@ -596,7 +476,7 @@ _HOMES = {
     "PeerNotFoundError": "dep2p.errors",
     "PeerSummary": "dep2p.control_api.replies",
     "PendingDeletion": "dep2p.protocols.queues.admin",
-    "PendingSend": "dep2p.queues.api.producer",
+    "PendingSend": "dep2p.queue_clients.producer",
     "Producer": "dep2p.queues.api.producer",
     "ProducerOptions": "dep2p.protocols.queues.clients.settings",
     "ProtocolError": "dep2p.errors",

@@ -45,6 +45,7 @@ PAGES: Final[Mapping[str, tuple[str, str, tuple[str, ...]]]] = {
         "[consumers.md](../../howto/consumers.md).",
         (
             "queues",
+            "queue_clients",
             "sql.app_outbox",
             "node.queues_api",
             "client.queue_consumer",
@@ -120,10 +121,10 @@ OTHER_PAGES: Final[Mapping[str, str]] = {
 """Names whose page is not that of their module."""
 
 PARTS: Final[Mapping[str, str]] = {
+    "BaseOutboxRelay": "working",
+    "BaseProducer": "flow_counts flow_values working",
+    "BasePushConsumer": "flow_counts flow_values",
     "Client": "over",
-    "ClientOutboxRelay": "working",
-    "ClientPendingSend": "failed message send taken",
-    "ClientProducer": "working",
     "ClientPushConsumer": "working",
     "ClientPushedMessage": "move_deadline",
     "ClientQueueMessage": "move_deadline",
@@ -144,10 +145,8 @@ PARTS: Final[Mapping[str, str]] = {
     "OpenSession": (
         "failed_internally finished is_left leave link next_deadline on_deadline opened run scope stop trace"
     ),
-    "OutboxRelay": "working",
     "PendingSend": "failed message send taken",
-    "Producer": "flow_counts flow_values working",
-    "PushConsumer": "flow_counts flow_values working",
+    "PushConsumer": "working",
     "QueueMessage": "attributes move_deadline",
     "Queues": "ask destinations flows is_off_partition open_consumer publish_batch publish_sequenced",
     "Realm": "founding keys ticket",

@@ -105,7 +105,7 @@ def checks_arguments(cls: type[C]) -> type[C]:
             continue
         if getattr(function, "__isabstractmethod__", False):
             continue
-        checked = _checked(function, f"{cls.__name__}.{name}")
+        checked = _checked(function, f"{cls.__name__.removeprefix('Base')}.{name}")
         setattr(cls, name, classmethod(checked) if isinstance(member, classmethod) else checked)
     return cls
 

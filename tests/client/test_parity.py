@@ -15,7 +15,6 @@ from dep2p.client import (
     ClientOpenSession,
     ClientOutbox,
     ClientOutboxRelay,
-    ClientPendingSend,
     ClientProducer,
     ClientPushConsumer,
     ClientPushedMessage,
@@ -43,7 +42,7 @@ from dep2p.node.tracer import Tracer
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import Topic
 from dep2p.queues.api.outbox import OutboxRelay
-from dep2p.queues.api.producer import PendingSend, Producer
+from dep2p.queues.api.producer import Producer
 from dep2p.queues.api.push_consumer import PushConsumer, PushedMessage
 from dep2p.queues.api.queues import QueueHandle
 from dep2p.queues.api.simple_consumer import SimpleConsumer
@@ -61,7 +60,6 @@ PAIRS: Final[tuple[tuple[type, type], ...]] = (
     (QueueMessage, ClientQueueMessage),
     (OutboxRelay, ClientOutboxRelay),
     (Producer, ClientProducer),
-    (PendingSend, ClientPendingSend),
     (PushConsumer, ClientPushConsumer),
     (PushedMessage, ClientPushedMessage),
     (SimpleConsumer, ClientSimpleConsumer),
@@ -110,9 +108,6 @@ EXCEPTIONS: Final[dict[str, tuple[str, ...]]] = {
         "NodeQueues.flows", "NodeQueues.is_off_partition", "NodeQueues.of", "NodeQueues.open_consumer",
         "NodeQueues.open_subscription", "NodeQueues.ownership", "NodeQueues.publish_batch",
         "NodeQueues.publish_sequenced", "NodeQueues.publish_sequenced_to_broker", "NodeQueues.publish_to_broker",
-    ),
-    "for the metrics of the node": (
-        "Producer.flow_counts", "Producer.flow_values", "PushConsumer.flow_counts", "PushConsumer.flow_values",
     ),
     "one request with many messages; in a node `publish_many` takes parts": ("ClientQueues.publish_from",),
     "the encoder's view of a message": ("PushedMessage.attributes", "QueueMessage.attributes"),

@@ -7,19 +7,19 @@ connection is a feed: over a restart of the daemon it is opened again, and messa
 
 import logging
 import math
-from collections import Counter, deque
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple, Never
 from urllib.parse import quote
 
 import anyio
-import anyio.abc
 import anyio.lowlevel
 from msgspec import convert
 
 from dep2p.arguments import check_handler
 from dep2p.client.models import FeedInterrupted
+from dep2p.client.queues.anyio_library import ANYIO
 from dep2p.client.queues.calls import BrokerCalls, channel_path, is_malformed, queue_path
 from dep2p.client.queues.consumer import ClientQueueMessage, Settling, keep_partitions
 from dep2p.client.reconnection.feeds import Feed, FeedCall, opened_feed
@@ -35,7 +35,6 @@ from dep2p.control_api.queues import (
     SettleMessages,
 )
 from dep2p.encoding.bodies import BodyT
-from dep2p.encoding.typed_handlers import queue_handler
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.outside_text import one_line
@@ -52,12 +51,12 @@ from dep2p.protocols.queues.clients.push_consumer import (
     ResultOutcome,
     SendResult,
     StartHandler,
-    failure_of,
 )
 from dep2p.protocols.queues.clients.settings import ConsumerSettings
 from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.protocols.queues.wire.frames import Settle
+from dep2p.queue_clients.push_consumer import BasePushConsumer
 
 _logger: logging.Logger = logging.getLogger("dep2p.client")
 
@@ -160,44 +159,21 @@ class _Report(NamedTuple):
         return (self.is_confirmed or self.is_touch) and self.entry.phase is Phase.GONE
 
 
-class _Bell:
-    """Wakes one waiting task."""
-
-    def __init__(self) -> None:
-        self._event = anyio.Event()
-
-    def ring(self) -> None:
-        self._event.set()
-
-    async def wait(self) -> None:
-        """Wait until it has been rung since the last wait."""
-        await self._event.wait()
-        self._event = anyio.Event()
-
-
-class ClientPushConsumer:
+class ClientPushConsumer(BasePushConsumer):
     """Made by ``queue.consumer(…)``; runs as long as its ``async with`` block.
 
     When the daemon goes away, it waits for it and goes on. Handlers of messages that were held then are cancelled: the
     messages are delivered again, to any consumer.
     """
 
+    _logger = _logger
+
     def __init__(
         self, calls: BrokerCalls, queue: str, channel: str, handler: PushHandler, settings: ConsumerSettings
     ) -> None:
         check_handler(handler)
-        self.queue = queue
-        self.channel = channel
-        self.settings = settings
-        self.error: Dep2pError | None = None
-        """Why it ended before its block: the queue was deleted, or another error that no retry mends."""
-        self.counts: Counter[str] = Counter()
-        """``cancelled_at_the_end``: handlers that did not finish in time when the block ended. ``results_lost``:
-        results that were not sent before the connection to the daemon was lost. ``results_malformed``: results that
-        the daemon refuses each time, dropped: their messages are delivered again when their time is over."""
+        super().__init__(ANYIO, queue, channel, handler, settings)
         self._calls = calls
-        self._handler = queue_handler(handler)
-        self._core: PushCore | None = None
         self._opened: ConsumerOpened | None = None
         """The connection; None while the daemon is away."""
         self._receipts: Settling | None = None
@@ -210,34 +186,7 @@ class ClientPushConsumer:
         self._is_sending = False
         self._takes_no_more = False
         """Whether the daemon has to learn that it delivers nothing more."""
-        self._has_reports = _Bell()
-        self._quiet = _Bell()
-        self._timer = _Bell()
-        self._timer_at: float = -math.inf
-        self._group: anyio.abc.TaskGroup | None = None
-
-    @property
-    def running(self) -> int:
-        """The number of handlers that run."""
-        return 0 if self._core is None else self._core.running
-
-    @property
-    def cached(self) -> int:
-        """The number of messages that it holds."""
-        return 0 if self._core is None else self._core.items
-
-    @property
-    def is_over(self) -> bool:
-        """Whether it handles nothing more."""
-        return self._group is None
-
-    def statistics(self) -> dict[str, float]:
-        """Counts since it began (`PushCore.counts`), and what is here now."""
-        core = self._core
-        if core is None:
-            return {}
-        now = {"running": core.running, "cached": core.items, "cached_bytes": core.bytes, "settling": core.settling}
-        return {**core.counts, **self.counts, **now}
+        self._has_reports = ANYIO.waiting_tasks()
 
     # Life
 
@@ -246,13 +195,13 @@ class ClientPushConsumer:
         """Consume while the block runs. When it is left, handlers that run may finish (`drain_timeout_s`) and what was
         not begun goes back at once; when the block is cancelled, so are they."""
         failed: Exception | None = None
-        self._core = core = await self._new_core()
+        core = self._new_core(await self._calls.ask(QueueInfo, "GET", queue_path(self.queue)))
         async with opened_feed(self._calls.transport, self._feed_call()) as feed:
             try:
                 async with anyio.create_task_group() as group:
                     self._group = group
                     group.start_soon(self._receive_all, core, feed)
-                    group.start_soon(self._keep_time, core)
+                    group.start_soon(self._timer.run, core.next_deadline, lambda now: self._do(core, core.on_time(now)))
                     group.start_soon(self._send_all, core)
                     try:
                         yield self
@@ -267,20 +216,6 @@ class ClientPushConsumer:
             raise failed
         if self.error is not None:
             raise self.error
-
-    async def _new_core(self) -> PushCore:
-        settings = self.settings
-        # The queue's settings come first: nothing is delivered before the limits are known.
-        info = await self._calls.ask(QueueInfo, "GET", queue_path(self.queue))
-        attempts_max = settings.max_attempts
-        return PushCore(
-            settings.mode,
-            concurrency=settings.concurrency,
-            items_max=settings.items_max,
-            bytes_max=settings.cache_bytes,
-            attempts_max=info.max_attempts_of(self.channel) if attempts_max is None else attempts_max,
-            backoff=settings.retry,
-        )
 
     def _feed_call(self) -> FeedCall:
         settings = self.settings
@@ -304,23 +239,11 @@ class ClientPushConsumer:
     async def _drain(self, core: PushCore) -> None:
         self._takes_no_more = True  # otherwise released messages come again at once
         self._do(core, core.stop(anyio.current_time()))
-        self._has_reports.ring()
-        with anyio.move_on_after(self.settings.drain_timeout_s):
-            while not core.is_idle:
-                await self._quiet.wait()
-        if not core.is_idle:
-            self.counts["cancelled_at_the_end"] += core.running
-            _logger.warning(
-                "the consumer of %r, channel %r, ends with %d handlers that did not finish within %g s: they are "
-                "cancelled, and their messages go to others",
-                self.queue,
-                self.channel,
-                core.running,
-                self.settings.drain_timeout_s,
-            )
+        self._has_reports.unpark_all()
+        await self._wait_for_handlers(core)
         with anyio.move_on_after(_LAST_RESULTS_S):
             while self._opened is not None and (self._is_sending or self._reports or self._arrivals):
-                await self._quiet.wait()
+                await self._quiet.park()
 
     async def _release_unfinished(self, core: PushCore) -> None:
         """Release the messages of handlers that the end has cancelled: they have not failed."""
@@ -331,11 +254,6 @@ class ClientPushConsumer:
             with anyio.move_on_after(_LAST_RESULTS_S):
                 for start in range(0, len(reports), _RESULTS_MAX):
                     await self._send(core, self._opened, reports[start : start + _RESULTS_MAX])
-
-    def _fail(self, error: Dep2pError) -> None:
-        self.error = self.error or error
-        if self._group is not None:
-            self._group.cancel_scope.cancel()
 
     # Effects
 
@@ -354,15 +272,15 @@ class ClientPushConsumer:
                 for entry in effect.entries:
                     self._report(_touch(entry))
         if core.is_idle:
-            self._quiet.ring()
+            self._quiet.unpark_all()
         at = core.next_deadline()
-        if at is not None and at < self._timer_at:
-            self._timer.ring()
+        if at is not None and at < self._timer.at:
+            self._timer.wake()
 
     def _report(self, report: _Report) -> None:
         if self._opened is not None:
             self._reports.append(report)
-            self._has_reports.ring()
+            self._has_reports.unpark_all()
         elif not report.is_touch:
             self.counts["results_lost"] += 1
 
@@ -405,7 +323,7 @@ class ClientPushConsumer:
             keep_partitions(feed, self._opened)
             self._receipts = Settling(self._calls.transport, self._opened)
             self._takes_no_more = core.is_stopping
-            self._has_reports.ring()
+            self._has_reports.unpark_all()
         elif "loss" in line:
             loss = convert(line, ConsumerLoss)
             if loss.partition is not None:
@@ -444,20 +362,12 @@ class ClientPushConsumer:
         self._opened = None
         self._void_reports()
         self._do(core, core.lost_all(anyio.current_time()))
-        self._quiet.ring()
+        self._quiet.unpark_all()
 
     def _void_reports(self) -> None:
         """Forget results of messages that are not held any more: a later delivery must not get them."""
         self.counts["results_lost"] += sum(not each.is_touch for each in self._reports)
         self._reports.clear()
-
-    async def _keep_time(self, core: PushCore) -> None:
-        while True:
-            at = core.next_deadline()
-            self._timer_at = math.inf if at is None else at
-            with anyio.CancelScope(deadline=self._timer_at):
-                await self._timer.wait()
-            self._do(core, core.on_time(anyio.current_time()))
 
     # Handlers
 
@@ -482,17 +392,7 @@ class ClientPushConsumer:
                     # In asyncio, a handler that awaits a cancelled task gets that task's cancellation.
                     raise RuntimeError("a task that the handler waited for was cancelled") from None
         except Exception as error:
-            failure = failure_of(error)
-            if not failure.was_meant:
-                _logger.warning(
-                    "the handler of message %s of %r, channel %r, failed at try %d",
-                    one_line(item.delivered.id),
-                    self.queue,
-                    self.channel,
-                    entry.attempts,
-                    exc_info=True,
-                )
-            return failure
+            return self._failure_of(error, item.delivered.id, entry.attempts)
         finally:
             item.scope = None
         return HandlerFailure(Outcome.CANCELLED, "", None, True)
@@ -503,7 +403,7 @@ class ClientPushConsumer:
         """Send results in their order, those that come meanwhile in the next call."""
         while True:
             while self._opened is None or not (self._reports or self._takes_no_more):
-                await self._has_reports.wait()
+                await self._has_reports.park()
             opened = self._opened
             taken = [self._reports.popleft() for _ in range(min(len(self._reports), self._results_max))]
             reports = [each for each in taken if not each.is_void]
@@ -512,7 +412,7 @@ class ClientPushConsumer:
                 await self._send(core, opened, reports)
             finally:
                 self._is_sending = False
-                self._quiet.ring()
+                self._quiet.unpark_all()
 
     async def _send(self, core: PushCore, opened: ConsumerOpened, reports: list[_Report]) -> None:
         if not (reports or self._takes_no_more):

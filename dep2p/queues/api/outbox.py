@@ -1,131 +1,14 @@
 """The relay of an app's outbox, of a node: see `dep2p.sql.app_outbox`."""
 
-from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar, TypeVarTuple
 
-import trio
-
-from dep2p.concurrency.exception_groups import open_nursery_unwrapped
-from dep2p.errors import Dep2pError, StoreLockedError, StreamClosedError
+from dep2p.queue_clients.relay import BaseOutboxRelay
 from dep2p.queues.api.broker import QueueBroker
-from dep2p.sql.app_outbox import RELAY_RETRY, OutboxDatabase, OutboxWork, RelayBatch, RelayFlow
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
+from dep2p.queues.api.trio_library import TRIO
 
 
-class OutboxRelay:
+class OutboxRelay(BaseOutboxRelay):
     """Made by ``queues.relay(…)``; works as long as its ``async with`` block."""
 
     def __init__(self, broker: QueueBroker, address: str | Path, *, table: str, poll_s: float) -> None:
-        if not 0.001 <= poll_s <= 3_600:
-            raise ValueError(f"poll_s is {poll_s}: it is 0.001 to 3,600")
-        self._database = OutboxDatabase(address, table)
-        self._flow = RelayFlow(broker, OutboxWork(self._set_apart, self._send_to))
-        self.counts: Counter[str] = self._flow.counts
-        """``published`` (batches after a crash count, too), ``refused``, ``failed``, and ``redirected``: messages that
-        got another node of a distributed queue."""
-        self._poll_s = poll_s
-        self._limiter = trio.CapacityLimiter(1)
-        self._wake = trio.Event()
-        self._flushes: list[trio.Event] = []
-        self._ended: Dep2pError | None = None
-
-    @property
-    def problem(self) -> str:
-        """The reason why nothing goes on now, human-readable; "" when it does."""
-        return self._flow.problem
-
-    def wake(self) -> None:
-        """Look at the outbox now: the app has just committed."""
-        self._wake.set()
-
-    async def flush(self) -> None:
-        """Wait until the outbox has no message left that was committed before this call, except refused ones.
-
-        Raises StoreLockedError when another relay has taken the outbox over, and StreamClosedError when this relay's
-        block is over, also when it ends meanwhile.
-        """
-        is_over = trio.Event()
-        if self._ended is None:
-            self._flushes.append(is_over)
-            self.wake()
-            await is_over.wait()
-            if is_over not in self._flushes:
-                return
-        if self._ended is not None:
-            raise self._ended.with_traceback(None)
-
-    @asynccontextmanager
-    async def working(self) -> AsyncGenerator["OutboxRelay", None]:
-        """Publish committed messages while the block runs; the next relay publishes the rest."""
-        try:
-            await self._call(self._database.open)
-            async with open_nursery_unwrapped() as nursery:
-                nursery.start_soon(self._run)
-                yield self
-                nursery.cancel_scope.cancel()
-        finally:
-            self._end(StreamClosedError("the relay is over: what is left in the outbox waits for the next relay"))
-            with trio.CancelScope(shield=True):
-                await self._call(self._database.close)
-
-    async def _run(self) -> None:
-        done: RelayBatch | None = None
-        failures = 0
-        while True:
-            self._wake = trio.Event()
-            flushes = len(self._flushes)  # a later one may be about a later message
-            try:
-                batch = await self._call(self._database.step, done)
-                done = None
-                if batch is None:
-                    self._flushed(flushes)
-                    self._flow.problem, failures = "", 0
-                    with trio.move_on_after(self._poll_s):
-                        await self._wake.wait()
-                    continue
-                done = await self._flow.publish(batch)
-                self._flow.problem, failures = "", 0
-            except StoreLockedError as error:
-                self._flow.report(str(error))
-                self._end(error)
-                return
-            except Exception as error:  # an error of the database's driver, of any class
-                failures += 1
-                self._flow.report(f"the outbox waits: {type(error).__name__}: {error}")
-                self.counts["failed"] += 1
-                await trio.sleep(RELAY_RETRY.after(failures))
-                if not isinstance(error, Dep2pError):
-                    await self._reconnect()
-
-    def _end(self, error: Dep2pError) -> None:
-        """Let each call of `flush` raise that is not done, and each later one. The first reason stays."""
-        self._ended = self._ended or error
-        for each in self._flushes:
-            each.set()
-
-    def _flushed(self, count: int) -> None:
-        """Let the first ``count`` calls of `flush` return."""
-        for each in self._flushes[:count]:
-            each.set()
-        del self._flushes[:count]
-
-    async def _reconnect(self) -> None:
-        try:
-            await self._call(self._database.close)
-            await self._call(self._database.open)
-        except Exception as error:
-            self._flow.report(f"the outbox's database cannot be reached: {type(error).__name__}: {error}")
-
-    async def _call(self, function: Callable[[*Ts], T], *arguments: *Ts) -> T:
-        return await trio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
-
-    async def _set_apart(self, batch: RelayBatch, error: str) -> None:
-        await self._call(self._database.set_apart, batch, error)
-
-    async def _send_to(self, batch: RelayBatch, destinations: Sequence[str]) -> list[int]:
-        return await self._call(self._database.send_to, batch, destinations)
+        super().__init__(TRIO, broker, address, table=table, poll_s=poll_s)

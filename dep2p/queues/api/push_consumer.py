@@ -4,8 +4,7 @@ The shell of `dep2p.protocols.queues.clients.push_consumer`, which decides; docs
 """
 
 import logging
-import math
-from collections import Counter, deque
+from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, Final, NoReturn
@@ -13,7 +12,6 @@ from typing import Any, Final, NoReturn
 import trio
 
 from dep2p.encoding.bodies import BodyT
-from dep2p.encoding.typed_handlers import queue_handler
 from dep2p.errors import Dep2pError
 from dep2p.loggers import RenamedLogger
 from dep2p.protocols.queues.admin import DescribeQueue
@@ -24,15 +22,15 @@ from dep2p.protocols.queues.clients.push_consumer import (
     CancelHandler,
     Effect,
     Outcome,
-    PushCore,
     ResultOutcome,
     SendResult,
     StartHandler,
-    failure_of,
 )
 from dep2p.protocols.queues.clients.settings import ConsumerSettings
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
+from dep2p.queue_clients.push_consumer import BasePushConsumer
 from dep2p.queues.api.broker import QueueBroker
+from dep2p.queues.api.trio_library import TRIO
 from dep2p.queues.consumer import Consumer, QueueMessage
 from dep2p.queues.types import MessageDelivery, SubscribeOptions
 
@@ -99,72 +97,27 @@ def _item(entry: ProcessQueueEntry) -> _Item:
     return entry.item
 
 
-class PushConsumer:
+class PushConsumer(BasePushConsumer):
     """Made by ``queue.consumer(…)``; runs as long as its ``async with`` block."""
+
+    _logger = logger
+    flow_kind = "consumer"
+    handovers = None
 
     def __init__(
         self, broker: QueueBroker, queue: str, channel: str, handler: Handler, settings: ConsumerSettings
     ) -> None:
-        self.queue = queue
-        self.channel = channel
-        self.settings = settings
-        self.error: Dep2pError | None = None
-        """Why it ended before its block: the queue was deleted, or another error that no retry mends."""
+        super().__init__(TRIO, queue, channel, handler, settings)
         self._broker = broker
-        self._handler = queue_handler(handler)
-        self._core: PushCore | None = None
         self._consumer: Consumer | None = None
         self._starts: deque[ProcessQueueEntry] = deque()
         self._workers = 0
         self._idle_workers = trio.lowlevel.ParkingLot()
-        self._nursery: trio.Nursery | None = None
         self._results: deque[SendResult] = deque()
         self._idle_confirmers = trio.lowlevel.ParkingLot()
         self._renewals: list[ProcessQueueEntry] = []
         self._renewing = trio.lowlevel.ParkingLot()
-        self._timer = trio.CancelScope()
-        self._timer_at: float | None = None
         self._room = trio.lowlevel.ParkingLot()
-        self._quiet = trio.lowlevel.ParkingLot()
-        self.counts: Counter[str] = Counter()
-
-    @property
-    def running(self) -> int:
-        """The number of handlers that run."""
-        return 0 if self._core is None else self._core.running
-
-    @property
-    def cached(self) -> int:
-        """The number of messages that it holds."""
-        return 0 if self._core is None else self._core.items
-
-    def statistics(self) -> dict[str, float]:
-        """Counts since it began (`PushCore.counts`), and what is here now."""
-        return {**self.flow_counts(), **self.flow_values()}
-
-    flow_kind = "consumer"
-    handovers = None
-
-    @property
-    def is_over(self) -> bool:
-        """Whether it handles nothing more."""
-        return self._nursery is None
-
-    def flow_counts(self) -> dict[str, int]:
-        """Return its counts since it began."""
-        return {} if self._core is None else {**self._core.counts, **self.counts}
-
-    def flow_values(self) -> dict[str, float]:
-        """Return the gauges of this moment: running handlers, messages and bytes held, results on their way."""
-        core = self._core
-        if core is None:
-            return {}
-        return {
-            "running": core.running,
-            "cached": core.items,
-            "cached_bytes": core.bytes,
-            "settling": core.settling,
-        }
 
     # Life
 
@@ -172,16 +125,17 @@ class PushConsumer:
     async def working(self) -> AsyncGenerator["PushConsumer", None]:
         """Consume while the block runs. When it is left, handlers that run may finish (`drain_timeout_s`) and what was
         not begun goes back at once; when the block is cancelled, so are they."""
+        core = self._new_core(await self._broker.ask(DescribeQueue(queue=self.queue)))
         consumer = await self._open()
         failed: Exception | None = None
         try:
             async with consumer:
                 async with trio.open_nursery() as nursery:
-                    self._nursery = nursery
+                    self._group = nursery
                     if self._broker.flows is not None:
                         self._broker.flows.add(self)
                     nursery.start_soon(self._receive_all, consumer)
-                    nursery.start_soon(self._keep_time)
+                    nursery.start_soon(self._timer.run, core.next_deadline, lambda now: self._do(core.on_time(now)))
                     nursery.start_soon(self._renew_all, consumer)
                     if self.settings.mode == "fifo":
                         for _ in range(_CONFIRMERS):
@@ -190,14 +144,16 @@ class PushConsumer:
                         yield self
                     except Exception as error:  # raised as it is, not in the nursery's group
                         failed = error
-                    await self._drain(consumer)
+                    consumer.set_ready(0)  # otherwise released messages come again at once
+                    self._do(core.stop(trio.current_time()))
+                    await self._wait_for_handlers(core)
                     nursery.cancel_scope.cancel()
-                if self._core is not None and self.error is None:
+                if self.error is None:
                     # These handlers have not failed, and have ended by now.
-                    unfinished = self._core.unfinished()
+                    unfinished = core.unfinished()
                     consumer.settle([DeliveryResult(Settle.RELEASE, each.partition, each.seq) for each in unfinished])
         finally:
-            self._nursery = None
+            self._group = None
         if failed is not None:
             raise failed
         if self.error is not None:
@@ -205,19 +161,6 @@ class PushConsumer:
 
     async def _open(self) -> Consumer:
         settings = self.settings
-        # The queue's settings come first: nothing is delivered before the mode and the limits are known.
-        info = await self._broker.ask(DescribeQueue(queue=self.queue))
-        attempts_max = settings.max_attempts
-        if attempts_max is None:
-            attempts_max = info.max_attempts_of(self.channel)
-        self._core = PushCore(
-            settings.mode,
-            concurrency=settings.concurrency,
-            items_max=settings.items_max,
-            bytes_max=settings.cache_bytes,
-            attempts_max=attempts_max,
-            backoff=settings.retry,
-        )
         consumer = await self._broker.open_consumer(
             self.queue,
             self.channel,
@@ -234,30 +177,6 @@ class PushConsumer:
             consumer.on_revoke = self._revoked
         self._consumer = consumer
         return consumer
-
-    async def _drain(self, consumer: Consumer) -> None:
-        core = self._core
-        assert core is not None
-        consumer.set_ready(0)  # otherwise released messages come again at once
-        self._do(core.stop(trio.current_time()))
-        with trio.move_on_after(self.settings.drain_timeout_s):
-            while not core.is_idle:
-                await self._quiet.park()
-        if not core.is_idle:
-            self.counts["cancelled_at_the_end"] += core.running
-            logger.warning(
-                "the consumer of %r, channel %r, ends with %d handlers that did not finish within %g s: they are "
-                "cancelled, and their messages go to others",
-                self.queue,
-                self.channel,
-                core.running,
-                self.settings.drain_timeout_s,
-            )
-
-    def _fail(self, error: Dep2pError) -> None:
-        self.error = self.error or error
-        if self._nursery is not None:
-            self._nursery.cancel_scope.cancel()
 
     # Effects
 
@@ -288,16 +207,16 @@ class PushConsumer:
         if core.is_idle:
             self._quiet.unpark_all()
         at = core.next_deadline()
-        if at is not None and (self._timer_at is None or at < self._timer_at):
-            self._timer.cancel()
+        if at is not None and at < self._timer.at:
+            self._timer.wake()
 
     def _start(self, entry: ProcessQueueEntry) -> None:
         self._starts.append(entry)
         if self._idle_workers:
             self._idle_workers.unpark()
-        elif self._workers < self.settings.concurrency and self._nursery is not None:
+        elif self._workers < self.settings.concurrency and self._group is not None:
             self._workers += 1
-            self._nursery.start_soon(self._work)
+            self._group.start_soon(self._work)
 
     # Tasks
 
@@ -314,15 +233,6 @@ class PushConsumer:
         except Dep2pError as error:
             if not core.is_stopping:
                 self._fail(error)
-
-    async def _keep_time(self) -> None:
-        core = self._core
-        assert core is not None
-        while True:
-            with trio.CancelScope() as self._timer:
-                self._timer_at = core.next_deadline()
-                await trio.sleep_until(math.inf if self._timer_at is None else self._timer_at)
-            self._do(core.on_time(trio.current_time()))
 
     async def _work(self) -> None:
         core, consumer = self._core, self._consumer
@@ -352,17 +262,7 @@ class PushConsumer:
                 await self._handler(message)
                 return Outcome.DONE, "", None
         except Exception as error:
-            outcome, reason, delay_s, was_meant = failure_of(error)
-            if not was_meant:
-                logger.warning(
-                    "the handler of message %s of %r, channel %r, failed at try %d",
-                    message.id,
-                    self.queue,
-                    self.channel,
-                    entry.attempts,
-                    exc_info=True,
-                )
-            return outcome, reason, delay_s
+            return self._failure_of(error, message.id, entry.attempts)[:3]
         finally:
             item.scope = None
         return Outcome.CANCELLED, "", None
@@ -425,12 +325,12 @@ class PushConsumer:
         """Act on a partition that is another consumer's soon, or already: running handlers may finish, or their scopes
         cancel them."""
         core = self._core
-        if core is not None and self._nursery is not None:
+        if core is not None and self._group is not None:
             self._do(core.stop_partition(partition, trio.current_time()))
 
     def _lost_all(self) -> None:
         core = self._core
-        if core is not None and self._nursery is not None:
+        if core is not None and self._group is not None:
             self._do(core.lost_all(trio.current_time()))
 
 

@@ -428,7 +428,8 @@ class QueueController:
             )
             await perform_locally(request)
             return MessageCount(messages=sum(each.messages for each in dropped.values()))
-        await self._shards.ask_all(queue, lambda location: replace(request, queue=location.shard), gone=Done())
+        done: AdminReply = Done()
+        await self._shards.ask_all(queue, lambda location: replace(request, queue=location.shard), gone=done)
         return await perform_locally(request)
 
     def _nodes(self, given: Sequence[str]) -> list[str]:

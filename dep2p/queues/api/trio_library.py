@@ -1,0 +1,20 @@
+"""Trio, for the code that a node shares with the client."""
+
+from typing import Final
+
+import trio
+
+from dep2p.queue_clients.async_library import AsyncLibrary
+
+TRIO: Final = AsyncLibrary(
+    now=trio.current_time,
+    checkpoint=trio.lowlevel.checkpoint,
+    sleep=trio.sleep,
+    move_on_after=trio.move_on_after,
+    cancel_scope=trio.CancelScope,
+    task_group=trio.open_nursery,
+    event=trio.Event,
+    waiting_tasks=trio.lowlevel.ParkingLot,
+    limiter=trio.CapacityLimiter,
+    in_thread=trio.to_thread.run_sync,
+)
