@@ -218,7 +218,8 @@ def _report_unresolved(function: Any, annotation: object, error: Exception) -> N
 def _is_message(hint: object) -> bool:
     """Whether it is one of this package's classes of messages."""
     return isinstance(hint, type) and any(
-        each.__module__.startswith("dep2p.") and hasattr(each, "body") for each in hint.__mro__
+        each.__module__.startswith("dep2p.") and (hasattr(each, "body") or hasattr(each, "headers"))
+        for each in hint.__mro__
     )
 
 
