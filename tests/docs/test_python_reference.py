@@ -56,9 +56,9 @@ def test_the_name_and_its_methods_have_docstrings(name: str) -> None:
 
 def test_names_of_parts_exist() -> None:
     """A method that is gone must not stay in the table of those that apps do not call."""
+    classes = {base.__name__: base for each in api_reference.public_classes() for base in api_reference.own_bases(each)}
     for cls, methods in api_reference.PARTS.items():
-        value = api_reference.value_of(cls)
-        assert inspect.isclass(value)
+        value = classes[cls]
         source = "".join(inspect.getsource(base) for base in api_reference.own_bases(value))
         gone = [each for each in methods.split() if not hasattr(value, each) and f"self.{each}: " not in source]
         assert not gone, cls
