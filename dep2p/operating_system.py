@@ -13,6 +13,7 @@ import struct
 import sys
 import time
 from collections.abc import Generator, Mapping
+from importlib import import_module
 from pathlib import Path
 from typing import Final, Literal
 
@@ -175,6 +176,13 @@ def peer_state(descriptor: int) -> Literal["open", "half-closed", "closed"]:
             return "open"
         except OSError:
             return "closed"
+
+
+def load_socket_calls() -> None:
+    """Import what `unacknowledged_bytes` needs, so that no import holds up a node's first connection."""
+    if sys.platform == "linux":
+        import_module("fcntl")
+        import_module("termios")
 
 
 def unacknowledged_bytes(descriptor: int) -> int:

@@ -48,4 +48,4 @@ def test_the_sources_type_check_for_another_platform(platform, files, tmp_path):
     done = subprocess.run([sys.executable, "-m", "mypy", *options, *chosen], cwd=ROOT, capture_output=True, text=True)
     assert f"{len(chosen)} source files" in done.stdout, done.stdout + done.stderr
     # Other errors come from the imports that are not followed.
-    assert [line for line in done.stdout.splitlines() if "Module" in line and "[attr-defined]" in line] == []
+    assert [line for line in done.stdout.splitlines() if "has no attribute" in line and "Module" in line] == []

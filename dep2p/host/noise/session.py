@@ -39,7 +39,7 @@ from dep2p.host.noise.codec import (
 from dep2p.host.noise.handshake import HANDSHAKE_BYTES_MAX, HandshakeResult, NoiseHandshake, peer_of
 from dep2p.host.resources.turns import Turns
 from dep2p.host.scopes import shielded
-from dep2p.operating_system import unacknowledged_bytes
+from dep2p.operating_system import load_socket_calls, unacknowledged_bytes
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -56,6 +56,8 @@ Fill = Callable[[memoryview], int]
 """Writes plaintext to the start of the buffer; returns how many bytes, 0 for none."""
 Turn = Callable[[], Awaitable[None]]
 """Waits until bytes that have come may be worked on."""
+
+load_socket_calls()
 
 
 class Scratch:
