@@ -4,401 +4,193 @@ from typing import TYPE_CHECKING
 
 from dep2p.lazy_names import lazy_names
 
-if TYPE_CHECKING:
-    from dep2p.client.client import Client
-    from dep2p.client.delivery import ClientOutbox, ClientReceipt, ClientTopicPublish
-    from dep2p.client.gathers import ClientGathering
-    from dep2p.client.governance import ClientGovernance
-    from dep2p.client.models import Event, FeedInterrupted, FeedResumed
-    from dep2p.client.queues.consumer import ClientMessages, ClientQueueMessage
-    from dep2p.client.queues.producer import ClientPendingSend, ClientProducer
-    from dep2p.client.queues.push_consumer import ClientPushConsumer, ClientPushedMessage
-    from dep2p.client.queues.queues import ClientQueueHandle, ClientQueues, ClientSimpleConsumer
-    from dep2p.client.queues.relay import ClientOutboxRelay
-    from dep2p.client.reconnection.outages import ReconnectOptions
-    from dep2p.client.rights import ClientBlockList
-    from dep2p.client.sessions.served import ClientServedSession, ClientSessionRequest
-    from dep2p.client.sessions.sessions import ClientOpenSession, ClientSessions
-    from dep2p.client.streams import ClientStream
-    from dep2p.client.topics import ClientSubscription, ClientTopic
-    from dep2p.client.traces import ClientTracer, TraceOptions
-    from dep2p.control_api.dashboard import DashboardLink
-    from dep2p.control_api.errors import ControlError, DaemonUnreachableError, FeedEndedError, code_of
-    from dep2p.control_api.governance import (
-        AuthoritySummary,
-        CertifiedMember,
-        InviteSummary,
-        LedgerReport,
-        RemovedMember,
-    )
-    from dep2p.control_api.monitor import MonitorQuery, MonitorView
-    from dep2p.control_api.queues import BackupSummary, PublishedMessage, QueuedMany
-    from dep2p.control_api.replies import (
-        Configuration,
-        ConnectedPeer,
-        ConnectionSummary,
-        DaemonStatus,
-        LimitsSummary,
-        MemberOffer,
-        MemberSummary,
-        OutboxList,
-        OutboxMessage,
-        PeerSummary,
-        RealmSummary,
-        ServiceAnswer,
-        ServiceDetails,
-        ServiceSummary,
-        TopicPeers,
-        TopicSummary,
-        TraceState,
-    )
-    from dep2p.control_api.rights import BlockedPeer, CreatedToken, TokenSummary
-    from dep2p.encoding.bodies import Payload, decode_body, encode_body
-    from dep2p.errors import (
-        AccessDeniedError,
-        AlreadyRespondedError,
-        ChannelNotFoundError,
-        ConfigError,
-        DeliveryExpiredError,
-        DeliveryFailedError,
-        DeliveryQueueFullError,
-        DeliveryUnknownError,
-        Dep2pError,
-        GovernanceError,
-        HandlerError,
-        HeadersTooLargeError,
-        IdentityError,
-        InvalidBodyError,
-        ListenError,
-        LockLostError,
-        MessageTooLargeError,
-        NoHandlerError,
-        NoPeersSubscribedError,
-        NotInFlightError,
-        NotInRealmError,
-        NotMemberError,
-        NotOwnerError,
-        OverloadedError,
-        PartitionMovedError,
-        PeerNotFoundError,
-        ProtocolError,
-        ProtocolNotSupportedError,
-        PublishRefusedError,
-        QueueAccessError,
-        QueueConsumerClosedError,
-        QueueExistsError,
-        QueueFullError,
-        QueueIsDistributedError,
-        QueueMessageNotFoundError,
-        QueueNotFoundError,
-        QueuePartlyPublishedError,
-        RateLimitedError,
-        RealmFileError,
-        RealmSecretError,
-        RejectMessage,
-        RemoteError,
-        RequestTimeoutError,
-        RetryMessage,
-        SealedContentError,
-        ServiceNotFoundError,
-        ServiceUnavailableError,
-        SessionClosedError,
-        SessionFailedError,
-        SessionFullError,
-        SessionGapError,
-        SessionNotFoundError,
-        SessionResetError,
-        SessionTokenError,
-        StoreBehindError,
-        StoreError,
-        StoreFullError,
-        StoreLockedError,
-        StoreUnknownError,
-        StreamClosedError,
-        TooManyTopicsError,
-        TopicNotFoundError,
-        TraceError,
-        TraceRunningError,
-        WireError,
-    )
-    from dep2p.gossipsub.topic_types import (
-        AcknowledgementOptions,
-        InvalidMessage,
-        Lagged,
-        MatchedTopicsFull,
-        OnFull,
-        OnNoPeers,
-        PublishedMany,
-        PublishResult,
-        TopicMessage,
-    )
-    from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
-    from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
-    from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
-    from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
-    from dep2p.protocols.queues.admin import (
-        ChannelConsumers,
-        ChannelLocks,
-        DeadLetterInfo,
-        MessageInfo,
-        PendingDeletion,
-        QueueExpanded,
-        QueueInfo,
-        QueueRoute,
-        QueueSummary,
-        ReceivedMessage,
-    )
-    from dep2p.protocols.queues.clients.settings import ConsumerOptions, ProducerOptions
-    from dep2p.protocols.queues.flow.limits import ChannelLimits, QueueLimits
-    from dep2p.protocols.queues.flow.schedule import Timing
-    from dep2p.protocols.queues.operations.schedules import ScheduleInfo
-    from dep2p.protocols.queues.operations.stats import ChannelLatency, ChannelStats
-    from dep2p.protocols.queues.options import ConsumeOptions, MessageOptions, QueueOptions
-    from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
-    from dep2p.protocols.realm.member_update import MemberUpdate
-    from dep2p.protocols.realm.statement import ServiceOffer
-    from dep2p.protocols.services.options import AnyOptions, ServiceOptions
-    from dep2p.protocols.sessions.wire import Push
-    from dep2p.protocols.timing.backoff import Backoff
-    from dep2p.sql.app_outbox import create_outbox, publish_in
+if TYPE_CHECKING:  # the list of public names, which `lazy_names` reads too
+    from dep2p.client.client import Client as Client
+    from dep2p.client.delivery import ClientOutbox as ClientOutbox
+    from dep2p.client.delivery import ClientReceipt as ClientReceipt
+    from dep2p.client.delivery import ClientTopicPublish as ClientTopicPublish
+    from dep2p.client.gathers import ClientGathering as ClientGathering
+    from dep2p.client.governance import ClientGovernance as ClientGovernance
+    from dep2p.client.models import Event as Event
+    from dep2p.client.models import FeedInterrupted as FeedInterrupted
+    from dep2p.client.models import FeedResumed as FeedResumed
+    from dep2p.client.queues.consumer import ClientMessages as ClientMessages
+    from dep2p.client.queues.consumer import ClientQueueMessage as ClientQueueMessage
+    from dep2p.client.queues.producer import ClientPendingSend as ClientPendingSend
+    from dep2p.client.queues.producer import ClientProducer as ClientProducer
+    from dep2p.client.queues.push_consumer import ClientPushConsumer as ClientPushConsumer
+    from dep2p.client.queues.push_consumer import ClientPushedMessage as ClientPushedMessage
+    from dep2p.client.queues.queues import ClientQueueHandle as ClientQueueHandle
+    from dep2p.client.queues.queues import ClientQueues as ClientQueues
+    from dep2p.client.queues.queues import ClientSimpleConsumer as ClientSimpleConsumer
+    from dep2p.client.queues.relay import ClientOutboxRelay as ClientOutboxRelay
+    from dep2p.client.reconnection.outages import ReconnectOptions as ReconnectOptions
+    from dep2p.client.rights import ClientBlockList as ClientBlockList
+    from dep2p.client.sessions.served import ClientServedSession as ClientServedSession
+    from dep2p.client.sessions.served import ClientSessionRequest as ClientSessionRequest
+    from dep2p.client.sessions.sessions import ClientOpenSession as ClientOpenSession
+    from dep2p.client.sessions.sessions import ClientSessions as ClientSessions
+    from dep2p.client.streams import ClientStream as ClientStream
+    from dep2p.client.topics import ClientSubscription as ClientSubscription
+    from dep2p.client.topics import ClientTopic as ClientTopic
+    from dep2p.client.traces import ClientTracer as ClientTracer
+    from dep2p.client.traces import TraceOptions as TraceOptions
+    from dep2p.control_api.dashboard import DashboardLink as DashboardLink
+    from dep2p.control_api.errors import ControlError as ControlError
+    from dep2p.control_api.errors import DaemonUnreachableError as DaemonUnreachableError
+    from dep2p.control_api.errors import FeedEndedError as FeedEndedError
+    from dep2p.control_api.errors import code_of as code_of
+    from dep2p.control_api.governance import AuthoritySummary as AuthoritySummary
+    from dep2p.control_api.governance import CertifiedMember as CertifiedMember
+    from dep2p.control_api.governance import InviteSummary as InviteSummary
+    from dep2p.control_api.governance import LedgerReport as LedgerReport
+    from dep2p.control_api.governance import RemovedMember as RemovedMember
+    from dep2p.control_api.monitor import MonitorQuery as MonitorQuery
+    from dep2p.control_api.monitor import MonitorView as MonitorView
+    from dep2p.control_api.queues import BackupSummary as BackupSummary
+    from dep2p.control_api.queues import PublishedMessage as PublishedMessage
+    from dep2p.control_api.queues import QueuedMany as QueuedMany
+    from dep2p.control_api.replies import Configuration as Configuration
+    from dep2p.control_api.replies import ConnectedPeer as ConnectedPeer
+    from dep2p.control_api.replies import ConnectionSummary as ConnectionSummary
+    from dep2p.control_api.replies import DaemonStatus as DaemonStatus
+    from dep2p.control_api.replies import LimitsSummary as LimitsSummary
+    from dep2p.control_api.replies import MemberOffer as MemberOffer
+    from dep2p.control_api.replies import MemberSummary as MemberSummary
+    from dep2p.control_api.replies import OutboxList as OutboxList
+    from dep2p.control_api.replies import OutboxMessage as OutboxMessage
+    from dep2p.control_api.replies import PeerSummary as PeerSummary
+    from dep2p.control_api.replies import RealmSummary as RealmSummary
+    from dep2p.control_api.replies import ServiceAnswer as ServiceAnswer
+    from dep2p.control_api.replies import ServiceDetails as ServiceDetails
+    from dep2p.control_api.replies import ServiceSummary as ServiceSummary
+    from dep2p.control_api.replies import TopicPeers as TopicPeers
+    from dep2p.control_api.replies import TopicSummary as TopicSummary
+    from dep2p.control_api.replies import TraceState as TraceState
+    from dep2p.control_api.rights import BlockedPeer as BlockedPeer
+    from dep2p.control_api.rights import CreatedToken as CreatedToken
+    from dep2p.control_api.rights import TokenSummary as TokenSummary
+    from dep2p.encoding.bodies import Payload as Payload
+    from dep2p.encoding.bodies import decode_body as decode_body
+    from dep2p.encoding.bodies import encode_body as encode_body
+    from dep2p.errors import AccessDeniedError as AccessDeniedError
+    from dep2p.errors import AlreadyRespondedError as AlreadyRespondedError
+    from dep2p.errors import ChannelNotFoundError as ChannelNotFoundError
+    from dep2p.errors import ConfigError as ConfigError
+    from dep2p.errors import DeliveryExpiredError as DeliveryExpiredError
+    from dep2p.errors import DeliveryFailedError as DeliveryFailedError
+    from dep2p.errors import DeliveryQueueFullError as DeliveryQueueFullError
+    from dep2p.errors import DeliveryUnknownError as DeliveryUnknownError
+    from dep2p.errors import Dep2pError as Dep2pError
+    from dep2p.errors import GovernanceError as GovernanceError
+    from dep2p.errors import HandlerError as HandlerError
+    from dep2p.errors import HeadersTooLargeError as HeadersTooLargeError
+    from dep2p.errors import IdentityError as IdentityError
+    from dep2p.errors import InvalidBodyError as InvalidBodyError
+    from dep2p.errors import ListenError as ListenError
+    from dep2p.errors import LockLostError as LockLostError
+    from dep2p.errors import MessageTooLargeError as MessageTooLargeError
+    from dep2p.errors import NoHandlerError as NoHandlerError
+    from dep2p.errors import NoPeersSubscribedError as NoPeersSubscribedError
+    from dep2p.errors import NotInFlightError as NotInFlightError
+    from dep2p.errors import NotInRealmError as NotInRealmError
+    from dep2p.errors import NotMemberError as NotMemberError
+    from dep2p.errors import NotOwnerError as NotOwnerError
+    from dep2p.errors import OverloadedError as OverloadedError
+    from dep2p.errors import PartitionMovedError as PartitionMovedError
+    from dep2p.errors import PeerNotFoundError as PeerNotFoundError
+    from dep2p.errors import ProtocolError as ProtocolError
+    from dep2p.errors import ProtocolNotSupportedError as ProtocolNotSupportedError
+    from dep2p.errors import PublishRefusedError as PublishRefusedError
+    from dep2p.errors import QueueAccessError as QueueAccessError
+    from dep2p.errors import QueueConsumerClosedError as QueueConsumerClosedError
+    from dep2p.errors import QueueExistsError as QueueExistsError
+    from dep2p.errors import QueueFullError as QueueFullError
+    from dep2p.errors import QueueIsDistributedError as QueueIsDistributedError
+    from dep2p.errors import QueueMessageNotFoundError as QueueMessageNotFoundError
+    from dep2p.errors import QueueNotFoundError as QueueNotFoundError
+    from dep2p.errors import QueuePartlyPublishedError as QueuePartlyPublishedError
+    from dep2p.errors import RateLimitedError as RateLimitedError
+    from dep2p.errors import RealmFileError as RealmFileError
+    from dep2p.errors import RealmSecretError as RealmSecretError
+    from dep2p.errors import RejectMessage as RejectMessage
+    from dep2p.errors import RemoteError as RemoteError
+    from dep2p.errors import RequestTimeoutError as RequestTimeoutError
+    from dep2p.errors import RetryMessage as RetryMessage
+    from dep2p.errors import SealedContentError as SealedContentError
+    from dep2p.errors import ServiceNotFoundError as ServiceNotFoundError
+    from dep2p.errors import ServiceUnavailableError as ServiceUnavailableError
+    from dep2p.errors import SessionClosedError as SessionClosedError
+    from dep2p.errors import SessionFailedError as SessionFailedError
+    from dep2p.errors import SessionFullError as SessionFullError
+    from dep2p.errors import SessionGapError as SessionGapError
+    from dep2p.errors import SessionNotFoundError as SessionNotFoundError
+    from dep2p.errors import SessionResetError as SessionResetError
+    from dep2p.errors import SessionTokenError as SessionTokenError
+    from dep2p.errors import StoreBehindError as StoreBehindError
+    from dep2p.errors import StoreError as StoreError
+    from dep2p.errors import StoreFullError as StoreFullError
+    from dep2p.errors import StoreLockedError as StoreLockedError
+    from dep2p.errors import StoreUnknownError as StoreUnknownError
+    from dep2p.errors import StreamClosedError as StreamClosedError
+    from dep2p.errors import TooManyTopicsError as TooManyTopicsError
+    from dep2p.errors import TopicNotFoundError as TopicNotFoundError
+    from dep2p.errors import TraceError as TraceError
+    from dep2p.errors import TraceRunningError as TraceRunningError
+    from dep2p.errors import WireError as WireError
+    from dep2p.gossipsub.topic_types import AcknowledgementOptions as AcknowledgementOptions
+    from dep2p.gossipsub.topic_types import InvalidMessage as InvalidMessage
+    from dep2p.gossipsub.topic_types import Lagged as Lagged
+    from dep2p.gossipsub.topic_types import MatchedTopicsFull as MatchedTopicsFull
+    from dep2p.gossipsub.topic_types import OnFull as OnFull
+    from dep2p.gossipsub.topic_types import OnNoPeers as OnNoPeers
+    from dep2p.gossipsub.topic_types import PublishedMany as PublishedMany
+    from dep2p.gossipsub.topic_types import PublishResult as PublishResult
+    from dep2p.gossipsub.topic_types import TopicMessage as TopicMessage
+    from dep2p.protocols.delivery.states import DeliveryState as DeliveryState
+    from dep2p.protocols.delivery.states import DeliveryStatus as DeliveryStatus
+    from dep2p.protocols.messaging.answers import GatherOptions as GatherOptions
+    from dep2p.protocols.messaging.answers import GatherResult as GatherResult
+    from dep2p.protocols.messaging.answers import TopicAnswer as TopicAnswer
+    from dep2p.protocols.messaging.incoming import IncomingRequest as IncomingRequest
+    from dep2p.protocols.messaging.incoming import Notification as Notification
+    from dep2p.protocols.messaging.incoming import Request as Request
+    from dep2p.protocols.messaging.incoming import RequestOptions as RequestOptions
+    from dep2p.protocols.messaging.incoming import SendOptions as SendOptions
+    from dep2p.protocols.netcheck.report import NetworkReport as NetworkReport
+    from dep2p.protocols.netcheck.report import NetworkSummary as NetworkSummary
+    from dep2p.protocols.queues.admin import ChannelConsumers as ChannelConsumers
+    from dep2p.protocols.queues.admin import ChannelLocks as ChannelLocks
+    from dep2p.protocols.queues.admin import DeadLetterInfo as DeadLetterInfo
+    from dep2p.protocols.queues.admin import MessageInfo as MessageInfo
+    from dep2p.protocols.queues.admin import PendingDeletion as PendingDeletion
+    from dep2p.protocols.queues.admin import QueueExpanded as QueueExpanded
+    from dep2p.protocols.queues.admin import QueueInfo as QueueInfo
+    from dep2p.protocols.queues.admin import QueueRoute as QueueRoute
+    from dep2p.protocols.queues.admin import QueueSummary as QueueSummary
+    from dep2p.protocols.queues.admin import ReceivedMessage as ReceivedMessage
+    from dep2p.protocols.queues.clients.settings import ConsumerOptions as ConsumerOptions
+    from dep2p.protocols.queues.clients.settings import ProducerOptions as ProducerOptions
+    from dep2p.protocols.queues.flow.limits import ChannelLimits as ChannelLimits
+    from dep2p.protocols.queues.flow.limits import QueueLimits as QueueLimits
+    from dep2p.protocols.queues.flow.schedule import Timing as Timing
+    from dep2p.protocols.queues.operations.schedules import ScheduleInfo as ScheduleInfo
+    from dep2p.protocols.queues.operations.stats import ChannelLatency as ChannelLatency
+    from dep2p.protocols.queues.operations.stats import ChannelStats as ChannelStats
+    from dep2p.protocols.queues.options import ConsumeOptions as ConsumeOptions
+    from dep2p.protocols.queues.options import MessageOptions as MessageOptions
+    from dep2p.protocols.queues.options import QueueOptions as QueueOptions
+    from dep2p.protocols.realm.ledger.terms import InviteTerms as InviteTerms
+    from dep2p.protocols.realm.ledger.terms import MemberTerms as MemberTerms
+    from dep2p.protocols.realm.member_update import MemberUpdate as MemberUpdate
+    from dep2p.protocols.realm.statement import ServiceOffer as ServiceOffer
+    from dep2p.protocols.services.options import AnyOptions as AnyOptions
+    from dep2p.protocols.services.options import ServiceOptions as ServiceOptions
+    from dep2p.protocols.sessions.wire import Push as Push
+    from dep2p.protocols.timing.backoff import Backoff as Backoff
+    from dep2p.sql.app_outbox import create_outbox as create_outbox
+    from dep2p.sql.app_outbox import publish_in as publish_in
 
-__all__ = [
-    "AccessDeniedError",
-    "AcknowledgementOptions",
-    "AlreadyRespondedError",
-    "AnyOptions",
-    "AuthoritySummary",
-    "Backoff",
-    "BackupSummary",
-    "BlockedPeer",
-    "CertifiedMember",
-    "ChannelConsumers",
-    "ChannelLatency",
-    "ChannelLimits",
-    "ChannelLocks",
-    "ChannelNotFoundError",
-    "ChannelStats",
-    "Client",
-    "ClientBlockList",
-    "ClientGathering",
-    "ClientGovernance",
-    "ClientMessages",
-    "ClientOpenSession",
-    "ClientOutbox",
-    "ClientOutboxRelay",
-    "ClientPendingSend",
-    "ClientProducer",
-    "ClientPushConsumer",
-    "ClientPushedMessage",
-    "ClientQueueHandle",
-    "ClientQueueMessage",
-    "ClientQueues",
-    "ClientReceipt",
-    "ClientServedSession",
-    "ClientSessionRequest",
-    "ClientSessions",
-    "ClientSimpleConsumer",
-    "ClientStream",
-    "ClientSubscription",
-    "ClientTopic",
-    "ClientTopicPublish",
-    "ClientTracer",
-    "ConfigError",
-    "Configuration",
-    "ConnectedPeer",
-    "ConnectionSummary",
-    "ConsumeOptions",
-    "ConsumerOptions",
-    "ControlError",
-    "CreatedToken",
-    "DaemonStatus",
-    "DaemonUnreachableError",
-    "DashboardLink",
-    "DeadLetterInfo",
-    "DeliveryExpiredError",
-    "DeliveryFailedError",
-    "DeliveryQueueFullError",
-    "DeliveryState",
-    "DeliveryStatus",
-    "DeliveryUnknownError",
-    "Dep2pError",
-    "Event",
-    "FeedEndedError",
-    "FeedInterrupted",
-    "FeedResumed",
-    "GatherOptions",
-    "GatherResult",
-    "GovernanceError",
-    "HandlerError",
-    "HeadersTooLargeError",
-    "IdentityError",
-    "IncomingRequest",
-    "InvalidBodyError",
-    "InvalidMessage",
-    "InviteSummary",
-    "InviteTerms",
-    "Lagged",
-    "LedgerReport",
-    "LimitsSummary",
-    "ListenError",
-    "LockLostError",
-    "MatchedTopicsFull",
-    "MemberOffer",
-    "MemberSummary",
-    "MemberTerms",
-    "MemberUpdate",
-    "MessageInfo",
-    "MessageOptions",
-    "MessageTooLargeError",
-    "MonitorQuery",
-    "MonitorView",
-    "NetworkReport",
-    "NetworkSummary",
-    "NoHandlerError",
-    "NoPeersSubscribedError",
-    "NotInFlightError",
-    "NotInRealmError",
-    "NotMemberError",
-    "NotOwnerError",
-    "Notification",
-    "OnFull",
-    "OnNoPeers",
-    "OutboxList",
-    "OutboxMessage",
-    "OverloadedError",
-    "PartitionMovedError",
-    "Payload",
-    "PeerNotFoundError",
-    "PeerSummary",
-    "PendingDeletion",
-    "ProducerOptions",
-    "ProtocolError",
-    "ProtocolNotSupportedError",
-    "PublishRefusedError",
-    "PublishResult",
-    "PublishedMany",
-    "PublishedMessage",
-    "Push",
-    "QueueAccessError",
-    "QueueConsumerClosedError",
-    "QueueExistsError",
-    "QueueExpanded",
-    "QueueFullError",
-    "QueueInfo",
-    "QueueIsDistributedError",
-    "QueueLimits",
-    "QueueMessageNotFoundError",
-    "QueueNotFoundError",
-    "QueueOptions",
-    "QueuePartlyPublishedError",
-    "QueueRoute",
-    "QueueSummary",
-    "QueuedMany",
-    "RateLimitedError",
-    "RealmFileError",
-    "RealmSecretError",
-    "RealmSummary",
-    "ReceivedMessage",
-    "ReconnectOptions",
-    "RejectMessage",
-    "RemoteError",
-    "RemovedMember",
-    "Request",
-    "RequestOptions",
-    "RequestTimeoutError",
-    "RetryMessage",
-    "ScheduleInfo",
-    "SealedContentError",
-    "SendOptions",
-    "ServiceAnswer",
-    "ServiceDetails",
-    "ServiceNotFoundError",
-    "ServiceOffer",
-    "ServiceOptions",
-    "ServiceSummary",
-    "ServiceUnavailableError",
-    "SessionClosedError",
-    "SessionFailedError",
-    "SessionFullError",
-    "SessionGapError",
-    "SessionNotFoundError",
-    "SessionResetError",
-    "SessionTokenError",
-    "StoreBehindError",
-    "StoreError",
-    "StoreFullError",
-    "StoreLockedError",
-    "StoreUnknownError",
-    "StreamClosedError",
-    "Timing",
-    "TokenSummary",
-    "TooManyTopicsError",
-    "TopicAnswer",
-    "TopicMessage",
-    "TopicNotFoundError",
-    "TopicPeers",
-    "TopicSummary",
-    "TraceError",
-    "TraceOptions",
-    "TraceRunningError",
-    "TraceState",
-    "WireError",
-    "code_of",
-    "create_outbox",
-    "decode_body",
-    "encode_body",
-    "publish_in",
-]
-
-_HOMES = {
-    **dict.fromkeys(__all__, "dep2p"),  # the names that a node has, too
-    "Client": ".client",
-    "ClientBlockList": ".rights",
-    "ClientGathering": ".gathers",
-    "ClientGovernance": ".governance",
-    "ClientMessages": ".queues.consumer",
-    "ClientOpenSession": ".sessions.sessions",
-    "ClientOutbox": ".delivery",
-    "ClientOutboxRelay": ".queues.relay",
-    "ClientPendingSend": ".queues.producer",
-    "ClientProducer": ".queues.producer",
-    "ClientPushConsumer": ".queues.push_consumer",
-    "ClientPushedMessage": ".queues.push_consumer",
-    "ClientQueueHandle": ".queues.queues",
-    "ClientQueueMessage": ".queues.consumer",
-    "ClientQueues": ".queues.queues",
-    "ClientReceipt": ".delivery",
-    "ClientServedSession": ".sessions.served",
-    "ClientSessionRequest": ".sessions.served",
-    "ClientSessions": ".sessions.sessions",
-    "ClientSimpleConsumer": ".queues.queues",
-    "ClientStream": ".streams",
-    "ClientSubscription": ".topics",
-    "ClientTopic": ".topics",
-    "ClientTopicPublish": ".delivery",
-    "ClientTracer": ".traces",
-    "Configuration": "dep2p.control_api.replies",
-    "ConnectionSummary": "dep2p.control_api.replies",
-    "CreatedToken": "dep2p.control_api.rights",
-    "DaemonStatus": "dep2p.control_api.replies",
-    "DashboardLink": "dep2p.control_api.dashboard",
-    "Event": ".models",
-    "FeedInterrupted": ".models",
-    "FeedResumed": ".models",
-    "LimitsSummary": "dep2p.control_api.replies",
-    "MemberOffer": "dep2p.control_api.replies",
-    "MonitorQuery": "dep2p.control_api.monitor",
-    "MonitorView": "dep2p.control_api.monitor",
-    "QueuedMany": "dep2p.control_api.queues",
-    "ReconnectOptions": ".reconnection.outages",
-    "ServiceAnswer": "dep2p.control_api.replies",
-    "ServiceDetails": "dep2p.control_api.replies",
-    "ServiceSummary": "dep2p.control_api.replies",
-    "TokenSummary": "dep2p.control_api.rights",
-    "TraceOptions": ".traces",
-    "TraceState": "dep2p.control_api.replies",
-    "code_of": "dep2p.control_api.errors",
-}
 
 if not TYPE_CHECKING:  # else checkers would accept any name at all
-    __getattr__ = lazy_names(__name__, _HOMES)
+    __getattr__ = lazy_names(__name__)

@@ -7,50 +7,23 @@ from typing import TYPE_CHECKING
 
 from dep2p.lazy_names import lazy_names
 
-if TYPE_CHECKING:
-    from dep2p.testing.memory import MemoryConnection, MemoryHost, MemoryNetwork, MemoryStream
-    from dep2p.testing.nodes import open_nodes
-    from dep2p.testing.proxy import FaultProxy
-    from dep2p.testing.simulator.attacks import Attack, Stage, Sybil
-    from dep2p.testing.simulator.faults import Churn, Partition
-    from dep2p.testing.simulator.simulator import Report, Scenario, simulate
-    from dep2p.testing.simulator.topology import Latency
+if TYPE_CHECKING:  # the list of public names, which `lazy_names` reads too
+    from dep2p.testing.memory import MemoryConnection as MemoryConnection
+    from dep2p.testing.memory import MemoryHost as MemoryHost
+    from dep2p.testing.memory import MemoryNetwork as MemoryNetwork
+    from dep2p.testing.memory import MemoryStream as MemoryStream
+    from dep2p.testing.nodes import open_nodes as open_nodes
+    from dep2p.testing.proxy import FaultProxy as FaultProxy
+    from dep2p.testing.simulator.attacks import Attack as Attack
+    from dep2p.testing.simulator.attacks import Stage as Stage
+    from dep2p.testing.simulator.attacks import Sybil as Sybil
+    from dep2p.testing.simulator.faults import Churn as Churn
+    from dep2p.testing.simulator.faults import Partition as Partition
+    from dep2p.testing.simulator.simulator import Report as Report
+    from dep2p.testing.simulator.simulator import Scenario as Scenario
+    from dep2p.testing.simulator.simulator import simulate as simulate
+    from dep2p.testing.simulator.topology import Latency as Latency
 
-__all__ = [
-    "Attack",
-    "Churn",
-    "FaultProxy",
-    "Latency",
-    "MemoryConnection",
-    "MemoryHost",
-    "MemoryNetwork",
-    "MemoryStream",
-    "Partition",
-    "Report",
-    "Scenario",
-    "Stage",
-    "Sybil",
-    "open_nodes",
-    "simulate",
-]
-
-_HOMES = {
-    "MemoryConnection": ".memory",
-    "MemoryHost": ".memory",
-    "MemoryNetwork": ".memory",
-    "MemoryStream": ".memory",
-    "FaultProxy": ".proxy",
-    "open_nodes": ".nodes",
-    "Report": ".simulator.simulator",
-    "Scenario": ".simulator.simulator",
-    "simulate": ".simulator.simulator",
-    "Attack": ".simulator.attacks",
-    "Stage": ".simulator.attacks",
-    "Sybil": ".simulator.attacks",
-    "Churn": ".simulator.faults",
-    "Partition": ".simulator.faults",
-    "Latency": ".simulator.topology",
-}
 
 if not TYPE_CHECKING:
-    __getattr__ = lazy_names(__name__, _HOMES)
+    __getattr__ = lazy_names(__name__)

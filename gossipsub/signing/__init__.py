@@ -5,4 +5,4 @@ from typing import TYPE_CHECKING
 from dep2p.lazy_names import lazy_names
 
 if not TYPE_CHECKING:
-    __getattr__ = lazy_names(__name__, {})  # names of earlier releases
+    __getattr__ = lazy_names(__name__)  # names of earlier releases
