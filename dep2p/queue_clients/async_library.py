@@ -3,7 +3,10 @@
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+E = TypeVar("E")
+E_co = TypeVar("E_co", covariant=True)
 
 
 class Signal(Protocol):
@@ -48,6 +51,11 @@ class AsyncLibrary(NamedTuple):
     in_thread: Callable[..., Awaitable[Any]]
 
 
+class _TimedCore(Protocol[E_co]):
+    def next_deadline(self) -> float | None: ...
+    def on_time(self, now: float, /) -> E_co: ...
+
+
 class Timer:
     """Wakes a core at its deadlines."""
 
@@ -61,11 +69,11 @@ class Timer:
         """Ask the core for its next deadline again."""
         self._sleeper.unpark_all()
 
-    async def run(self, next_deadline: Callable[[], float | None], on_time: Callable[[float], None]) -> None:
-        """Call ``on_time`` at each deadline, until cancelled."""
+    async def run(self, core: _TimedCore[E], do: Callable[[E], None]) -> None:
+        """Carry out the effects of each deadline with ``do``, until cancelled."""
         while True:
-            at = next_deadline()
+            at = core.next_deadline()
             self.at = math.inf if at is None else at
             with self._library.cancel_scope(deadline=self.at):
                 await self._sleeper.park()
-            on_time(self._library.now())
+            do(core.on_time(self._library.now()))

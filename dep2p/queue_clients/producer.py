@@ -213,9 +213,7 @@ class BaseProducer(ABC):
             async with self._library.task_group() as group:
                 self._group = group
                 self._started()
-                group.start_soon(
-                    self._timer.run, self._core.next_deadline, lambda now: self._do(self._core.on_time(now))
-                )
+                group.start_soon(self._timer.run, self._core, self._do)
                 try:
                     yield self
                 except Exception as error:  # raised as it is, not in the exception group

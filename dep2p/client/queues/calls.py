@@ -63,7 +63,7 @@ class BrokerCalls:
 
     async def operate(self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request by the route of its operation."""
-        operation, fields = OPERATIONS[type(request)], reply_fields(request)
+        operation, kind, fields = OPERATIONS[type(request)], reply_type(type(request)), reply_fields(request)
         if operation.route is None:
             raise ValueError(f"{fields['op']} is asked between nodes only")
         del fields["op"]
@@ -82,7 +82,7 @@ class BrokerCalls:
         else:
             params = {name: "true" if each is True else str(each) for name, each in fields.items()}
             answer = await self.call(method, path, params=params, timeout_s=timeout_s)
-        return read_answer(reply_type(type(request)), answer)
+        return read_answer(kind, answer)
 
 
 def read_answer(kind: type[S], answer: Mapping[str, object]) -> S:

@@ -10,6 +10,7 @@ import math
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple, Never
 from urllib.parse import quote
 
@@ -201,7 +202,7 @@ class ClientPushConsumer(BasePushConsumer):
                 async with anyio.create_task_group() as group:
                     self._group = group
                     group.start_soon(self._receive_all, core, feed)
-                    group.start_soon(self._timer.run, core.next_deadline, lambda now: self._do(core, core.on_time(now)))
+                    group.start_soon(self._timer.run, core, partial(self._do, core))
                     group.start_soon(self._send_all, core)
                     try:
                         yield self

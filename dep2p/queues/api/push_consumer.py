@@ -135,7 +135,7 @@ class PushConsumer(BasePushConsumer):
                     if self._broker.flows is not None:
                         self._broker.flows.add(self)
                     nursery.start_soon(self._receive_all, consumer)
-                    nursery.start_soon(self._timer.run, core.next_deadline, lambda now: self._do(core.on_time(now)))
+                    nursery.start_soon(self._timer.run, core, self._do)
                     nursery.start_soon(self._renew_all, consumer)
                     if self.settings.mode == "fifo":
                         for _ in range(_CONFIRMERS):
