@@ -2,7 +2,7 @@
 
 import pytest
 
-from dep2p.client import ControlError, WrongTypeError
+from dep2p import ControlError, WrongTypeError
 
 
 def test_a_missing_channel_never_means_all_channels_in_a_client(run):
