@@ -29,10 +29,10 @@ def test_every_pattern_removal_and_rotation_work_between_two_releases(previous_r
 
 ADMIN_FIELDS = """
 import json, msgspec
-from dep2p.protocols.queues.operations.catalog import OPERATIONS
+from dep2p.protocols.queues.operations import catalog
 print(json.dumps({
     each.__struct_config__.tag: {field.encode_name: field.required for field in msgspec.structs.fields(each)}
-    for each in OPERATIONS
+    for each in getattr(catalog, "OPERATIONS", None) or catalog.ALL_REQUESTS
 }))
 """
 
