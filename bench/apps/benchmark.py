@@ -27,7 +27,10 @@ _WORKS: Final = {
 _TARGETS: Final = {
     "daemon": {"request/1": 0.4, "request/64": 0.5, "publish": 0.25, "queue": 0.5},
     "embedded": {"request/1": 1.0, "request/64": 1.0, "publish": 0.35, "queue": 1.0},
+    "sync": {"request/1": 0.9},
 }
+_OWN_PEERS: Final = {"sync": "daemon"}
+"""Ways that are compared with another of our ways, the asyncio client, in place of nats-py."""
 _DAEMON_OPTIONS: Final = (
     *("--listen", "/ip4/127.0.0.1/tcp/0"),
     *("--set", "node.port_mapping=off"),
@@ -44,10 +47,12 @@ async def apps(run: Run) -> list[Result]:
         for work in _WORKS:
             measures = [partial(_measure, pair, work, run.effort.seconds) for pair in (nats, *ways.values())]
             theirs, *ours = await alternate(run, crew, measures)
-            results += [
-                Result(f"apps/{way}/{work}", "1/s", "nats-py", samples, theirs, target=_TARGETS[way][work])
-                for way, samples in zip(ways, ours, strict=True)
-            ]
+            by_way = dict(zip(ways, ours, strict=True))
+            for way, samples in by_way.items():
+                peer, other = ("asyncio client", by_way[_OWN_PEERS[way]]) if way in _OWN_PEERS else ("nats-py", theirs)
+                results.append(
+                    Result(f"apps/{way}/{work}", "1/s", peer, samples, other, target=_TARGETS[way].get(work))
+                )
     return sorted(results, key=lambda result: result.name.split("/")[1])
 
 
@@ -79,10 +84,10 @@ async def _on_nats(crew: Crew, stack: AsyncExitStack) -> Pair:
     return await _pair(crew, "nats", (broker.url, broker.url), (broker.pid,))
 
 
-async def _on_daemons(crew: Crew, stack: AsyncExitStack) -> Pair:
+async def _on_daemons(crew: Crew, stack: AsyncExitStack, way: str = "daemon") -> Pair:
     realm = Realm.generate("bench")
     first, second = [await stack.enter_async_context(ready_daemon(realm, *_DAEMON_OPTIONS)) for _ in range(2)]
-    return await _pair(crew, "daemon", (first[1], second[1]), (first[0], second[0]))
+    return await _pair(crew, way, (first[1], second[1]), (first[0], second[0]))
 
 
 async def _embedded(crew: Crew, stack: AsyncExitStack) -> Pair:
@@ -93,5 +98,6 @@ async def _embedded(crew: Crew, stack: AsyncExitStack) -> Pair:
 
 _WAYS: Final[dict[str, Callable[[Crew, AsyncExitStack], Awaitable[Pair]]]] = {
     "daemon": _on_daemons,
+    "sync": partial(_on_daemons, way="sync"),
     "embedded": _embedded,
 }

@@ -29,6 +29,16 @@ class Calls:
     flush: Callable[[], Awaitable[object]]
 
 
+@dataclass(frozen=True, slots=True)
+class BlockingCalls:
+    """The calls of a program that has threads in place of tasks."""
+
+    request: Callable[[bytes], object]
+    publish: Callable[[bytes], object]
+    put: Callable[[bytes], object]
+    flush: Callable[[], object]
+
+
 class Program(Protocol):
     """One way to reach the other program."""
 
@@ -39,7 +49,7 @@ class Program(Protocol):
         """Answer requests, read the topic and work on the queue; return the caller's ``server``."""
         ...
 
-    async def connect(self, place: str, server: str, broker: str) -> Calls:
+    async def connect(self, place: str, server: str, broker: str) -> Calls | BlockingCalls:
         """Return the calls. ``broker``: the place of the queue."""
         ...
 
@@ -94,7 +104,7 @@ class OnDaemon:
                 await message.finish()
                 self.arrived += 1
 
-    async def connect(self, place: str, server: str, broker: str) -> Calls:
+    async def connect(self, place: str, server: str, broker: str) -> Calls | BlockingCalls:
         client = await self._open(place)
         peer = await self._meet(client, server)
         queues = await self._queues(client, peer, broker)
@@ -132,6 +142,22 @@ class Embedded(OnDaemon):
 
     async def _queues(self, client: "Client", server: str, broker: str) -> "ClientQueues":
         return client.queues.at(server)
+
+
+class BlockingCaller(OnDaemon):
+    """The caller uses `dep2p.sync.Client`; the server is the asyncio program."""
+
+    async def connect(self, place: str, server: str, broker: str) -> BlockingCalls:
+        from dep2p.sync import Client
+
+        peer = await self._meet(await self._open(place), server)
+        client, queues = Client(data_dir=place), Client(data_dir=broker).queues
+        return BlockingCalls(
+            lambda body: client.request(peer, "echo", body, timeout_s=TIMEOUT_S),
+            lambda body: client.publish_buffered("events", body),
+            lambda body: queues.publish("jobs", body, timeout_s=TIMEOUT_S),
+            client.flush,
+        )
 
 
 class OnNats:
@@ -175,5 +201,6 @@ class OnNats:
 PROGRAMS: Final[dict[str, Callable[[AsyncExitStack], Program]]] = {
     "daemon": OnDaemon,
     "embedded": Embedded,
+    "sync": BlockingCaller,
     "nats": OnNats,
 }

@@ -6,10 +6,11 @@ import json
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from typing import Final
 
-from bench.apps.programs import PROGRAMS, Calls, Program
+from bench.apps.programs import PROGRAMS, BlockingCalls, Calls, Program
 
 _BODY_BYTES: Final = 100
 
@@ -19,7 +20,7 @@ class AppCommands:
 
     def __init__(self, program: Program) -> None:
         self._program = program
-        self._calls: Calls | None = None
+        self._calls: Calls | BlockingCalls | None = None
 
     async def hello(self) -> None:
         """Say that the program has started."""
@@ -33,7 +34,7 @@ class AppCommands:
         self._calls = await self._program.connect(place, server, broker)
 
     async def repeat(self, call: str, tasks: int, seconds: float) -> dict[str, float]:
-        """Make one of the `Calls` again and again, in so many tasks."""
+        """Make one of the `Calls` again and again, in so many tasks or threads."""
         assert self._calls is not None
         make, body = getattr(self._calls, call), os.urandom(_BODY_BYTES)
         count, began_s = 0, time.monotonic()
@@ -44,9 +45,21 @@ class AppCommands:
                 await make(body)
                 count += 1
 
-        await asyncio.gather(*[one_after_another() for _ in range(tasks)])
-        if call == "publish":
-            await self._calls.flush()
+        def in_one_thread(_number: int) -> int:
+            made = 0
+            while time.monotonic() < began_s + seconds or not made:
+                make(body)
+                made += 1
+            return made
+
+        if isinstance(self._calls, BlockingCalls):
+            with ThreadPoolExecutor(tasks) as threads:
+                count = sum(threads.map(in_one_thread, range(tasks)))
+            self._calls.flush()
+        else:
+            await asyncio.gather(*[one_after_another() for _ in range(tasks)])
+            if call == "publish":
+                await self._calls.flush()
         return {"count": count, "began_s": began_s, "ended_s": time.monotonic()}
 
     async def reach(self, count: int) -> dict[str, float]:

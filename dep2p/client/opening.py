@@ -9,12 +9,17 @@ from dep2p.config.target import DaemonTarget, TargetArguments, find_daemon
 
 def transport_to(given: TargetArguments, bounds: ReconnectBounds | None = None) -> Transport:
     """Return the transport to the daemon that arguments, environment and contexts say. Raises ConfigError."""
+    return transport_for(target_of(given), bounds)
+
+
+def target_of(given: TargetArguments) -> DaemonTarget:
+    """Return the daemon that arguments, environment and contexts say. Raises ConfigError."""
     target = find_daemon(given, os.environ)
     for text in target.warnings:
         import logging  # commands start without it
 
         logging.getLogger("dep2p.client").warning("%s", text)
-    return transport_for(target, bounds)
+    return target
 
 
 def transport_for(

@@ -16,7 +16,7 @@ _TIMEOUT_S = 100
 NAMES = {
     "apps": {
         f"apps/{way}/{work}"
-        for way in ("daemon", "embedded")
+        for way in ("daemon", "embedded", "sync")
         for work in ("request/1", "request/64", "publish", "queue")
     },
     "request": {"request/1", "request/1/tcp", "request/64"},

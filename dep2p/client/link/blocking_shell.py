@@ -13,7 +13,10 @@ from dep2p.client.link.address import DaemonAddress, connect_blocking
 from dep2p.client.link.shell import LinkShell
 from dep2p.protocols.control_link.caller import LinkLostError, Waiting
 
+SIGNAL_CHECK_S: Final = 0.25
+"""The longest single wait of a thread. Ctrl-C interrupts none on Windows, nor does a notebook's interrupt there."""
 _READ_BYTES: Final = 65_536
+_CLOCK_STEP_S: Final = 0.02
 _WRITE_TIMEOUT_MAX_S: Final = 3_600.0
 
 T = TypeVar("T")
@@ -46,23 +49,26 @@ class BlockingLink(LinkShell):
         waiting.waiter = self
         while waiting.waiter is not None:
             self.write_now()
-            if self._socket is not None and not self._read(self._timer - time.monotonic()):
+            if self._socket is not None and not self._read(min(SIGNAL_CHECK_S, self._timer - time.monotonic())):
                 self.on_timer()
 
     def _read(self, timeout_s: float) -> bool:
         """Read once; return False when nothing came in time."""
         assert self._socket is not None
+        until_s = time.monotonic() + timeout_s
         try:
             self._socket.settimeout(max(0.0, timeout_s))
             try:
                 data = self._socket.recv(_READ_BYTES)
             except OSError as error:
+                if _is_timeout(error) and time.monotonic() < until_s - _CLOCK_STEP_S:
+                    raise  # the program's own, from a handler of SIGALRM
                 if _would_block(error):
                     return False
                 data = b""
             self.on_data(data)
         except BaseException:
-            self._abandon()
+            self.abandon()
             raise
         return True
 
@@ -77,11 +83,12 @@ class BlockingLink(LinkShell):
         except OSError:
             return  # the next read has the daemon's last frames, and then the end
         except BaseException:
-            self._abandon()
+            self.abandon()
             raise
 
-    def _abandon(self) -> None:
-        """End the link after Ctrl-C: a frame may be half read or written. The daemon cancels what was open."""
+    def abandon(self) -> None:
+        """End the link without a word: after Ctrl-C a frame may be half written, and after a fork the link is the
+        parent's. The daemon cancels what was open when the last process has closed it."""
         self.core.close(LinkLostError("a call was interrupted"))
         self._disconnect()
 
@@ -107,7 +114,10 @@ class BlockingLink(LinkShell):
         """Do nothing: closing a socket does not wait."""
 
 
+def _is_timeout(error: OSError) -> bool:
+    return isinstance(error, TimeoutError) and error.errno is None
+
+
 def _would_block(error: OSError) -> bool:
     """Whether a read found nothing in time. The name of TLS's error saves all other programs the import of ssl."""
-    is_timeout = isinstance(error, TimeoutError) and error.errno is None
-    return is_timeout or isinstance(error, BlockingIOError) or type(error).__name__ == "SSLWantReadError"
+    return _is_timeout(error) or isinstance(error, BlockingIOError) or type(error).__name__ == "SSLWantReadError"

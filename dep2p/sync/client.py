@@ -1,0 +1,241 @@
+"""The blocking client: an asynchronous one in a thread of its own, and a second link for the most frequent calls."""
+
+import math
+import os
+import threading
+import weakref
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final, Self, cast
+
+from dep2p.client.background import Background
+from dep2p.client.client import Client as AsyncClient
+from dep2p.client.link.blocking_shell import BlockingLink, run_blocking
+from dep2p.client.opening import target_of, transport_for
+from dep2p.client.reconnection.outages import reconnect_bounds
+from dep2p.config.target import DaemonTarget, TargetArguments
+from dep2p.errors import Dep2pError
+from dep2p.sync.hand_over import PublishHandOver
+from dep2p.sync.loop_thread import LoopThread
+from dep2p.sync.waits import DEADLINE_S, HANDLER_RUN, timed_out
+from dep2p.sync.wrappers import Blocking, blocking_members
+
+_DIRECT: Final = frozenset({"notify", "publish", "request", "request_any"})
+"""Calls that need no event loop, unless they may be repeated."""
+_TARGET_OPTIONS: Final = ("data_dir", "tcp", "token", "fingerprint", "ca_file", "context")
+
+Opener = Callable[[], AbstractAsyncContextManager[AsyncClient]]
+_clients: Final[weakref.WeakSet["BlockingClient"]] = weakref.WeakSet()
+
+
+class _DirectLink:
+    """A link that the calling thread reads itself, which saves two thread switches. One thread has it at a time."""
+
+    def __init__(self, target: DaemonTarget) -> None:
+        """Raises ConfigError."""
+        self.lock: threading.Lock = threading.Lock()
+        self.client: AsyncClient = AsyncClient(transport_for(target, make_link=self._make), Background(None))
+        self._link: BlockingLink | None = None
+
+    def _make(self, opening: bytes, timeout_s: float) -> BlockingLink:
+        self.drop()
+        self._link = BlockingLink(opening, timeout_s)
+        return self._link
+
+    def drop(self) -> None:
+        """Close this process's descriptor, and send nothing."""
+        if self._link is not None:
+            self._link.abandon()
+
+    def drop_if_free(self) -> None:
+        """Do as `drop`, unless a call uses the link."""
+        if self.lock.acquire(blocking=False):
+            self.drop()
+            self.lock.release()
+
+
+class BlockingClient(Blocking):
+    """Blocking calls to one daemon: the methods of `dep2p.client.Client`, for any number of threads at once.
+
+    Use it in a ``with`` block, or keep it for the life of the program; it is closed when the program exits. It makes no
+    connection and starts no thread before its first use. A forked child gets connections of its own.
+    """
+
+    def __init__(self, socket: Path | str | None = None, **options: Any) -> None:
+        """Take the arguments of `dep2p.client.Client.open`. Raises ConfigError."""
+        where = {name: options.pop(name) for name in _TARGET_OPTIONS if name in options}
+        bounds = reconnect_bounds(**options)
+        target = target_of(TargetArguments(socket=socket, **where))
+        direct = _DirectLink(target)  # also where it is not used: it checks the address and the token
+        self._set_up(lambda: AsyncClient.over(transport_for(target, bounds)), None if bounds.call_s else direct)
+
+    def _set_up(self, opener: Opener, direct: _DirectLink | None) -> None:
+        self._opener: Opener = opener
+        self._direct = direct
+        self._owner = self._block = None
+        self._started: LoopThread | None = None
+        self._starting = threading.RLock()
+        self._hand_over: PublishHandOver | None = None
+        self._is_closed = self._is_in_block = self._is_embedded = self._has_lost_node = False
+        _clients.add(self)
+        if direct is not None:
+            weakref.finalize(self, direct.drop_if_free)
+
+    @classmethod
+    def open(cls, socket: Path | str | None = None, **options: Any) -> Self:
+        """The same as ``Client(…)``."""
+        return cls(socket, **options)
+
+    @classmethod
+    def embedded(cls, *arguments: Any, **options: Any) -> Self:
+        """A client of a node inside this program; it takes the arguments of `dep2p.client.Client.embedded`.
+
+        The node starts, in the client's thread, with the ``with`` block or the first call. It stays with the process
+        that has started it: in a forked child, calls raise ``RuntimeError``.
+        """
+        client = object.__new__(cls)
+        client._set_up(lambda: AsyncClient.embedded(*arguments, **options), None)
+        client._is_embedded = True
+        return client
+
+    def __repr__(self) -> str:
+        return f"<blocking dep2p client{', closed' if self._is_closed else ''}>"
+
+    def __enter__(self) -> Self:
+        self._is_in_block = True
+        if self._started is not None:
+            self._started.raises_at_end = True
+        if self._is_embedded:
+            try:
+                self._resolve()
+            except KeyboardInterrupt as error:
+                self._close(error)
+                raise
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        is_success = isinstance(error, SystemExit) and not error.code
+        self._close(None if is_success else error)
+
+    def close(self) -> None:
+        """Publish the buffered messages, end all handlers and blocks, and disconnect. Idempotent.
+
+        Raises the error of a buffered message, or the one that has ended the client. Later calls raise
+        ``RuntimeError``.
+        """
+        self._close(None)
+
+    def _close(self, error: BaseException | None) -> None:
+        with self._starting:
+            was_closed, self._is_closed = self._is_closed, True
+        if self._direct is not None:
+            self._direct.drop_if_free()
+        if (thread := self._started) is None:
+            return
+        if was_closed:
+            thread.ended.wait()
+        else:
+            thread.raises_at_end = True
+            thread.leave(thread.root, error)
+
+    def wait_closed(self) -> None:
+        """Wait, while handlers work, until another thread closes the client. Raises the error that ends it, such as
+        the refusal of a handler."""
+        if not self._is_closed:
+            self._resolve()
+        if (thread := self._started) is not None:
+            if not thread.ended.wait(DEADLINE_S.get()):
+                raise timed_out()
+            if not thread.root.was_left:
+                raise thread.end_error()
+
+    def _resolve(self) -> AsyncClient:
+        if self._hand_over is None:
+            self._start()
+        return cast(AsyncClient, self._target)
+
+    def _start(self) -> None:
+        with self._starting:
+            if self._is_closed:
+                raise RuntimeError("the client is closed")
+            if self._has_lost_node:
+                raise RuntimeError("the embedded node runs in the parent process: start it after the fork")
+            if (thread := self._started) is None:
+                thread = LoopThread(_opened(self._opener, lambda: thread))
+                thread.raises_at_end = self._is_in_block
+                thread.start()
+                self._started = self._thread = thread
+                weakref.finalize(self, thread.close_soon).atexit = False
+        thread.root.entered.wait(unless=thread.ended)
+        if thread.root.value is None:
+            raise thread.end_error()
+        self._target, self._hand_over = cast("tuple[AsyncClient, PublishHandOver]", thread.root.value)
+
+    def _after_fork(self) -> None:
+        self._has_lost_node = self._has_lost_node or (self._is_embedded and self._started is not None)
+        self._started = self._hand_over = None
+        self._starting = threading.RLock()
+        if self._direct is not None:
+            self._direct.drop()
+            self._direct.lock = threading.Lock()
+
+    def _call(self, name: str, arguments: tuple[object, ...], keywords: dict[str, object]) -> Any:
+        if name == "publish_buffered":  # the method checks and encodes here, and needs nothing of a client but a buffer
+            self._resolve()
+            owner = SimpleNamespace(_buffer=self._hand_over)
+            return run_blocking(cast(Any, AsyncClient).publish_buffered(owner, *arguments, **keywords))
+        direct = self._direct
+        if direct is None or not self._may_be_direct(name, keywords) or not direct.lock.acquire(blocking=False):
+            return super()._call(name, arguments, keywords)
+        try:
+            return run_blocking(getattr(direct.client, name)(*arguments, **keywords))
+        except Dep2pError:
+            raise
+        except BaseException:  # a signal handler may have raised it anywhere in the link's code
+            direct.drop()
+            raise
+        finally:
+            direct.lock.release()
+            if self._is_closed:
+                direct.drop_if_free()
+
+    def _may_be_direct(self, name: str, keywords: Mapping[str, object]) -> bool:
+        if name not in _DIRECT or keywords.get("idempotent") or self._is_closed:
+            return False
+        if (hand_over := self._hand_over) is not None and (
+            self._thread.root.group is None or (name == "publish" and hand_over.is_busy)
+        ):
+            return False
+        return DEADLINE_S.get() == math.inf and HANDLER_RUN.get() is None
+
+    async def _perform(
+        self, name: str, method: Callable[..., object], arguments: tuple[object, ...], keywords: Mapping[str, object]
+    ) -> object:
+        assert self._hand_over is not None
+        if name == "flush":
+            return await self._hand_over.flush(*arguments, **keywords)
+        if name.startswith("publish"):
+            await self._hand_over.move()
+        return await super()._perform(name, method, arguments, keywords)
+
+
+@asynccontextmanager
+async def _opened(
+    opener: Opener, thread: Callable[[], LoopThread]
+) -> AsyncGenerator[tuple[AsyncClient, PublishHandOver], None]:
+    async with opener() as client, PublishHandOver(thread(), vars(client)["_buffer"]) as hand_over:
+        yield client, hand_over
+
+
+def _after_fork() -> None:
+    for client in _clients:
+        client._after_fork()  # pyright: ignore[reportPrivateUsage]
+
+
+for _name, _member in blocking_members(AsyncClient).items():
+    setattr(BlockingClient, _name, _member)
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,140 @@
+"""The blocking client over a fork, at the exit of its program, and under Ctrl-C."""
+
+import subprocess
+import sys
+from itertools import islice
+
+import pytest
+
+from tests.examples.programs import wait_for
+
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("sync")]
+HEAD = """
+import os, signal, sys, threading, time, warnings
+import dep2p.sync
+from dep2p.sync import Client
+signal.signal(signal.SIGINT, signal.default_int_handler)
+warnings.filterwarnings("ignore", ".*multi-threaded")
+client = Client(data_dir=sys.argv[1])
+"""
+
+
+def start(program, data_dir):
+    command = [sys.executable, "-c", HEAD + program, str(data_dir)]
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def run(program, data_dir):
+    with start(program, data_dir) as process:
+        try:
+            return (*process.communicate(timeout=90), process.returncode)
+        finally:
+            process.kill()
+
+
+def test_a_forked_child_has_its_own_links_and_leaves_those_of_its_parent_alone(data_dir):
+    program = """
+me, jobs, topic = client.peer_id(), client.queues.create("forked"), client.join("forked")
+client.on_request("pid")(lambda request: b"%d" % os.getpid())
+client.handlers_ready()
+parent = client.request(me, "pid", b"")
+with client, client.subscribe("forked") as messages:
+    for number in range(2):
+        if not (child := os.fork()):
+            assert client.request(me, "pid", b"") == parent
+            jobs.publish(b"job")
+            topic.publish(b"%d" % number)
+            try:
+                next(messages)
+            except RuntimeError as error:
+                print("after the fork" in str(error), flush=True)
+            sys.exit()
+        assert os.waitpid(child, 0)[1] == 0
+        print(next(messages).body, client.request(me, "pid", b"") == parent, flush=True)
+    print(len(client.queues.peek("forked", count=9)))
+"""
+    assert run(program, data_dir) == ("True\nb'0' True\nTrue\nb'1' True\n2\n", "", 0)
+
+
+def test_a_child_does_not_keep_the_handlers_of_its_dead_parent_registered(client, data_dir):
+    program = """
+client.on_request("orphan", group="g")(lambda request: b"")
+client.handlers_ready()
+if not os.fork():
+    print("forked", flush=True)
+sys.stdin.read()
+"""
+    with start(program, data_dir) as process:
+        assert process.stdout.readline() == "forked\n"
+        assert "orphan" in client.offered_services()
+        process.kill()
+        wait_for("the end of the service", lambda: "orphan" not in client.offered_services())
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "publish()",
+        "with client: publish(); sys.exit()",
+        "import multiprocessing; multiprocessing.get_context('fork').Process(target=publish).start()",
+    ],
+)
+def test_a_program_that_never_closes_its_client_exits_and_its_messages_arrive(ending, client, data_dir):
+    program = """
+def publish():
+    client.subscribe("never left").__enter__()
+    for number in range(300):
+        client.publish_buffered("exit", b"%d" % number)
+"""
+    with client.subscribe("exit") as messages:
+        assert run(program + ending, data_dir) == ("", "", 0)
+        assert [each.body for each in islice(messages, 300)] == [b"%d" % number for number in range(300)]
+
+
+def test_messages_that_fail_at_exit_are_reported(tmp_path):
+    _, errors, code = run("client.publish_buffered('topic', b'')", tmp_path)
+    assert "buffered messages that failed: 1" in errors and code == 0
+
+
+def test_a_daemon_that_does_not_answer_delays_the_exit_for_a_limited_time(tmp_path):
+    program = """
+import socket
+listener = socket.create_server(("127.0.0.1", 0))
+dep2p.sync.loop_thread.EXIT_TIMEOUT_S = 0.2
+Client(tcp=f"localhost:{listener.getsockname()[1]}").publish_buffered("topic", b"")
+"""
+    _, errors, code = run(program, tmp_path)
+    assert "1 buffered messages" in errors and "Traceback" not in errors and code == 0
+
+
+def test_ctrl_c_ends_every_wait_and_the_client_goes_on(data_dir):
+    program = """
+import itertools, socket
+me = client.peer_id()
+client.on_request("stuck")(lambda request: threading.Event().wait())
+client.handlers_ready()
+listener = socket.create_server(("127.0.0.1", 0))
+silent = Client(tcp=f"127.0.0.1:{listener.getsockname()[1]}")
+with client.subscribe("quiet") as messages:
+    for wait in (
+        lambda: client.request(me, "stuck", b"", timeout_s=60),
+        lambda: client.request(me, "stuck", b"", timeout_s=60, idempotent=True),
+        lambda: next(messages),
+        client.wait_closed,
+        lambda: silent.subscribe("topic").__enter__(),
+        lambda: silent.publish_from("topic", itertools.repeat(bytes(9_999))),
+        lambda: [silent.publish_buffered("topic", b"") for _ in itertools.count()],
+        silent.flush,
+        silent.close,
+    ):
+        try:
+            threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+            wait()
+        except KeyboardInterrupt:
+            print("interrupted")
+    client.publish("quiet", b"on")
+    print(next(messages).body)
+"""
+    printed, errors, code = run(program, data_dir)
+    assert (printed, code) == ("interrupted\n" * 9 + "b'on'\n", 0), errors
+    assert "buffered messages" in errors and "Traceback" not in errors
