@@ -557,7 +557,30 @@ class Pages:
         for page, (title, _, _) in sorted(PAGES.items(), key=lambda each: each[1][0]):
             names = [f"[{name}]({page}.md#{anchor(name)})" for name in public_names() if page_of(name) == page]
             lines.append(f"| [{title}]({page}.md) | {', '.join(names)} |")
+        lines.append("| [Blocking client](sync.md) | `dep2p.sync` |")
         return "\n".join(lines) + "\n"
+
+
+def blocking_page() -> str:
+    """Return the page of `dep2p.sync`: only what `dep2p.client` does not have."""
+    module = import_module("dep2p.sync")
+    lines = ["# Blocking client", "", _GENERATED, "", as_markdown(module.__doc__), ""]
+    lines.append(
+        "How to use it: [blocking-programs.md](../../howto/blocking-programs.md). The verbs: [Client](client.md)."
+    )
+    lines += ["", "## sync.Client", "", as_markdown(module.Client.__doc__)]
+    members = {f"Client.{name}": getattr(module.Client, name) for name in ("open", "embedded", "close", "wait_closed")}
+    for name, member in (members | {"timeout": module.timeout}).items():
+        lines += [
+            "",
+            f"## sync.{name}",
+            "",
+            "```",
+            signature(member.__name__, getattr(member, "__func__", member)),
+            "```",
+        ]
+        lines += ["", as_markdown(member.__doc__)]
+    return "\n".join(lines) + "\n"
 
 
 _GENERATED: Final = (
@@ -613,7 +636,11 @@ def error_rows(names: list[str]) -> list[str]:
 def reference(folder: Path) -> dict[str, str]:
     """Return the text of each page, by the name of its file; ``folder`` has the examples."""
     pages = Pages(read_examples(folder / EXAMPLES))
-    return {"README.md": pages.index(), **{f"{page}.md": pages.page(page) for page in PAGES}}
+    return {
+        "README.md": pages.index(),
+        "sync.md": blocking_page(),
+        **{f"{page}.md": pages.page(page) for page in PAGES},
+    }
 
 
 def main() -> None:

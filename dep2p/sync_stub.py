@@ -15,7 +15,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
-import dep2p.client
 from dep2p.api_reference import PARTS
 from dep2p.sync.wrappers import LEFT_OUT, is_asynchronous
 
@@ -211,8 +210,9 @@ class _Stub:
 
     def text(self) -> str:
         """Return the stub of all public names."""
-        public = [name for name in dep2p.client.__all__ if self.name_of(_home("dep2p.client", name)) == name]
-        assert public == dep2p.client.__all__, "a public name of dep2p.client is taken by another module's"
+        public: list[str] = sorted(import_module("dep2p.client").__all__)
+        for name in public:
+            assert self.name_of(_home("dep2p.client", name)) == name, f"another module has a name {name}, too"
         for place in (("dep2p.sync.waits", "timeout"), ("typing", "Self"), ("typing", "overload")):
             self.name_of(place)
         imports = [
@@ -234,6 +234,7 @@ def _fields(node: ast.ClassDef) -> Iterator[tuple[str, ast.expr]]:
     """Yield the public attributes of a class with their types: declared ones, and parameters that it keeps."""
     starts = [each for each in node.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
     given = {each.arg: each.annotation for start in starts for each in ast.walk(start.args) if type(each) is ast.arg}
+    kind: ast.expr | None
     for each in (*node.body, *(statement for start in starts for statement in start.body)):
         if isinstance(each, ast.AnnAssign) and (each in node.body or isinstance(each.target, ast.Attribute)):
             name, kind = ast.unparse(each.target), each.annotation

@@ -4,17 +4,18 @@ It has the names of `dep2p.client`, with the same arguments, results and errors.
 write handlers as plain functions. The classes are derived from the asynchronous ones when they are first used.
 """
 
-import dep2p.client
+from importlib import import_module
+
 from dep2p.sync.client import BlockingClient as Client
 from dep2p.sync.waits import timeout
 from dep2p.sync.wrappers import blocking_class, is_asynchronous
 
 __all__ = ["Client", "timeout"]
-__all__ += [name for name in dep2p.client.__all__ if name != "Client"]  # pyright: ignore[reportUnsupportedDunderAll]
+__all__ += [name for name in import_module("dep2p.client").__all__ if name != "Client"]  # pyright: ignore
 
 
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value: object = getattr(dep2p.client, name)
+    value: object = getattr(import_module("dep2p.client"), name)
     return blocking_class(value) if isinstance(value, type) and is_asynchronous(value) else value

@@ -6,6 +6,7 @@ import threading
 import weakref
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, Self, cast
@@ -163,7 +164,7 @@ class BlockingClient(Blocking):
             if self._has_lost_node:
                 raise RuntimeError("the embedded node runs in the parent process: start it after the fork")
             if (thread := self._started) is None:
-                thread = LoopThread(_opened(self._opener, lambda: thread))
+                thread = LoopThread(partial(_opened, self._opener))
                 thread.raises_at_end = self._is_in_block
                 thread.start()
                 self._started = self._thread = thread
@@ -215,17 +216,15 @@ class BlockingClient(Blocking):
     ) -> object:
         assert self._hand_over is not None
         if name == "flush":
-            return await self._hand_over.flush(*arguments, **keywords)
+            method = self._hand_over.flush
         if name.startswith("publish"):
             await self._hand_over.move()
         return await super()._perform(name, method, arguments, keywords)
 
 
 @asynccontextmanager
-async def _opened(
-    opener: Opener, thread: Callable[[], LoopThread]
-) -> AsyncGenerator[tuple[AsyncClient, PublishHandOver], None]:
-    async with opener() as client, PublishHandOver(thread(), vars(client)["_buffer"]) as hand_over:
+async def _opened(opener: Opener, thread: LoopThread) -> AsyncGenerator[tuple[AsyncClient, PublishHandOver], None]:
+    async with opener() as client, PublishHandOver(thread, vars(client)["_buffer"]) as hand_over:
         yield client, hand_over
 
 

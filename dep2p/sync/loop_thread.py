@@ -22,7 +22,7 @@ import anyio.abc
 from dep2p.client.background import tasks
 from dep2p.outside_text import one_line
 from dep2p.sync.handler_threads import HandlerThreads
-from dep2p.sync.waits import DEADLINE_S, Latch, LoopCall, timed_out
+from dep2p.sync.waits import DEADLINE_S, LoopCall, ThreadLatch, timed_out
 
 _logger = logging.getLogger("dep2p.client")
 
@@ -50,9 +50,9 @@ class HostedBlock:
         self._leaving = asyncio.Event()
         self._ended = asyncio.Event()
         self._is_by_error = self._is_cancelled = False
-        self.entered: Latch = Latch()
+        self.entered: ThreadLatch = ThreadLatch()
         """Is set also when entering has failed."""
-        self.over: Latch = Latch()
+        self.over: ThreadLatch = ThreadLatch()
         self.was_left: bool = False
         """Whether the program has ended it, and not an error of its tasks."""
         self.value: object = None
@@ -115,12 +115,12 @@ class _EventLoop(asyncio.SelectorEventLoop):
 class LoopThread:
     """An event loop in a daemon thread. It runs as long as its outermost block, whose value is the client."""
 
-    def __init__(self, manager: AbstractAsyncContextManager[object]) -> None:
+    def __init__(self, opener: Callable[["LoopThread"], AbstractAsyncContextManager[object]]) -> None:
         self._selector = selectors.DefaultSelector()
         self._loop = _EventLoop(self._selector)
         self._thread = threading.Thread(target=self._run, name="dep2p-client", daemon=True)
-        self.root: HostedBlock = HostedBlock(manager)
-        self.ended: Latch = Latch()
+        self.root: HostedBlock = HostedBlock(opener(self))
+        self.ended: ThreadLatch = ThreadLatch()
         self.handlers: HandlerThreads = HandlerThreads()
         self.is_inherited: bool = False
         """Whether this process is a forked child, in which the thread does not exist."""

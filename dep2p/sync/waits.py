@@ -36,7 +36,7 @@ def timed_out() -> TimeoutError:
     return TimeoutError("the time of dep2p.sync.timeout() is over")
 
 
-class Latch:
+class ThreadLatch:
     """An event that is set once. Unlike ``threading.Event`` it has no lock that Ctrl-C could leave locked."""
 
     __slots__ = ("_lock", "is_set")
@@ -52,7 +52,7 @@ class Latch:
             self.is_set = True
             self._lock.release()
 
-    def wait(self, until_s: float = math.inf, unless: "Latch | None" = None) -> bool:
+    def wait(self, until_s: float = math.inf, unless: "ThreadLatch | None" = None) -> bool:
         """Wait until it is set, the time is over, or ``unless`` is set; return whether it is set."""
         while not (self.is_set or (unless is not None and unless.is_set)):
             if (left_s := until_s - time.monotonic()) <= 0:
@@ -70,7 +70,7 @@ class LoopCall:
         self._deadline_s = DEADLINE_S.get()
         self._scope: anyio.CancelScope | None = None
         self.handler_run: HandlerRun | None = HANDLER_RUN.get()
-        self.over: Latch = Latch()
+        self.over: ThreadLatch = ThreadLatch()
         self.is_cancelled: bool = False
         self.has_result: bool = False
         self.result: object = None

@@ -69,10 +69,10 @@ class Blocking:
 
     def _wrap(self, value: Any, again: Callable[[], Any] | None = None) -> Any:
         """Return the blocking form of what the loop gives to the program."""
-        kind = cast("type[object]", type(value))
+        kind: Any = type(cast(object, value))
         if kind is list or kind is tuple:
-            has_objects = len(value) > 0 and is_asynchronous(type(cast(object, value[0])))
-            return cast(Any, kind)(map(self._wrap, value)) if has_objects else value
+            has_objects = len(value) > 0 and is_asynchronous(cast(Any, type(cast(object, value[0]))))
+            return cast(object, kind(map(self._wrap, value))) if has_objects else value
         if is_asynchronous(kind):
             made = object.__new__(blocking_class(kind))
             made._target, made._thread, made._block, made._interrupted = value, self._thread, self._block, None
@@ -116,7 +116,7 @@ class Blocking:
         thread, method = self._thread, getattr(target, name)
         if name in _IN_CALLERS_THREAD:
             return method(*arguments, **keywords)
-        roles = _roles_of(cast("type[object]", type(target)), name)
+        roles = _roles_of(cast(Any, type(cast(object, target))), name)
         given = tuple(self._argument(value, roles.get(index)) for index, value in enumerate(arguments))
         named = {key: self._argument(value, roles.get(key)) for key, value in keywords.items()}
         call = thread.start_call(partial(self._perform, name, method, given, named))
@@ -170,10 +170,9 @@ class Blocking:
         if has_item:
             item, self._interrupted = self._wrap(call.result), None
             return item
+        if block is not None:
+            block.over.wait(unless=thread.ended)
         if block is None or thread.root.group is None:
-            raise thread.end_error()
-        block.over.wait(unless=thread.ended)
-        if thread.root.group is None:
             raise thread.end_error()
         raise block.error or StopIteration
 
@@ -214,7 +213,7 @@ def is_asynchronous(cls: type) -> bool:
     """Whether objects of a class need the event loop, so that a program gets a blocking form of them."""
     if hasattr(cls, "__anext__") or hasattr(cls, "__aenter__"):
         return True
-    if not cls.__module__.startswith("dep2p.") or issubclass(cls, Blocking):
+    if not cls.__module__.startswith("dep2p.") or Blocking in cls.__mro__:
         return False
     functions = map(inspect.unwrap, public_methods(cls).values())
     return any(inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in functions)
@@ -262,7 +261,10 @@ def _method(name: str, function: Callable[..., object]) -> Callable[..., object]
 
 
 def _property(name: str, member: object) -> property:
+    def read(self: Blocking) -> object:
+        return self.__getattr__(name)
+
     def write(self: Any, value: object) -> None:
         setattr(self._resolve(), name, value)
 
-    return property(partial(Blocking.__getattr__, name=name), write, doc=member.__doc__)
+    return property(read, write, doc=member.__doc__)

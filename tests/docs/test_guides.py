@@ -18,7 +18,7 @@ from tests.docs.programs import daemon_in_a_realm, wanted_lines
 HOWTO = Path(__file__).resolve().parents[2] / "docs/howto"
 PROGRAMS = {
     f"{page}-{number}": block
-    for page in ("ten-lines", "embedding", "testing-an-app", "typed-payloads")
+    for page in ("ten-lines", "embedding", "testing-an-app", "blocking-programs", "typed-payloads")
     for number, block in enumerate(
         re.findall(r"```python\n(.*?)```", (HOWTO / f"{page}.md").read_text("utf-8"), re.DOTALL), 1
     )

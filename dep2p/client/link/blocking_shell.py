@@ -47,7 +47,7 @@ class BlockingLink(LinkShell):
 
     async def park(self, waiting: Waiting) -> None:
         waiting.waiter = self
-        while waiting.waiter is not None:
+        while waiting.waiter is self:
             self.write_now()
             if self._socket is not None and not self._read(min(SIGNAL_CHECK_S, self._timer - time.monotonic())):
                 self.on_timer()
