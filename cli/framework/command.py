@@ -191,7 +191,8 @@ class Invocation:
         return run_async(main)
 
     def with_calls(self, body: "Callable[[Client], Awaitable[T]]") -> T:
-        """Do as `with_client`, but start sooner. ``body`` makes plain calls only: no feed, upload, task or sleep."""
+        """Do as `with_client`, which is always right, but start sooner. ``body`` makes plain calls only: no feed,
+        upload, task or sleep. tests/cli/test_calls_without_loop.py finds most bodies that break this rule."""
         from dep2p.client.background import Background
         from dep2p.client.client import Client
 

@@ -220,6 +220,8 @@ async def repeated_while_peer_restarts(
 
     ``attempt`` takes the seconds that are left of ``timeout_s``.
     """
+    if not watch.bounds.call_s:  # a call without an event loop has no clock
+        return await attempt(timeout_s)
     deadline_s = math.inf if timeout_s is None else anyio.current_time() + timeout_s
     until_s, left_s, tries = deadline_s, timeout_s, 0
     while True:
