@@ -24,7 +24,7 @@ from dep2p.sync.waits import DEADLINE_S, HANDLER_RUN, timed_out
 from dep2p.sync.wrappers import Blocking, blocking_members
 
 _DIRECT: Final = frozenset({"notify", "publish", "request", "request_any"})
-"""Calls that need no event loop, unless they may be repeated."""
+"""Calls that need no event loop, unless the client has ``call_reconnect_s``."""
 _TARGET_OPTIONS: Final = ("data_dir", "tcp", "token", "fingerprint", "ca_file", "context")
 
 Opener = Callable[[], AbstractAsyncContextManager[AsyncClient]]
@@ -188,7 +188,7 @@ class BlockingClient(Blocking):
             owner = SimpleNamespace(_buffer=self._hand_over)
             return run_blocking(cast(Any, AsyncClient).publish_buffered(owner, *arguments, **keywords))
         direct = self._direct
-        if direct is None or not self._may_be_direct(name, keywords) or not direct.lock.acquire(blocking=False):
+        if direct is None or not self._may_be_direct(name) or not direct.lock.acquire(blocking=False):
             return super()._call(name, arguments, keywords)
         try:
             return run_blocking(getattr(direct.client, name)(*arguments, **keywords))
@@ -202,8 +202,8 @@ class BlockingClient(Blocking):
             if self._is_closed:
                 direct.drop_if_free()
 
-    def _may_be_direct(self, name: str, keywords: Mapping[str, object]) -> bool:
-        if name not in _DIRECT or keywords.get("idempotent") or self._is_closed:
+    def _may_be_direct(self, name: str) -> bool:
+        if name not in _DIRECT or self._is_closed:
             return False
         if (hand_over := self._hand_over) is not None and (
             self._thread.root.group is None or (name == "publish" and hand_over.is_busy)

@@ -118,7 +118,7 @@ silent = Client(tcp=f"127.0.0.1:{listener.getsockname()[1]}")
 with client.subscribe("quiet") as messages:
     for wait in (
         lambda: client.request(me, "stuck", b"", timeout_s=60),
-        lambda: client.request(me, "stuck", b"", timeout_s=60, idempotent=True),
+        lambda: dep2p.sync.timeout(60)(client.request)(me, "stuck", b""),
         lambda: next(messages),
         client.wait_closed,
         lambda: silent.subscribe("topic").__enter__(),

@@ -53,15 +53,16 @@ def test_frequent_calls_need_no_second_thread(client, data_dir, me):
         assert caller.request_any("direct", b"b") == b"b"
         caller.notify(me, "direct", b"c")
         assert caller.publish("direct", b"d", on_no_peers="ok").sent_to == ()
+        assert caller.request(me, "direct", b"e", idempotent=True, timeout_s=WAIT_S) == b"e"
+        assert caller.request_any("direct", b"f", idempotent=True) == b"f"
         assert caller._started is None
-        assert caller.request(me, "direct", b"e", idempotent=True) == b"e"
 
 
 @pytest.mark.parametrize("run", [lambda main: asyncio.run(main()), trio.run], ids=["asyncio", "trio"])
 def test_it_works_in_a_thread_that_runs_an_event_loop_as_in_a_notebook(run, client, me):
     async def cell():
         serve_echo(client, "notebook")
-        return client.request(me, "notebook", b"a"), client.request_any("notebook", b"b", idempotent=True)
+        return client.request(me, "notebook", b"a"), timeout(WAIT_S)(client.request_any)("notebook", b"b")
 
     assert run(cell) == (b"a", b"b")
 
