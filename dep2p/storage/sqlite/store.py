@@ -588,8 +588,8 @@ class SqliteStore:
             [(*row, row[3]) for row in rows],
         )
         db.executemany(
-            "insert into done values(?,?,?,?,?) on conflict do update set high = excluded.high, sum = excluded.sum "
-            "where excluded.high > high",
+            "insert into done values(?,?,?,?,?) on conflict(channel, partition, low) do update "
+            "set high = excluded.high, sum = excluded.sum where excluded.high > high",
             _summed(rows),
         )
 
