@@ -10,6 +10,7 @@ from typing import Final, Self
 import nacl.bindings
 import nacl.exceptions
 
+from dep2p.checksums import ChecksumError, checked_text, with_checksum_line
 from dep2p.errors import IdentityError
 from dep2p.formats import NODE_KEY, LaterReleaseError
 from dep2p.operating_system import NO_FOLLOW, is_open_to_others
@@ -52,24 +53,26 @@ class Identity:
     def load(cls, path: Path) -> Self:
         """Read a key file; warns when others may read it. Raises :class:`IdentityError` that says what to do."""
         try:
-            text = path.read_text("ascii")
+            content = path.read_bytes()
             mode = stat.S_IMODE(path.stat().st_mode)
         except FileNotFoundError:
             raise IdentityError(f"no key file at {path}: `dep2p id --new` makes one") from None
-        except (OSError, UnicodeDecodeError) as error:
+        except OSError as error:
             raise IdentityError(
                 f"cannot read the key file {path}: {error}. Check its owner and mode (0600)."
             ) from error
         if is_open_to_others(mode):
             _logger.warning("the key file %s can be read by others (mode %04o): chmod 600 it", path, mode)
-        header, _, digits = text.strip().partition(":")
         try:
+            header, _, digits = checked_text(content).decode("ascii", "replace").strip().partition(":")
             NODE_KEY.check_mark(path, header, _FILE_MARK)
             if header + ":" != _FILE_HEADER:
                 raise ValueError("wrong first line")
             return cls(bytes.fromhex(digits))
         except LaterReleaseError as error:
             raise IdentityError(str(error)) from None
+        except ChecksumError as error:
+            raise IdentityError(f"the key file {path}: {error}. Otherwise restore it from a backup") from None
         except ValueError as error:
             raise IdentityError(
                 f"{path} is not a dep2p key file ({error}): "
@@ -95,8 +98,8 @@ class Identity:
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600)
             try:  # a full disk must not leave a part of the secret behind
-                with os.fdopen(descriptor, "w", encoding="ascii") as file:
-                    file.write(f"{_FILE_HEADER}{self.private_seed.hex()}\n")
+                with os.fdopen(descriptor, "wb") as file:
+                    file.write(with_checksum_line(f"{_FILE_HEADER}{self.private_seed.hex()}".encode()))
                     file.flush()
                     os.fsync(file.fileno())
                 _remove_leftovers(temporary, f".{glob.escape(path.name)}.*.tmp")

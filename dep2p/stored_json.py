@@ -7,6 +7,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 from msgspec import Struct
 
+from dep2p.checksums import checked_text, with_checksum_line
 from dep2p.formats import StoredFormat
 
 S = TypeVar("S", bound=Struct)
@@ -31,8 +32,8 @@ def unknown_fields(document: Mapping[str, object], kind: type[Struct]) -> dict[s
 
 
 def encode_indented(document: object) -> bytes:
-    """Return the content of a file that people can read."""
-    return msgspec.json.format(msgspec.json.encode(document)) + b"\n"
+    """Return the content of a file that people can read, with its checksum."""
+    return with_checksum_line(msgspec.json.format(msgspec.json.encode(document)))
 
 
 class JsonListFile(Generic[S]):
@@ -52,7 +53,7 @@ class JsonListFile(Generic[S]):
     def read(self) -> list[S]:
         """Return the rows. Raises ``OSError``, ``ValueError``, LaterReleaseError."""
         try:
-            items: object = msgspec.json.decode(self.path.read_bytes())
+            items: object = msgspec.json.decode(checked_text(self.path.read_bytes()))
         except RecursionError:
             raise ValueError("it is nested too deeply") from None
         if isinstance(items, dict):

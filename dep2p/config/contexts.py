@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Struct
 
+from dep2p.checksums import checked_text
 from dep2p.config.validation import split_address
 from dep2p.errors import ConfigError
 from dep2p.formats import CONTEXTS, LaterReleaseError
@@ -216,7 +217,7 @@ class ContextsFile:
         except OSError as error:
             raise ConfigError(f"{self.path}: cannot read the contexts: {error.strerror or error}", "D1004") from None
         try:
-            document = msgspec.json.decode(content, type=dict[str, object])
+            document = msgspec.json.decode(checked_text(content), type=dict[str, object])
             check_version(document, self.path, CONTEXTS)
             stored = msgspec.convert(document, _Stored)
         except LaterReleaseError as error:

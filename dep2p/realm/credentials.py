@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Self
 
+from dep2p.checksums import ChecksumError, checked_text, with_checksum_line
 from dep2p.encoding.decoded import are_texts, is_array, is_map
 from dep2p.encoding.shapes import list_of
 from dep2p.errors import ProtocolError, RealmFileError, RealmSecretError
@@ -173,7 +174,9 @@ class Realm:
         if len(data) > _FILE_BYTES_MAX:
             raise RealmFileError(f"{source} has {len(data)} bytes: no realm file is that large. {advice}")
         try:
-            document: object = json.loads(data)
+            document: object = json.loads(checked_text(data))
+        except ChecksumError as error:
+            raise RealmFileError(f"{source}: {error}. {advice}") from None
         except (ValueError, RecursionError):
             raise RealmFileError(f"{source} is not JSON, so it is no realm file. {advice}") from None
         if not is_map(document):
@@ -366,7 +369,7 @@ def _decode_invite(payload: bytes) -> Invite:
 
 
 def _file_bytes(document: dict[str, object]) -> bytes:
-    return (json.dumps(document, ensure_ascii=False, indent=2) + "\n").encode("utf-8")
+    return with_checksum_line(json.dumps(document, ensure_ascii=False, indent=2).encode("utf-8"))
 
 
 def _ticket_bytes(ticket: InviteTicket | None) -> bytes:

@@ -5,14 +5,13 @@ SHA-256 of the rest, then for each record a byte of flags, its length as a big-e
 the member proved itself to this node; 2 and 4 the scope of the links that brought the record. Version 1 had no flags.
 """
 
-import hashlib
 import logging
 import os
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from dep2p.checksums import ChecksumError, checked_body, with_digest
 from dep2p.formats import MEMBERS
 from dep2p.private_file import replace_private_file
 from dep2p.protocols.addresses.dialable import AddressScope
@@ -60,6 +59,14 @@ def load_records(path: Path, *, records_max: int) -> list[StoredRecord]:
     return records
 
 
+def check_records(path: Path) -> None:
+    """Read the file and change nothing. Raises LaterReleaseError, ``OSError``, ``ValueError``."""
+    data = path.read_bytes()
+    MEMBERS.check_mark(path, data[:_HASH_BYTES].decode("latin-1"), _MARK)
+    if _parse(data, len(data)) is None:
+        raise ChecksumError("its checksum is wrong")
+
+
 def _keep_copy(path: Path, data: bytes) -> None:
     """Keep a file of version 1, which the next `save_records` replaces."""
     copy = path.with_name(f"{path.name}.format-1")
@@ -79,23 +86,14 @@ def save_records(path: Path, records: Sequence[StoredRecord]) -> None:
         + record.envelope
         for record in records
     )
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(_FORMAT + hashlib.sha256(body).digest() + body)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-    except OSError:
-        Path(temporary).unlink(missing_ok=True)
-        raise
+    replace_private_file(path, with_digest(_FORMAT, body))
 
 
 def _parse(data: bytes, records_max: int) -> list[StoredRecord] | None:
-    start = len(_FORMAT) + _HASH_BYTES
-    name, body = data[: len(_FORMAT)], data[start:]
-    if name not in (_FORMAT, _FORMAT_1) or data[len(_FORMAT) : start] != hashlib.sha256(body).digest():
+    name = _FORMAT_1 if data.startswith(_FORMAT_1) else _FORMAT
+    try:
+        body = checked_body(name, data)
+    except ChecksumError:
         return None
     records: list[StoredRecord] = []
     position = 0

@@ -18,6 +18,7 @@ from typing import Annotated, Final
 import msgspec
 import trio
 
+from dep2p.checksums import checked_text, with_checksum_line
 from dep2p.daemon.problems import Problem
 
 _logger = logging.getLogger("dep2p.daemon.dashboard")
@@ -65,7 +66,7 @@ class DashboardLogins:
     async def load(self) -> None:
         """Read the file. A damaged one costs its logins and nothing else."""
         try:
-            stored = msgspec.json.decode(await trio.Path(self._path).read_bytes(), type=_Stored)
+            stored = msgspec.json.decode(checked_text(await trio.Path(self._path).read_bytes()), type=_Stored)
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
@@ -148,4 +149,4 @@ class DashboardLogins:
         self._path.unlink(missing_ok=True)  # first: a write that fails loses logins, and never brings one back
         if content:
             with open(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                file.write(content)
+                file.write(with_checksum_line(content))

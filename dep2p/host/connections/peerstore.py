@@ -7,15 +7,15 @@ import sqlite3
 import time
 from collections import OrderedDict
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
 import trio
 
-from dep2p.formats import PEERS, LaterReleaseError
+from dep2p.formats import LaterReleaseError
 from dep2p.host.addresses import expect_peer
+from dep2p.host.connections.peers_file import read_addresses, write_addresses
 from dep2p.host.counters import Counters
 from dep2p.protocols.addresses.dialable import AddressScope, addrs_over
 from dep2p.types import Clock, PeerId, parse_peer_id
@@ -28,12 +28,6 @@ PROTOCOLS_BYTES_PER_PEER_MAX = 16_384
 """Bytes of the names of a peer's protocols together; further names are not remembered."""
 TTL_S_MAX = 30 * 86_400.0
 """No address is remembered for longer than 30 days without being named again."""
-_SCHEMA_VERSION = PEERS.version
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS addrs (
-    peer TEXT NOT NULL, addr TEXT NOT NULL, expires_s REAL NOT NULL, PRIMARY KEY (peer, addr)
-) WITHOUT ROWID
-"""
 
 
 @dataclass(slots=True)
@@ -217,7 +211,7 @@ class PeerStore:
         if self._path is None or not self._path.exists():
             return
         try:
-            rows = _read_rows(self._path, self._peers_max * ADDRS_PER_PEER_MAX)
+            rows = read_addresses(self._path)[: self._peers_max * ADDRS_PER_PEER_MAX]
         except LaterReleaseError as error:
             self._path = None
             logger.warning("%s. Until then, or until you delete the file, this node keeps addresses in memory", error)
@@ -233,11 +227,11 @@ class PeerStore:
         now_s = self._now_s()
         for peer_text, addr, expires_s in rows:
             try:
-                peer = parse_peer_id(str(peer_text))
+                peer = parse_peer_id(peer_text)
             except ValueError:
                 self._counters.add("peerstore_address_malformed")
                 continue
-            self.add_addrs(peer, (str(addr),), float(expires_s) - now_s)
+            self.add_addrs(peer, (addr,), expires_s - now_s)
         self.expire()
         self._dirty = False
 
@@ -250,31 +244,8 @@ class PeerStore:
             (peer, text, expires_s) for peer, entry in self._entries.items() for text, expires_s in entry.addrs.items()
         ]
         try:
-            await trio.to_thread.run_sync(_write_rows, self._path, rows)
+            await trio.to_thread.run_sync(write_addresses, self._path, rows)
         except (sqlite3.Error, OSError) as error:
             self._dirty = True
             self._counters.add("peerstore_save_failed")
             logger.warning("the peer store %s cannot be written: %s", self._path, error)
-
-
-def _read_rows(path: Path, rows_max: int) -> list[tuple[object, object, float]]:
-    with closing(sqlite3.connect(path)) as db:
-        version = db.execute("PRAGMA user_version").fetchone()[0]
-        PEERS.check(path, version)
-        if version != _SCHEMA_VERSION:
-            raise ValueError(f"schema version {version}, not {_SCHEMA_VERSION}")
-        verdict = db.execute("PRAGMA quick_check(1)").fetchone()[0]
-        if verdict != "ok":
-            raise ValueError(str(verdict))
-        rows = db.execute("SELECT peer, addr, expires_s FROM addrs ORDER BY expires_s LIMIT ?", (rows_max,)).fetchall()
-        return [(peer, addr, float(expires_s)) for peer, addr, expires_s in rows]
-
-
-def _write_rows(path: Path, rows: list[tuple[PeerId, str, float]]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
-    with closing(sqlite3.connect(path)) as db, db:
-        db.execute(f"PRAGMA user_version = {_SCHEMA_VERSION}")
-        db.execute(_SCHEMA)
-        db.execute("DELETE FROM addrs")
-        db.executemany("INSERT INTO addrs VALUES (?, ?, ?)", rows)

@@ -1,19 +1,18 @@
 """The ledger and the epoch keys on disk (docs/spec/realm.md §12). The file holds secrets, and is no cache."""
 
 import glob
-import hashlib
 import logging
-import os
 import shutil
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
 
+from dep2p.checksums import ChecksumError, checked_body, with_digest
 from dep2p.errors import ProtocolError
 from dep2p.formats import LEDGER
+from dep2p.private_file import replace_private_file
 from dep2p.protocols.realm.ledger.entries import FieldReader, LedgerEntry, decode_entry
 from dep2p.protocols.realm.ledger.epoch_keys import EpochKey
 from dep2p.protocols.realm.ledger.messages import encode_keys, read_keys
@@ -34,6 +33,16 @@ class StoredLedger(Struct, frozen=True):
     keys: Sequence[EpochKey] = ()
 
 
+def read_ledger(path: Path) -> StoredLedger:
+    """Read the file and change nothing. Raises LaterReleaseError, ChecksumError, ProtocolError, ``OSError``."""
+    with path.open("rb") as file:
+        data = file.read(3 * LEDGER_BYTES_MAX)
+    LEDGER.check_mark(path, data[:_BODY_AT].decode("latin-1"), _MARK)
+    read = FieldReader(checked_body(_FORMAT, data), 2 * ENTRIES_MAX)
+    keys = read_keys(read)
+    return StoredLedger([decode_entry(read.data()) for _ in range(len(read))], keys)
+
+
 def load_ledger(path: Path) -> StoredLedger | None:
     """Read the file; None when there is none. Raises LaterReleaseError.
 
@@ -41,17 +50,10 @@ def load_ledger(path: Path) -> StoredLedger | None:
     stays in place until then, since its absence would open the realm; a copy goes to ``<name>.corrupt``.
     """
     try:
-        with path.open("rb") as file:
-            data = file.read(3 * LEDGER_BYTES_MAX)
-        LEDGER.check_mark(path, data[:_BODY_AT].decode("latin-1"), _MARK)
-        if data[:_BODY_AT] != _FORMAT + hashlib.sha256(data[_BODY_AT:]).digest():
-            raise ProtocolError("its checksum is wrong")
-        read = FieldReader(data[_BODY_AT:], 2 * ENTRIES_MAX)
-        keys = read_keys(read)
-        return StoredLedger([decode_entry(read.data()) for _ in range(len(read))], keys)
+        return read_ledger(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    except (OSError, ProtocolError) as error:
+    except (OSError, ChecksumError, ProtocolError) as error:
         _logger.error("cannot use the ledger %s (%s): this node waits for a member's copy", path, error)
     try:
         shutil.copy(path, path.with_name(path.name + ".corrupt"))
@@ -63,21 +65,10 @@ def load_ledger(path: Path) -> StoredLedger | None:
 def save_ledger(path: Path, stored: StoredLedger) -> None:
     """Write the file, mode 0600, complete or not at all, and durably. Raises ``OSError``."""
     body = encode_canonical([encode_keys(stored.keys), *(entry.encoded for entry in stored.entries)])
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
-        descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(_FORMAT + hashlib.sha256(body).digest() + body)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
+        replace_private_file(path, with_digest(_FORMAT, body))
     finally:
         _delete_temporaries(path)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 def delete_ledger(path: Path) -> None:

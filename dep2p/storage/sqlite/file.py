@@ -7,9 +7,10 @@ import sqlite3
 from pathlib import Path
 from typing import Final
 
+from dep2p.checksums import row_sum
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
 from dep2p.formats import QUEUES_SQLITE
-from dep2p.storage.sqlite.schema import MIGRATIONS, SCHEMA_VERSION, row_sum
+from dep2p.storage.sqlite.schema import MIGRATIONS, SCHEMA_VERSION
 from dep2p.storage.sqlite.segments import INSERT, SEQ_BITS, SEQ_MASK, old_message, segment_ids, segments_of
 from dep2p.storage.sqlite.versions import checked_version, keep_copy, sync_folder, write_version
 from dep2p.storage.sqlite.wal import kept_log, log_of, lost_commits, use_spare

@@ -1,9 +1,8 @@
-"""The tables of a queues' file, version by version, and the checksums of their small rows.
+"""The tables of a queues' file, version by version.
 
-SQLite finds damage of its pages, not of their contents.
+SQLite finds damage of its pages, not of their contents, so the rows have checksums.
 """
 
-import zlib
 from typing import Final
 
 from dep2p.formats import QUEUES_SQLITE
@@ -40,7 +39,7 @@ alter table states add column sum integer;
 alter table dead add column sum integer;
 drop table owner;
 """
-"""Adds checksums (`row_sum`); the migration fills in those of existing rows."""
+"""Adds checksums (`dep2p.checksums.row_sum`); the migration fills in those of existing rows."""
 _SCHEMA_4: Final = """
 create table segments(id integer primary key, items integer not null, bytes integer not null, sum integer not null,
     data blob not null);
@@ -53,11 +52,3 @@ MIGRATIONS: Final = (SCHEMA_1, SCHEMA_2, SCHEMA_3, _SCHEMA_4, _SCHEMA_5)
 SCHEMA_VERSION: Final = QUEUES_SQLITE.version
 DAMAGED_META: Final = b""
 """The meta of a damaged message or dead letter: the core drops the message, and logs it."""
-
-
-def row_sum(numbers: tuple[object, ...], *blobs: object) -> int:
-    """Return the checksum of a small row, a number for any damaged fields."""
-    total = zlib.crc32(repr(numbers).encode())
-    for blob in blobs:
-        total = zlib.crc32(blob if isinstance(blob, bytes) else repr(blob).encode(), total)
-    return total

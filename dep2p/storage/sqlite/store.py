@@ -15,6 +15,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
+from dep2p.checksums import row_sum
 from dep2p.errors import StoreError, StoreFullError
 from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import (
@@ -31,7 +32,7 @@ from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
 from dep2p.storage.sequence_check import check_numbers
 from dep2p.storage.sqlite.file import damaged, explain, full, open_backup, open_file
 from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
-from dep2p.storage.sqlite.schema import DAMAGED_META, row_sum
+from dep2p.storage.sqlite.schema import DAMAGED_META
 from dep2p.storage.sqlite.segments import (
     INSERT,
     NUMBERS_OF,
