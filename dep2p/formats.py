@@ -67,7 +67,7 @@ QUEUES_SQLITE: Final = StoredFormat("queues.sqlite", {"0.1.0": 4, "0.2.0": 5}, "
 QUEUES_POSTGRES: Final = StoredFormat("queues in PostgreSQL", {"0.1.0": 2, "0.3.0": 3}, "0.3.0")
 QUEUES_REDIS: Final = StoredFormat("queues in Redis", {"0.1.0": 0, "0.3.0": 1}, "0.3.0")
 
-DELIVERY: Final = StoredFormat("delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 6}, "0.3.0")
+DELIVERY: Final = StoredFormat("delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 7}, "0.3.0")
 APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.1.0": 0, "0.3.0": 1}, "0.2.0")
 
 PEERS: Final = StoredFormat("peers.sqlite", {"0.1.0": 1}, "0.1.0")
@@ -78,6 +78,7 @@ MEMBERS: Final = StoredFormat("a realm's member records", {"0.1.0": 1, "0.2.0": 
 LEDGER: Final = StoredFormat("a realm's ledger", {"0.2.0": 2}, "0.2.0")
 TOKENS: Final = StoredFormat("tokens.json", {"0.2.0": 0}, "0.2.0")
 BLOCKED: Final = StoredFormat("blocked.json", {"0.2.0": 0}, "0.2.0")
+LOSSES: Final = StoredFormat("losses.json", {"0.3.0": 0}, "0.3.0")
 DASHBOARD: Final = StoredFormat("dashboard.json", {"0.2.0": 0}, "0.2.0")
 CONTEXTS: Final = StoredFormat("contexts.json", {"0.2.0": 1}, "0.2.0")
 TRACES: Final = StoredFormat("trace files", {"0.1.0": 1}, "0.1.0")

@@ -22,8 +22,10 @@ from dep2p.protocols.queues.names import queue_protocol
 from dep2p.queues.access import Rights
 from dep2p.queues.settings import QueueSettings
 from dep2p.realm.interface import RealmGate
+from dep2p.storage.losses import OnLoss
 from dep2p.storage.queue_store import QueueStore, open_and_load
 from dep2p.storage.shared_store import unshared_status
+from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng
 
@@ -43,7 +45,9 @@ async def load_queue_modules() -> None:
 class NodeQueueStore:
     """The store of a node's queues, and from their first use on its ownership, which has the engine."""
 
-    def __init__(self, settings: QueueSettings, data_dir: Path | None, peer: PeerId, fairness: Fairness) -> None:
+    def __init__(
+        self, settings: QueueSettings, data_dir: Path | None, peer: PeerId, fairness: Fairness, on_loss: OnLoss
+    ) -> None:
         """Raises ``ValueError`` for a malformed store, StoreError without its driver."""
         self.rights: Rights = Rights(settings.access, settings.create)
         self._settings = settings
@@ -59,6 +63,8 @@ class NodeQueueStore:
             self._ownership.fairness = fairness
         else:
             self._store = settings.make_store(data_dir)
+            if isinstance(self._store, SqliteStore):
+                self._store.on_loss = on_loss
             if "://" in settings.store:
                 self._own_alone()
 

@@ -30,6 +30,7 @@ from dep2p.services.service import MemberServices
 from dep2p.services.topic_groups import TopicGroups
 from dep2p.sessions.service import SessionHandlers, SessionService
 from dep2p.storage.delivery_store import MemoryDeliveryStore, SqliteDeliveryStore
+from dep2p.storage.losses import LossRecord
 from dep2p.tracing.clock_sync import Clocks
 
 OutboxKind = Literal["auto", "memory", "disk"]
@@ -122,18 +123,19 @@ class NodeServices:
         self.roster: NodeRoster = NodeRoster()
         self.blocks: BlockList = BlockList(host, data_dir, self.roster.resolve)
         self.blocks.load()
+        self.losses: LossRecord = LossRecord(data_dir)
         self.session_registry: SessionHandlers = SessionHandlers()
         self._outbox_on_disk = outbox != "memory" and data_dir is not None
         self._journal = Journal(MemoryDeliveryStore())
         self.queue_store: NodeQueueStore = NodeQueueStore(
-            queues or QueueSettings(), data_dir, host.peer_id, self.fairness
+            queues or QueueSettings(), data_dir, host.peer_id, self.fairness, self.losses.add
         )
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start the parts that all realms share, before the first one is joined. Raises StoreError."""
         if self._outbox_on_disk and self._data_dir is not None:
             path = self._data_dir / "delivery.sqlite"
-            self._journal = Journal(await trio.to_thread.run_sync(SqliteDeliveryStore, path))
+            self._journal = Journal(await trio.to_thread.run_sync(SqliteDeliveryStore, path, self.losses.add))
         await nursery.start(self.fairness.run)
         await nursery.start(self._journal.run)
         await self.queue_store.open()

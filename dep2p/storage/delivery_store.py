@@ -9,24 +9,44 @@ import itertools
 import os
 import sqlite3
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from operator import attrgetter
 from pathlib import Path
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from msgspec import DecodeError, Struct, msgpack, structs
 
+from dep2p.checksums import row_sum
+from dep2p.control_api.losses import DataLoss
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.formats import DELIVERY
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.wire import as_ranges
+from dep2p.protocols.delivery.wire import EPOCH_BYTES, as_ranges
+from dep2p.storage.losses import OnLoss, log_loss
+from dep2p.storage.sqlite.integrity import (
+    SQLITE_ERRORS,
+    connect_unchanged,
+    copy_in_steps,
+    damage_of_log,
+    damage_of_pages,
+    is_damage,
+    refuse_lone_log,
+    staged_backup_of,
+)
+from dep2p.storage.sqlite.tally import Tally, tally_of
 from dep2p.storage.sqlite.versions import checked_version, keep_copy, write_version
+from dep2p.storage.sqlite.wal import has_log, kept_log
 
 _READABLE_FROM: Final = 4
 """The first format that `SqliteDeliveryStore.load` reads without a conversion."""
 _RUNS_FROM: Final = 5
 """The first format in which messages share rows. Format 6 has the same tables, and adds held messages."""
+_SUMS_FROM: Final = 7
+"""The first format in which rows have checksums."""
+RELIABLE: Final = "reliable messages"
+_PAGE_BYTES_MIN: Final = 512
 _RANGE: Final = struct.Struct(">II")
 
 
@@ -189,26 +209,105 @@ _LATER_COLUMNS: Final = (
     ("outbox", "following", "integer not null default 0"),
     ("outbox", "followers", "blob not null default x''"),
     ("lost", "may_have_been_taken", "integer not null default 1"),
+    *((table, "sum", "integer") for table in ("outbox", "lost", "lanes", "inboxes")),
 )
 """The columns that files of earlier formats may lack."""
 
 _MESSAGE_COLUMNS: Final = "realm, peer, number, created_us, name, topic, head, flags, body, ttl_ms"
 _COLUMNS: Final = f"{_MESSAGE_COLUMNS}, following, followers"
-_ROWS_AT_ONCE: Final = (64, 16, 4, 1)
-_INSERT: Final = {
-    count: f"insert into outbox({_COLUMNS}) values " + ",".join(["(?,?,?,?,?,?,?,?,?,?,?,?)"] * count)
-    for count in _ROWS_AT_ONCE
+_TABLES: Final = {
+    "outbox": _COLUMNS,
+    "lost": "realm, peer, number, created_us, ended_us, name, topic, head, flags, body, ttl_ms, state, reason, "
+    "may_have_been_taken",
+    "lanes": "realm, peer, epoch, next_number",
+    "inboxes": "realm, peer, epoch, floor, done, rejected",
 }
+"""The columns of each table, all of which its column ``sum`` covers."""
+_LOST_FIELDS: Final = attrgetter(*_TABLES["lost"].split(", ")[1:-1])
+_CONTENTS: Final = {
+    "outbox": RELIABLE,
+    "lost": "failed reliable messages",
+    "lanes": "records of sent messages (some may be sent twice)",
+    "inboxes": "records of received messages (some may be handled twice)",
+}
+_ROWS_AT_ONCE: Final = (64, 16, 4, 1)
 _RUN_ITEMS: Final = 64
 _RUN_BYTES: Final = 8_192
 """Bounds of the messages that share a row of the table: the end of one of them writes the others again."""
 _TOUCHED: Final = (
     f"realm = :realm and peer = :peer and number between :low - {_RUN_ITEMS} and :high and number + following >= :low"
 )
-_IN_PART: Final = f"select {_COLUMNS} from outbox where {_TOUCHED} and (number < :low or number + following > :high)"
+_IN_PART: Final = f"where {_TOUCHED} and (number < :low or number + following > :high)"
 _DELETE: Final = f"delete from outbox where {_TOUCHED}"
 _FOLLOWERS: Final = msgpack.Decoder(list[tuple[int, bytes]])
 """Time and body of the messages that have the next numbers, and all else as the row's first message."""
+
+
+_Row = tuple[Any, ...]
+_encode: Final = msgpack.Encoder(enc_hook=str.__str__).encode
+"""Gives the same bytes for a value before it is stored and after: an enum, a subclass of str, any buffer."""
+
+
+def _sum_of(*fields: object) -> int:
+    return row_sum((), _encode(fields))
+
+
+@cache
+def _insert(table: str, count: int, *, has_sum: bool) -> str:
+    columns = _TABLES[table] + (", sum" if has_sum else "")
+    marks = f"({','.join('?' * (columns.count(',') + 1))})"
+    verb = "insert" if table == "outbox" else "replace"
+    return f"{verb} into {table}({columns}) values {','.join([marks] * count)}"
+
+
+def _read(
+    db: sqlite3.Connection, table: str, condition: str = "", values: Mapping[str, object] | None = None
+) -> tuple[list[_Row], list[_Row]]:
+    """Return the sound rows of a table with checksums, and the damaged ones."""
+    sound: list[_Row] = []
+    damaged: list[_Row] = []
+    for row in db.execute(f"select {_TABLES[table]}, sum from {table} {condition}", values or {}):
+        (sound if row[-1] == _sum_of(*row[:-1]) else damaged).append(row[:-1])
+    return sound, damaged
+
+
+def _loss_of(path: Path, table: str, damaged: list[_Row]) -> DataLoss:
+    count: int | None = len(damaged)
+    if table == "outbox":  # a row says twice how many messages it has: they are counted if both agree
+        try:
+            is_known = all(row[-2] == len(_FOLLOWERS.decode(row[-1] or b"\x90")) for row in damaged)
+        except (DecodeError, TypeError):
+            is_known = False
+        count = sum(1 + row[-2] for row in damaged) if is_known else None
+    return DataLoss(place=str(path), what=_CONTENTS[table], cause="their checksums are wrong", count=count)
+
+
+def _text(stored: bytes) -> str:
+    """Decode a text, so that a damaged one fails the checksum of its row, and not the whole query."""
+    return stored.decode(errors="replace")
+
+
+def _damaged(path: Path, detail: object) -> StoreError:
+    return StoreError(
+        f"the outbox {path} is damaged ({detail}): restore a backup, or move it away to begin with an empty one; what "
+        "it held can often be read with `sqlite3 FILE .recover`"
+    )
+
+
+def check_outbox(path: Path, on_loss: OnLoss) -> bool:
+    """Check every page and row of a file without a log, and change nothing. Returns whether its rows have checksums.
+
+    Raises StoreError, `SQLITE_ERRORS`.
+    """
+    with contextlib.closing(connect_unchanged(path)) as db:
+        db.text_factory = _text
+        version = checked_version(db, path, DELIVERY)
+        if fault := damage_of_pages(db, is_thorough=True) if version > 0 else "it is empty":
+            raise _damaged(path, fault)
+        for table in _TABLES if version >= _SUMS_FROM else ():
+            if damaged := _read(db, table)[1]:
+                on_loss(_loss_of(path, table, damaged))
+    return version >= _SUMS_FROM
 
 
 def _runs(added: list[OutboxRow]) -> Iterator[tuple[object, ...]]:
@@ -233,7 +332,7 @@ def _runs(added: list[OutboxRow]) -> Iterator[tuple[object, ...]]:
         yield *structs.astuple(first), len(followers), msgpack.encode(followers)
 
 
-def _messages(rows: sqlite3.Cursor) -> Iterator[OutboxRow]:
+def _messages(rows: Iterable[_Row]) -> Iterator[OutboxRow]:
     """Yield the messages of the table's rows. Raises ``DecodeError``."""
     for *fields, following, followers in rows:
         yield (first := OutboxRow(*fields))
@@ -254,45 +353,89 @@ def _unpack(packed: bytes) -> list[tuple[int, int]]:
 class SqliteDeliveryStore:
     """One file, WAL, fsync at each commit, locked for this process.
 
-    Raises :class:`StoreError` when it cannot be opened: nothing is ever deleted or made anew over a damaged file.
+    Raises :class:`StoreError` when it cannot be opened: nothing is ever made anew over a damaged file. A damaged row
+    is reported to ``on_loss`` and dropped, and the other rows are used.
     """
 
     is_durable = True
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, on_loss: OnLoss = log_loss) -> None:
         self.path = path
         self.location: str = str(path)
+        self._on_loss = on_loss
         self._version = 0
         self._has_copy = False
+        self._tally = Tally(path, RELIABLE)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
+            refuse_lone_log(path)
+            if path.exists() and path.stat().st_size < _PAGE_BYTES_MIN and (has_log(path) or tally_of(path).exists()):
+                raise _damaged(path, "it was emptied")
             with contextlib.suppress(FileExistsError):
                 os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
             self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0.5)
         except (OSError, sqlite3.Error) as error:
             raise StoreError(f"cannot open the outbox {path}: {error}") from error
+        self._db.text_factory = _text
         try:
             self._prepare()
         except BaseException as error:
-            self._db.close()
-            if isinstance(error, sqlite3.Error):
-                raise self._explain(error) from error
-            raise
+            raised = self._explain(error) if isinstance(error, SQLITE_ERRORS) else error
+            with contextlib.nullcontext() if isinstance(raised, StoreLockedError) else kept_log(path):
+                self._db.close()
+            if raised is error:
+                raise
+            raise raised from error
 
     def _prepare(self) -> None:
         db = self._db
         db.execute("pragma locking_mode=exclusive")
+        db.execute("pragma cell_size_check=on")
         self._version = checked_version(db, self.path, DELIVERY)
         db.execute("pragma journal_mode=wal")
         db.execute("pragma synchronous=full")
         db.execute("pragma wal_autocheckpoint=512")  # an fsync costs more while the log still grows
         db.execute("begin immediate")  # takes the lock, for as long as the file is open
         db.execute("commit")
+        if fault := damage_of_pages(db) or damage_of_log(self.path):
+            raise _damaged(self.path, fault)
+        loss = self._tally.loss(db)
         try:
             self._convert()
         except StoreFullError:  # a node starts on a full disk, and converts with a later commit
             if self._version < _READABLE_FROM:
                 raise
+        if loss is not None:
+            self._on_loss(loss)
+        if self._version >= _SUMS_FROM:
+            self._drop_damaged()
+        self._tally.begin(db)
+        with contextlib.suppress(OSError):
+            staged_backup_of(self.path).unlink()  # of a process that was killed
+
+    def _drop_damaged(self) -> None:
+        """Report and drop the damaged rows of all realms: the damage may be in the realm's id.
+
+        Their table is written anew, since a damaged key may be out of order, where no statement finds it.
+        """
+        for table in _TABLES:
+            sound, damaged = _read(self._db, table)
+            if damaged:
+                self._on_loss(_loss_of(self.path, table, damaged))
+                with self._transaction("commit"):
+                    self._db.execute(f"delete from {table}")
+                    self._put(table, sound)
+
+    @contextlib.contextmanager
+    def _transaction(self, end: Literal["commit", "rollback"]) -> Generator[None, None, None]:
+        self._db.execute("begin immediate")
+        try:
+            yield
+            self._db.execute(end)
+        except BaseException:
+            with contextlib.suppress(sqlite3.Error):
+                self._db.execute("rollback")
+            raise
 
     def _convert(self) -> None:
         """Create the tables of a new file, or convert an earlier format after keeping a copy. Raises StoreError."""
@@ -305,64 +448,67 @@ class SqliteDeliveryStore:
             except StoreError as error:  # nearly always for lack of space
                 raise StoreFullError(str(error)) from error
             self._has_copy = True
+        db.create_function("sum_of", -1, _sum_of)
         try:
-            db.execute("begin immediate")
-            for statement in _SCHEMA.split(";"):
-                if statement.strip():
-                    db.execute(statement)
-            for table, column, definition in _LATER_COLUMNS:
-                if column not in {row[1] for row in db.execute(f"pragma table_info({table})")}:
-                    db.execute(f"alter table {table} add column {column} {definition}")
-            write_version(db, DELIVERY)
-            db.execute("commit")
+            with self._transaction("commit"):
+                for statement in _SCHEMA.split(";"):
+                    if statement.strip():
+                        db.execute(statement)
+                for table, column, definition in _LATER_COLUMNS:
+                    if column not in {row[1] for row in db.execute(f"pragma table_info({table})")}:
+                        db.execute(f"alter table {table} add column {column} {definition}")
+                for table, columns in _TABLES.items():
+                    db.execute(f"update {table} set sum = sum_of({columns}) where sum is null")
+                write_version(db, DELIVERY)
         except sqlite3.Error as error:
-            with contextlib.suppress(sqlite3.Error):
-                db.execute("rollback")
             raise self._explain(error) from error
         self._version = DELIVERY.version
 
-    def _explain(self, error: sqlite3.Error) -> StoreError:
+    def _explain(self, error: Exception) -> StoreError:
         name = getattr(error, "sqlite_errorname", "")
         if name.startswith("SQLITE_FULL"):
             return StoreFullError(f"no room for the outbox {self.path}: free some space, then send again")
         if name.startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
             return StoreLockedError(f"the outbox {self.path} is in use by another process: stop that one first")
-        if name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
-            return StoreError(
-                f"the outbox {self.path} is damaged ({error}): move it away to begin with an empty one; what it held "
-                "can often be read with `sqlite3 FILE .recover`"
-            )
-        return StoreError(f"the outbox {self.path}: {error}")
+        return _damaged(self.path, error) if is_damage(error) else StoreError(f"the outbox {self.path}: {error}")
+
+    def _rows(self, table: str, condition: str, values: Mapping[str, object]) -> tuple[list[_Row], list[_Row]]:
+        """Return the sound rows and the damaged ones, also of a file that waits for its conversion."""
+        if self._version >= _SUMS_FROM:
+            return _read(self._db, table, condition, values)
+        lacks_runs = table == "outbox" and self._version < _RUNS_FROM
+        columns = f"{_MESSAGE_COLUMNS}, 0, x''" if lacks_runs else _TABLES[table]
+        return self._db.execute(f"select {columns} from {table} {condition}", values).fetchall(), []
+
+    def _rows_of_realm(self, table: str, realm: str, order: str = "peer") -> list[_Row]:
+        sound, damaged = self._rows(table, f"where realm = :realm order by {order}", {"realm": realm})
+        if damaged:
+            self._drop_damaged()
+        return sound
 
     def load(self, realm: str) -> StoredDelivery:
         """Return the state of a realm."""
         found = StoredDelivery()
         try:
-            columns = f"{_MESSAGE_COLUMNS}, 0, x''" if self._version < _RUNS_FROM else _COLUMNS
-            query = f"select {columns} from outbox where realm = ? order by peer, number"
-            found.rows += _messages(self._db.execute(query, (realm,)))
-            for peer, epoch, next_number in self._db.execute(
-                "select peer, epoch, next_number from lanes where realm = ?", (realm,)
-            ):
+            found.rows += _messages(self._rows_of_realm("outbox", realm, "peer, number"))
+            for _realm, peer, epoch, next_number in self._rows_of_realm("lanes", realm):
                 found.windows[peer] = SendWindowRow(epoch, next_number)
-            for peer, epoch, floor, done, rejected in self._db.execute(
-                "select peer, epoch, floor, done, rejected from inboxes where realm = ?", (realm,)
-            ):
+            for _realm, peer, epoch, floor, done, rejected in self._rows_of_realm("inboxes", realm):
                 found.inboxes[peer] = InboxRow(epoch, floor, _unpack(done), _unpack(rejected))
-            for row in self._db.execute(
-                "select peer, number, created_us, ended_us, name, topic, head, flags, body, ttl_ms, state, reason, "
-                "may_have_been_taken from lost where realm = ? order by ended_us",
-                (realm,),
-            ):
-                lost = LostMessage(*row)
+            for row in self._rows_of_realm("lost", realm, "ended_us"):
+                lost = LostMessage(*row[1:])
                 found.lost.append(replace(lost, may_have_been_taken=bool(lost.may_have_been_taken)))
-        except (sqlite3.Error, struct.error, DecodeError) as error:
-            raise (
-                self._explain(error)
-                if isinstance(error, sqlite3.Error)
-                else StoreError(f"the outbox {self.path} is damaged ({error}): move it away to begin with an empty one")
-            ) from error
+        except sqlite3.Error as error:
+            raise self._explain(error) from error
+        except (struct.error, DecodeError) as error:
+            raise _damaged(self.path, error) from error
+        for peer in {row.peer for row in found.rows} - found.windows.keys():
+            found.windows[peer] = SendWindowRow(bytes(EPOCH_BYTES), 1)  # it was damaged: all wait for a new epoch
         return found
+
+    def copy_to(self, target: Path, pause: Callable[[], None]) -> None:
+        """Copy the store into an empty file; other calls may run during each ``pause``. Raises StoreError."""
+        copy_in_steps(self._db, target, pause)
 
     def commit(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction."""
@@ -375,36 +521,29 @@ class SqliteDeliveryStore:
     def _write(self, batch: DeliveryBatch, end: Literal["commit", "rollback"]) -> None:
         if batch.added or self._version < _RUNS_FROM:  # removals free space, so they do not wait for a conversion
             self._convert()
-        db = self._db
         try:
-            db.execute("begin immediate")
-            try:
+            with self._transaction(end):
                 # Removals come first: an earlier batch accepted those messages, and their numbers may be used anew.
                 self._remove(batch.removed)
-                self._add(batch.added)
+                self._put("outbox", _runs(batch.added))
                 self._write_lost(batch)
-                if windows := batch.epochs | batch.windows:
-                    db.executemany(
-                        "insert or replace into lanes values(?,?,?,?)",
-                        [(*key, row.epoch, row.next_number) for key, row in windows.items()],
-                    )
-                if batch.inboxes:
-                    db.executemany(
-                        "insert or replace into inboxes(realm, peer, epoch, floor, done, rejected) values(?,?,?,?,?,?)",
-                        [
-                            (*key, row.epoch, row.floor, _pack(row.done), _pack(row.rejected))
-                            for key, row in batch.inboxes.items()
-                        ],
-                    )
-                db.execute(end)
-            except BaseException:
-                with contextlib.suppress(sqlite3.Error):
-                    db.execute("rollback")
-                raise
+                windows = batch.epochs | batch.windows
+                self._put("lanes", [(*key, row.epoch, row.next_number) for key, row in windows.items()])
+                self._put(
+                    "inboxes",
+                    [
+                        (*key, row.epoch, row.floor, _pack(row.done), _pack(row.rejected))
+                        for key, row in batch.inboxes.items()
+                    ],
+                )
+                if batch.added:
+                    self._tally.count(self._db, len(batch.added))
         except (sqlite3.DataError, sqlite3.InterfaceError, sqlite3.ProgrammingError):
             raise  # an error of one row: the journal finds it, and writes the others
         except sqlite3.Error as error:
             raise self._explain(error) from error
+        if batch.added and end == "commit":
+            self._tally.committed()
 
     # Many rows in one statement: Python releases and takes the interpreter's lock at each.
 
@@ -415,29 +554,24 @@ class SqliteDeliveryStore:
         for (realm, peer), numbers in by_window.items():
             for low, high in as_ranges(numbers):
                 values = {"realm": realm, "peer": peer, "low": low, "high": high}
-                rows = _messages(self._db.execute(_IN_PART, values))
-                remaining = [row for row in rows if not low <= row.number <= high]
+                sound, damaged = self._rows("outbox", _IN_PART, values)
+                if damaged:  # written again, they would get a right checksum
+                    self._on_loss(_loss_of(self.path, "outbox", damaged))
                 self._db.execute(_DELETE, values)
-                self._add(remaining)
+                self._put("outbox", _runs([row for row in _messages(sound) if not low <= row.number <= high]))
 
     def _write_lost(self, batch: DeliveryBatch) -> None:
         if batch.forgotten:
             self._db.executemany("delete from lost where realm=? and peer=? and number=?", batch.forgotten)
-        if batch.lost:
-            self._db.executemany(
-                "insert or replace into lost(realm, peer, number, created_us, ended_us, name, topic, head, flags, "
-                "body, ttl_ms, state, reason, may_have_been_taken) values(?,?,?,?,?,?,?,?,?,?,?,?,?,?)",
-                [
-                    (realm, *(getattr(message, name) for name in LostMessage.__dataclass_fields__))
-                    for realm, message in batch.lost
-                ],
-            )
+        self._put("lost", [(realm, *_LOST_FIELDS(each), int(each.may_have_been_taken)) for realm, each in batch.lost])
 
-    def _add(self, added: list[OutboxRow]) -> None:
-        rows, at = list(_runs(added)), 0
+    def _put(self, table: str, added: Iterable[_Row]) -> None:
+        has_sum = self._version >= _SUMS_FROM
+        rows, at = [(*row, _sum_of(*row)) for row in added] if has_sum else list(added), 0
         while at < len(rows):
             count = next(count for count in _ROWS_AT_ONCE if count <= len(rows) - at)
-            self._db.execute(_INSERT[count], [*itertools.chain.from_iterable(rows[at : at + count])])
+            values = [*itertools.chain.from_iterable(rows[at : at + count])]
+            self._db.execute(_insert(table, count, has_sum=has_sum), values)
             at += count
 
     def limit_pages(self, pages: int) -> int:
@@ -448,5 +582,6 @@ class SqliteDeliveryStore:
 
     def close(self) -> None:
         """Close the file; this folds the log into it."""
+        self._tally.end(self._db)
         with contextlib.suppress(sqlite3.Error):
             self._db.close()

@@ -11,7 +11,7 @@ from dep2p.control_api.queues import BackupSummary
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.storage.sqlite.backup import complete, partial_file
-from dep2p.storage.sqlite.file import staged_backup_of
+from dep2p.storage.sqlite.integrity import staged_backup_of
 from dep2p.storage.sqlite.store import SqliteStore
 
 

@@ -28,6 +28,7 @@ def check_backup(path: Path) -> BackupSummary:
     """Check every page, definition, cursor, message and dead letter of a file. Raises StoreError, ``OSError``."""
     size_bytes = path.stat().st_size
     store, registry = SqliteStore(path), QueueRegistry()
+    store.on_loss = lambda _loss: None  # each is raised below
     with store.reading():
         try:
             registry.restore(store.load())

@@ -10,10 +10,19 @@ from typing import Final
 from dep2p.checksums import row_sum
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
 from dep2p.formats import QUEUES_SQLITE
+from dep2p.storage.sqlite.integrity import (
+    SQLITE_ERRORS,
+    connect_unchanged,
+    damage_of_log,
+    damage_of_pages,
+    is_damage,
+    refuse_lone_log,
+    staged_backup_of,
+)
 from dep2p.storage.sqlite.schema import MIGRATIONS, SCHEMA_VERSION
 from dep2p.storage.sqlite.segments import INSERT, SEQ_BITS, SEQ_MASK, old_message, segment_ids, segments_of
 from dep2p.storage.sqlite.versions import checked_version, keep_copy, sync_folder, write_version
-from dep2p.storage.sqlite.wal import kept_log, log_of, lost_commits, use_spare
+from dep2p.storage.sqlite.wal import kept_log, log_of, use_spare
 
 PAGE_BYTES: Final = 8_192
 _CHECKPOINT_PAGES: Final = 512
@@ -41,7 +50,7 @@ def open_file(path: Path, *, is_synced: bool) -> sqlite3.Connection:
         staged_backup_of(path).unlink(missing_ok=True)  # of a process that was killed
     except BaseException as error:
         raised: BaseException = error
-        if isinstance(error, sqlite3.Error):
+        if isinstance(error, SQLITE_ERRORS):
             raised = explain(path, error)
         elif isinstance(error, OSError):
             raised = StoreError(f"cannot open the queues' file {path}: {error}. Check path and rights")
@@ -54,11 +63,6 @@ def open_file(path: Path, *, is_synced: bool) -> sqlite3.Connection:
     return db
 
 
-def staged_backup_of(path: Path) -> Path:
-    """Return the path where a daemon makes a backup before it sends it."""
-    return path.with_name(path.name + "-backup")
-
-
 def open_backup(path: Path) -> sqlite3.Connection:
     """Open a file that no process uses, without a write, and check all of its pages. Raises StoreError."""
     if log_of(path).exists():
@@ -68,15 +72,13 @@ def open_backup(path: Path) -> sqlite3.Connection:
         )
     with contextlib.ExitStack() as stack:
         try:
-            db = stack.enter_context(
-                contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1", uri=True))
-            )
+            db = stack.enter_context(contextlib.closing(connect_unchanged(path)))
             version = checked_version(db, path, QUEUES_SQLITE)
-            found = db.execute("pragma integrity_check(1)").fetchone()[0]
-        except sqlite3.Error as error:
+            fault = damage_of_pages(db, is_thorough=True)
+        except SQLITE_ERRORS as error:
             raise explain(path, error) from error
-        if found != "ok":
-            raise damaged(path, found)
+        if fault:
+            raise damaged(path, fault)
         if version < _SEGMENTS_FROM:
             raise StoreError(f"{path} is no backup of queues that this dep2p reads: its schema is {version}")
         stack.pop_all()
@@ -85,12 +87,7 @@ def open_backup(path: Path) -> sqlite3.Connection:
 
 def _make(path: Path) -> None:
     """Make a new file, complete in its place: an empty file there was damaged later."""
-    log = log_of(path)
-    if log.exists() and log.stat().st_size:
-        raise StoreError(
-            f"{log} is there, and the queues' file {path} is not: it may hold messages that were acknowledged. Bring "
-            "the file back beside it; with both moved away, queues begin empty"
-        )
+    refuse_lone_log(path)
     new = path.with_name(f"{path.name}.{os.getpid()}.new")
     new.unlink(missing_ok=True)
     os.close(os.open(new, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
@@ -147,9 +144,10 @@ def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
         version = checked_version(db, path, QUEUES_SQLITE)
         if version < 1:
             raise damaged(path, "it has no queues' tables: it was emptied, or is another program's")
-        _check_pages(db, path)  # check before any write
-        if is_synced and lost_commits(log_of(path)):
-            raise damaged(path, f"its log {log_of(path).name} lacks commits in its middle")
+        if path.stat().st_size <= _QUICK_CHECK_BYTES_MAX and (fault := damage_of_pages(db)):  # before any write
+            raise damaged(path, fault)
+        if is_synced and (fault := damage_of_log(path)):
+            raise damaged(path, fault)
         if version < SCHEMA_VERSION:
             db.execute("rollback")  # the lock stays
             keep_copy(db, path, QUEUES_SQLITE, version)
@@ -160,13 +158,6 @@ def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
             db.execute("rollback")
         raise
     db.execute("commit")
-
-
-def _check_pages(db: sqlite3.Connection, path: Path) -> None:
-    if path.stat().st_size <= _QUICK_CHECK_BYTES_MAX:
-        found = str(db.execute("pragma quick_check(1)").fetchone()[0])
-        if found != "ok":
-            raise damaged(path, found)
 
 
 def _migrate(db: sqlite3.Connection, version: int) -> None:
@@ -233,7 +224,7 @@ UNWRITABLE: Final = (sqlite3.DataError, sqlite3.InterfaceError, sqlite3.Programm
 """Errors of a value that SQLite cannot hold."""
 
 
-def explain(path: Path, error: sqlite3.Error, *, is_commit: bool = False) -> StoreError:
+def explain(path: Path, error: Exception, *, is_commit: bool = False) -> StoreError:
     """Return an error of SQLite in words, with the next step. ``is_commit``: it came from a write."""
     name = str(getattr(error, "sqlite_errorname", ""))
     if name.startswith("SQLITE_FULL") or "disk is full" in str(error):
@@ -247,7 +238,7 @@ def explain(path: Path, error: sqlite3.Error, *, is_commit: bool = False) -> Sto
             f"the queues' file {path}: {error}: whether this is on the disk is not known, it is written again. Check "
             "the disk"
         )
-    if name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
+    if is_damage(error):
         return damaged(path, str(error))
     if name.startswith(("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_PERM")):
         return StoreError(f"cannot write the queues' file {path}: {error}. Check the rights of its directory")

@@ -116,6 +116,8 @@ class Bodies:
         self.compressed: int = 0
         self.from_bytes: int = 0
         self.to_bytes: int = 0
+        self.damaged: list[tuple[int, int]] = []
+        """Partition and number of the damaged messages that `unpack` has yielded, until the store takes them."""
 
     def pack(self, partition: int, messages: Sequence[MessageRow]) -> Iterator[Segment]:
         """Yield rows for new messages of a partition."""
@@ -166,7 +168,7 @@ class Bodies:
             known = span(row_id, items, size, total)
             most = SEGMENT_ITEMS if known is None else known[0]
             for seq in range(max(first, from_seq), min(end_seq, first + most)):
-                yield MessageRow(partition, seq, DAMAGED_META, b"")
+                yield self._damaged(partition, seq)
             return
         at = _HEAD.size + _ENTRY.size * (len(index) // _FIELDS)
         fields = iter(index)
@@ -180,15 +182,19 @@ class Bodies:
                 if crc == zlib.crc32(body, zlib.crc32(meta)):
                     yield self._whole(partition, seq, meta, body, flags)
                 else:
-                    yield MessageRow(partition, seq, DAMAGED_META, b"")
+                    yield self._damaged(partition, seq)
             at = end
+
+    def _damaged(self, partition: int, seq: int) -> MessageRow:
+        self.damaged.append((partition, seq))
+        return MessageRow(partition, seq, DAMAGED_META, b"")
 
     def _whole(self, partition: int, seq: int, meta: bytes, body: bytes, flags: int) -> MessageRow:
         if flags & _COMPRESSED:
             try:
                 body = self._decompressor.decompress(body, max_output_size=_BODY_BYTES_MAX)
             except zstandard.ZstdError:
-                return MessageRow(partition, seq, DAMAGED_META, b"")
+                return self._damaged(partition, seq)
         return MessageRow(partition, seq, meta, body)
 
 

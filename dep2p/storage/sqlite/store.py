@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 from dep2p.checksums import row_sum
+from dep2p.control_api.losses import DataLoss
 from dep2p.errors import StoreError, StoreFullError
 from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import (
@@ -28,9 +29,11 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
     StoreStatistics,
 )
+from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
 from dep2p.storage.sequence_check import check_numbers
 from dep2p.storage.sqlite.file import damaged, explain, full, open_backup, open_file
+from dep2p.storage.sqlite.integrity import copy_in_steps
 from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
 from dep2p.storage.sqlite.schema import DAMAGED_META
 from dep2p.storage.sqlite.segments import (
@@ -47,6 +50,7 @@ from dep2p.storage.sqlite.segments import (
     span,
     without,
 )
+from dep2p.storage.sqlite.tally import Tally
 from dep2p.storage.sqlite.wal import log_of, spared_log
 
 T = TypeVar("T")
@@ -62,9 +66,9 @@ _TRIM_ROWS_IDLE: Final = 1_000
 """The same between commits, when a reader may come at any moment."""
 _FORGET_DONE: Final = "delete from done where channel = ? and partition = ? and low <= ?"
 _UNCOUNT: Final = "update partitions set items = max(0, items - ?), bytes = max(0, bytes - ?) where partition = ?"
-_COPY_PAGES: Final = 256
-_COPY_ROUNDS: Final = 3
-"""A commit that fails makes SQLite begin a copy anew. After so many times the file's size, commits wait for its end."""
+QUEUED: Final = "queued messages"
+_REPORTED_MAX: Final = 65_536
+"""Damaged messages that the store remembers, so that it counts each once."""
 _LAST_MARK: Final = (
     "select max(coalesce((select max(low) from done where channel = ? and partition = ?), 0), "
     "coalesce((select max(seq) from states where channel = ? and partition = ?), 0))"
@@ -82,7 +86,8 @@ class SqliteStore:
 
     is_durable = True
     _reserve: Reserve
-    """Set by `open`."""
+    _tally: Tally
+    """Both are set by `open`."""
 
     def __init__(
         self, path: Path, *, sync: Sync = "always", compress_bytes_min: int = 4_096, reserve_bytes: int = RESERVE_BYTES
@@ -109,14 +114,19 @@ class SqliteStore:
         """The time of the next look at the free space."""
         self._commits = self._fsyncs = self._rows = 0
         self.on_wait = no_wait
+        self.on_loss: OnLoss = log_loss
+        self._reported: set[tuple[str, int, int]] = set()
 
     # Life
 
     def open(self) -> None:
         """Create or migrate the file, lock it, check it. Raises StoreError, StoreLockedError."""
+        self._tally = Tally(self.path, QUEUED)
         self._db = open_file(self.path, is_synced=self.sync == "always")
         try:
             self._know_partitions(self._db)
+            if loss := self._tally.loss(self._db):
+                self.on_loss(loss)
             self._reserve = Reserve(self.path, self._db, self._reserve_bytes)
         except BaseException as error:
             self._db.close()
@@ -124,6 +134,7 @@ class SqliteStore:
             if isinstance(error, sqlite3.Error):
                 raise explain(self.path, error) from error
             raise
+        self._tally.begin(self._db)
 
     @contextlib.contextmanager
     def reading(self) -> Generator[None, None, None]:
@@ -139,24 +150,8 @@ class SqliteStore:
             db.close()
 
     def copy_to(self, target: Path, pause: Callable[[], None]) -> None:
-        """Copy the store into an empty file, in steps; other calls may run during each ``pause``.
-
-        The copy has the state at its end: SQLite adds the commits of this connection to it. Raises StoreError.
-        """
-        copied = 0
-
-        def stepped(_status: int, remaining: int, total: int) -> None:
-            nonlocal copied
-            copied += _COPY_PAGES
-            if remaining and copied < _COPY_ROUNDS * total:
-                pause()
-
-        try:
-            with contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy:
-                copy.executescript("pragma journal_mode=off; pragma synchronous=off; pragma locking_mode=exclusive")
-                self._open_db.backup(copy, pages=_COPY_PAGES, progress=stepped)
-        except sqlite3.Error as error:
-            raise StoreError(f"cannot copy the queues to {target}: {error}. Check the room on that disk") from error
+        """Copy the store into an empty file; other calls may run during each ``pause``. Raises StoreError."""
+        copy_in_steps(self._open_db, target, pause)
 
     def _know_partitions(self, db: sqlite3.Connection) -> None:
         for partition, last_seq, trimmed, total in db.execute(
@@ -175,6 +170,7 @@ class SqliteStore:
         """Fold the log into the file, and close it. Idempotent."""
         db, self._db, self._channels = self._db, None, None
         if db is not None:
+            self._tally.end(db)
             spared = spared_log(self.path, self._reserve.page_bytes, self._reserve_bytes)
             with spared if self._reserve_bytes else contextlib.nullcontext(), contextlib.suppress(sqlite3.Error):
                 db.close()
@@ -185,6 +181,16 @@ class SqliteStore:
     def _check_sum(self, total: object, numbers: tuple[object, ...], *blobs: object) -> None:
         if total != row_sum(numbers, *blobs):
             raise damaged(self.path, f"a record with the numbers {', '.join(map(str, numbers))[:80]} is not as it was")
+
+    def _report(self, what: str, found: list[tuple[int, int]]) -> None:
+        """Report the damaged messages or dead letters that a read has found, and empty the list."""
+        if len(self._reported) > _REPORTED_MAX:
+            self._reported.clear()
+        new = {(what, *each) for each in found} - self._reported
+        found.clear()
+        self._reported |= new
+        if new:
+            self.on_loss(DataLoss(place=self.location, what=what, cause="their checksums are wrong", count=len(new)))
 
     @property
     def _open_db(self) -> sqlite3.Connection:
@@ -272,6 +278,8 @@ class SqliteStore:
                     break
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
+        if self._bodies.damaged:
+            self._report(QUEUED, self._bodies.damaged)
         return found
 
     def _messages(self, db: sqlite3.Connection, partition: int, from_seq: int) -> Iterator[MessageRow]:
@@ -305,6 +313,8 @@ class SqliteStore:
                         found.append(row)
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
+        if self._bodies.damaged:
+            self._report(QUEUED, self._bodies.damaged)
         return found
 
     def scan_dead_letters(self, channel: int, after_id: int, *, items_max: int) -> list[DeadLetterRow]:
@@ -322,6 +332,7 @@ class SqliteStore:
                 found.append(letter)
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
+        self._report("dead letters", [(channel, each.id) for each in found if each.meta == DAMAGED_META])
         return found
 
     def count_dead_letters(self, channel: int) -> int:
@@ -357,6 +368,8 @@ class SqliteStore:
         while batch.appends and not reserve.is_whole:
             reserve.is_whole = not self._step_with_room(lambda _db: reserve.grow(), may_spend=False)
         trims = self._step_with_room(lambda db: self._write(db, batch, last), may_spend=not batch.appends)
+        if _is_counted(batch):
+            self._tally.committed()
         self._last.update(last)
         for partition, up_to in batch.trims.items():
             self._trimmed[partition] = max(self._trimmed.get(partition, 0), up_to)
@@ -480,6 +493,8 @@ class SqliteStore:
 
     def _write(self, db: sqlite3.Connection, batch: StoreBatch, last: dict[int, int]) -> dict[int, int]:
         """Write a batch. ``last``: the new last numbers. Returns the trims that are not complete."""
+        if _is_counted(batch):
+            self._tally.count(db, len(batch.appends))
         if batch.definitions:
             self._define(db, batch.definitions)
         if batch.appends:
@@ -673,6 +688,11 @@ class SqliteStore:
             compressed_from_bytes=self._bodies.from_bytes,
             compressed_to_bytes=self._bodies.to_bytes,
         )
+
+
+def _is_counted(batch: StoreBatch) -> bool:
+    """Whether the loss of a batch would lose data. Without its acknowledgements, messages only come again."""
+    return bool(batch.appends or batch.definitions)
 
 
 def _summed(rows: Sequence[tuple[int, ...]]) -> list[tuple[int, ...]]:

@@ -1,4 +1,4 @@
-"""The write-ahead log beside a queues' file. SQLite reads it up to the first frame that is not as it was written, and
+"""The write-ahead log beside a store's file. SQLite reads it up to the first frame that is not as it was written, and
 takes the rest for a commit that a crash cut off. That is right for the last commit; for one that was followed by
 another, which is only begun when the first is on disk, it would lose in silence what was acknowledged.
 
@@ -25,6 +25,14 @@ _FORMAT: Final = 3_007_000
 def log_of(path: Path) -> Path:
     """Return the path of a file's log."""
     return path.with_name(path.name + "-wal")
+
+
+def has_log(path: Path) -> bool:
+    """Whether a file has a log with any bytes."""
+    try:
+        return log_of(path).stat().st_size > 0
+    except OSError:
+        return False
 
 
 def empty_log(page_bytes: int) -> bytes:

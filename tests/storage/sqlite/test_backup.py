@@ -12,7 +12,7 @@ from dep2p.errors import StoreError
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.queues.broker.backup import write_backup
-from dep2p.storage.sqlite import store as sqlite_store
+from dep2p.storage.sqlite import integrity
 from dep2p.storage.sqlite.backup import check_backup, restore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.protocols.queues.world import World
@@ -21,7 +21,7 @@ from tests.storage.test_finished_messages import sweep
 
 
 def test_commits_between_the_steps_are_in_the_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite_store, "_COPY_PAGES", 16)
+    monkeypatch.setattr(integrity, "_COPY_PAGES", 16)
     store = SqliteStore(tmp_path / "q")
     store.open()
     world = World(store=store)

@@ -312,5 +312,5 @@ def test_what_may_not_be_written_is_reported(what: str, tmp_path: Path) -> None:
     assert str(path) in said
     assert "rights" in said
     assert sorted(each.name for each in folder.iterdir()) == (
-        [] if what == "folder" else ["queues.sqlite", "queues.sqlite-spare"]
+        [] if what == "folder" else ["queues.sqlite", "queues.sqlite-spare", "queues.sqlite-tally"]
     )

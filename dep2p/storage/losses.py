@@ -1,0 +1,85 @@
+"""The losses of stored data that a node has noticed, kept in ``losses.json`` until an operator acknowledges them."""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from dep2p.control_api.losses import DataLoss
+from dep2p.errors import StoreError
+from dep2p.formats import LOSSES
+from dep2p.private_file import replace_private_file
+from dep2p.stored_json import JsonListFile
+
+logger: logging.Logger = logging.getLogger("dep2p.storage")
+
+LOSSES_FILE: Final = "losses.json"
+OnLoss = Callable[[DataLoss], None]
+"""A store calls it, in its own thread, before it removes the evidence of a loss. It may block."""
+
+
+def log_loss(loss: DataLoss) -> None:
+    """Write a loss to the log: the `OnLoss` of a store that belongs to no node."""
+    logger.error("%s", loss.text)
+
+
+def _key(loss: DataLoss) -> str:
+    return f"{loss.place}\n{loss.what}\n{loss.cause}\n{loss.count is None}"
+
+
+def losses_file(path: Path) -> JsonListFile[DataLoss]:
+    """Return the reader and writer of a file of losses."""
+    return JsonListFile(path, LOSSES, DataLoss, _key)
+
+
+class LossRecord:
+    """The losses of one node. Those with the same place and cause add up, so there are few. Safe in any thread."""
+
+    def __init__(self, data_dir: Path | None) -> None:
+        """Read the file, if there is one. Raises LaterReleaseError."""
+        self.unacknowledged: tuple[DataLoss, ...] = ()
+        """The oldest first."""
+        self._lock = threading.Lock()
+        self._file = None if data_dir is None else losses_file(data_dir / LOSSES_FILE)
+        if self._file is None:
+            return
+        try:
+            self.unacknowledged = tuple(self._file.read())
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        except (OSError, ValueError):
+            self.add(DataLoss(place=str(self._file.path), what="records of losses", cause="the file cannot be read"))
+        else:
+            for loss in self.unacknowledged:
+                logger.warning("not acknowledged yet (`dep2p losses`): %s", loss.text)
+
+    def add(self, loss: DataLoss) -> None:
+        """Log a loss and keep it. Blocks. When the disk fails, it is kept until the node stops."""
+        log_loss(loss)
+        with self._lock:
+            by_key = {_key(each): each for each in self.unacknowledged}
+            earlier = by_key.pop(_key(loss), None)
+            count = loss.count if earlier is None or loss.count is None else loss.count + (earlier.count or 0)
+            self.unacknowledged = (*by_key.values(), replace(loss, count=count, noticed_at_s=round(time.time(), 3)))
+            if self._file is not None:
+                try:
+                    replace_private_file(self._file.path, self._file.content_of(self.unacknowledged))
+                except OSError as error:
+                    logger.error("cannot record the loss in %s: %s", self._file.path, error.strerror or error)
+
+    def acknowledge(self) -> tuple[DataLoss, ...]:
+        """Forget all losses, and return them. Blocks. Raises StoreError."""
+        with self._lock:
+            if self._file is not None:
+                try:
+                    self._file.path.unlink(missing_ok=True)
+                except OSError as error:
+                    raise StoreError(f"cannot delete {self._file.path}: {error.strerror}. Check the disk") from None
+            losses, self.unacknowledged = self.unacknowledged, ()
+        for loss in losses:
+            logger.info("acknowledged: %s", loss.text)
+        return losses

@@ -1,0 +1,109 @@
+"""What the queue store and the outbox do alike to notice a damaged SQLite file, and to copy a sound one."""
+
+import contextlib
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Callable, Generator
+from pathlib import Path
+from typing import Final
+
+from dep2p.errors import StoreError
+from dep2p.storage.losses import OnLoss
+from dep2p.storage.sqlite.tally import Tally, mark_closed, tally_of
+from dep2p.storage.sqlite.wal import has_log, log_of, lost_commits
+
+SQLITE_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
+"""Python fails to decode an error message of SQLite that quotes a damaged schema."""
+_COPY_PAGES: Final = 256
+_COPY_ROUNDS: Final = 3
+"""A commit that fails makes SQLite begin a copy anew. After so many times the file's size, commits wait for its end."""
+
+
+def is_damage(error: Exception) -> bool:
+    """Whether an error of SQLite means that the file is damaged."""
+    name = str(getattr(error, "sqlite_errorname", ""))
+    return isinstance(error, UnicodeDecodeError) or name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB"))
+
+
+def refuse_lone_log(path: Path) -> None:
+    """Raise StoreError if a file is missing and its log is not: SQLite would delete the log."""
+    if has_log(path) and not path.exists():
+        raise StoreError(
+            f"{log_of(path)} is there, and {path} is not: the log may hold messages that were acknowledged. Bring "
+            "the file back beside it; with both moved away, the store begins empty"
+        )
+
+
+def damage_of_pages(db: sqlite3.Connection, *, is_thorough: bool = False) -> str | None:
+    """Return the first fault in the structure of a file; None when it has none. Raises ``sqlite3.Error``."""
+    found = str(db.execute(f"pragma {'integrity' if is_thorough else 'quick'}_check(1)").fetchone()[0])
+    return None if found == "ok" else " ".join(found.split())
+
+
+def damage_of_log(path: Path) -> str | None:
+    """Return the fault of a log whose commits were all synced; None when it has none."""
+    return f"its log {log_of(path).name} lacks commits in its middle" if lost_commits(log_of(path)) else None
+
+
+def connect_unchanged(path: Path) -> sqlite3.Connection:
+    """Open a file that no process uses, without its log and without any write. Raises ``sqlite3.Error``."""
+    return sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1", uri=True)
+
+
+@contextlib.contextmanager
+def as_one_file(path: Path, what: str, on_loss: OnLoss) -> Generator[Path, None, None]:
+    """Yield a file with all that the next start would find in a store that is not in use, and report lost commits.
+
+    The store is not changed: if it has a log, that is folded into a temporary copy. Raises StoreError, ``OSError``,
+    `SQLITE_ERRORS`.
+    """
+    refuse_lone_log(path)
+    if fault := damage_of_log(path):
+        raise StoreError(f"{path} is damaged: {fault}")
+    tally = Tally(path, what)
+    with contextlib.ExitStack() as stack:
+        whole = path
+        if log_of(path).exists() and path.exists():
+            whole = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-")), path.name)
+            shutil.copyfile(path, whole)
+            shutil.copyfile(log_of(path), log_of(whole))
+            db = sqlite3.connect(whole)
+        else:
+            db = connect_unchanged(path) if path.exists() else sqlite3.connect(":memory:")
+        with contextlib.closing(db):
+            if loss := tally.loss(db):
+                on_loss(loss)
+        yield whole
+
+
+def files_of(path: Path) -> tuple[Path, ...]:
+    """Return the files that hold the state of a store."""
+    return path, log_of(path), tally_of(path)
+
+
+def staged_backup_of(path: Path) -> Path:
+    """Return the path where a daemon makes a backup before it sends it."""
+    return path.with_name(path.name + "-backup")
+
+
+def copy_in_steps(db: sqlite3.Connection, target: Path, pause: Callable[[], None]) -> None:
+    """Copy an open store into an empty file; other calls may use the connection during each ``pause``.
+
+    The copy has the state at its end: SQLite adds the commits of this connection to it. Raises StoreError.
+    """
+    copied = 0
+
+    def stepped(_status: int, remaining: int, total: int) -> None:
+        nonlocal copied
+        copied += _COPY_PAGES
+        if remaining and copied < _COPY_ROUNDS * total:
+            pause()
+
+    try:
+        with contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy:
+            copy.executescript("pragma journal_mode=off; pragma synchronous=off; pragma locking_mode=exclusive")
+            db.backup(copy, pages=_COPY_PAGES, progress=stepped)
+            mark_closed(copy)
+    except sqlite3.Error as error:
+        raise StoreError(f"cannot copy the store to {target}: {error}. Check the room on that disk") from error
