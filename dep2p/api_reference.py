@@ -137,7 +137,7 @@ PARTS: Final[Mapping[str, str]] = {
         "opened_by_peer raise_unreported receive reset start wait_left"
     ),
     "Messaging": "append_notify request_now",
-    "Node": ("all_apps all_pubsubs all_services handle joined_realms services roster queue_store"),
+    "Node": "all_apps all_pubsubs all_services handle joined_realms services roster queue_store journal losses",
     "NodeQueues": (
         "ask ask_broker destinations distributed_values flows is_off_partition open_consumer open_subscription "
         "ownership publish_batch publish_sequenced publish_sequenced_to_broker publish_to_broker"

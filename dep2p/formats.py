@@ -81,6 +81,7 @@ BLOCKED: Final = StoredFormat("blocked.json", {"0.2.0": 0}, "0.2.0")
 LOSSES: Final = StoredFormat("losses.json", {"0.3.0": 0}, "0.3.0")
 DASHBOARD: Final = StoredFormat("dashboard.json", {"0.2.0": 0}, "0.2.0")
 CONTEXTS: Final = StoredFormat("contexts.json", {"0.2.0": 1}, "0.2.0")
+BACKUP: Final = StoredFormat("a backup of a node", {"0.3.0": 1}, "0.3.0")
 TRACES: Final = StoredFormat("trace files", {"0.1.0": 1}, "0.1.0")
 
 FORMATS: Final[tuple[StoredFormat, ...]] = tuple(

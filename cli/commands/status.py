@@ -122,6 +122,7 @@ def render(status: "DaemonStatus", run: Invocation, rates: tuple[str, ...] = ())
         for lookupd, problem in status.nsq.lookupd.items():
             lines.append(one_line(f"          nsqlookupd {lookupd}: {problem or 'registered'}"))
     lines += _broker(status.queues, run)
+    lines += [f"{run.paint('Loss', 'red')}      {one_line(loss.text)} (dep2p losses)" for loss in status.losses]
     lines += [f"{run.paint('Problem', 'red')}   {printable(problem)}" for problem in status.problems]
     lines += [
         f"{run.paint('Problem', 'red')}   realm {printable(realm.name)}: {printable(problem)}"

@@ -10,6 +10,7 @@ from typing import Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
+from dep2p.control_api.losses import DataLoss
 from dep2p.control_api.reply import Reply
 from dep2p.deprecated.hooks import has_old_names
 from dep2p.protocols.netcheck.report import NetworkSummary
@@ -182,6 +183,8 @@ class DaemonStatus(Reply, frozen=True, kw_only=True):
     nsq: NsqSummary | None
     problems: tuple[str, ...]
     """Problems of a daemon that runs nevertheless, human-readable."""
+    losses: tuple[DataLoss, ...] = ()
+    """Stored data that was lost, until an operator acknowledges it."""
     quotas: tuple[MemberQuotas, ...] = ()
     """The members that were refused most, at most 16."""
     limited: tuple[LimitedPeer, ...] = ()

@@ -12,6 +12,7 @@ from dep2p.control_api.replies import (
     TopicPeers,
     TopicSummary,
 )
+from dep2p.delivery.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
@@ -33,6 +34,7 @@ from dep2p.realm.interface import MemberEvent
 from dep2p.realm.ledger.governance import Governance
 from dep2p.rights.block_list import BlockList
 from dep2p.rights.roster import NodeRoster
+from dep2p.storage.losses import LossRecord
 from dep2p.types import Headers, PeerId, RealmId
 
 if TYPE_CHECKING:
@@ -295,6 +297,10 @@ class NodeInterface(Protocol):
     async def connect(self, addr: str, /, *, timeout_s: float | None) -> ConnectedPeer: ...
     @property
     def blocks(self) -> BlockList: ...
+    @property
+    def journal(self) -> Journal: ...
+    @property
+    def losses(self) -> LossRecord: ...
     @property
     def roster(self) -> NodeRoster: ...
     async def disconnect(self, peer: PeerId, /) -> bool: ...

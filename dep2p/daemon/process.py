@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 import dep2p
+from dep2p.backup.directory import require_restored
 from dep2p.concurrency.exception_groups import leaves
 from dep2p.concurrency.imports import lasting_objects
 from dep2p.config.loader import Config
@@ -51,6 +52,7 @@ def run_daemon(config: Config) -> int:
     try:
         prepare_data_dir(config.data_dir)
         with hold_lock(config.lock_file):
+            require_restored(config.data_dir)
             return _run_locked(config)
     except Dep2pError as error:
         return _report(error)

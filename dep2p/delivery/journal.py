@@ -4,6 +4,7 @@ sender."""
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
+from typing import BinaryIO
 
 import trio
 from msgspec import Struct
@@ -18,9 +19,11 @@ from dep2p.storage.delivery_store import (
     InboxRow,
     OutboxRow,
     SendWindowRow,
+    SqliteDeliveryStore,
     StoredDelivery,
 )
 from dep2p.storage.group_commit import GroupCommit
+from dep2p.storage.sqlite.live_copy import stage_copy
 
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
@@ -156,6 +159,12 @@ class Journal:
     async def load(self, realm: str) -> StoredDelivery:
         """Load the stored state of a realm. Raises StoreError."""
         return await self._commits.read(lambda: self.store.load(realm))
+
+    async def stage_backup(self) -> BinaryIO:
+        """Return a copy of the store as an open file without a name. Raises StoreError."""
+        if not isinstance(self.store, SqliteDeliveryStore):
+            raise StoreError("the outbox is in memory, so it has no backup")
+        return await stage_copy(self.store, self._commits.read_in_steps)
 
     def add(
         self, row: OutboxRow, window: SendWindowRow, accept: Callable[[], None], refuse: Callable[[], None]

@@ -24,6 +24,7 @@ from dep2p.control_api.replies import (
     PeerSummary,
     RealmSummary,
 )
+from dep2p.delivery.journal import Journal
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.deprecated.hooks import has_old_names
@@ -88,6 +89,7 @@ from dep2p.realm.interface import MemberEvent
 from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.rights.block_list import BlockList
 from dep2p.rights.roster import NodeRoster
+from dep2p.storage.losses import LossRecord
 from dep2p.tracing.settings import TraceSettings
 from dep2p.types import Headers, PeerId, RealmId, parse_peer_id
 
@@ -146,6 +148,8 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         """Ordered sessions: pushes to a client in strict order across reconnects."""
         self._queues: NodeQueues | None = None
         self.queue_store: NodeQueueStore = services.queue_store
+        self.journal: Journal = services.journal
+        self.losses: LossRecord = services.losses
         self.blocks: BlockList = services.blocks
         """The peers that this node blocks."""
         self.roster: NodeRoster = services.roster

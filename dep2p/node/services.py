@@ -126,7 +126,7 @@ class NodeServices:
         self.losses: LossRecord = LossRecord(data_dir)
         self.session_registry: SessionHandlers = SessionHandlers()
         self._outbox_on_disk = outbox != "memory" and data_dir is not None
-        self._journal = Journal(MemoryDeliveryStore())
+        self.journal: Journal = Journal(MemoryDeliveryStore())
         self.queue_store: NodeQueueStore = NodeQueueStore(
             queues or QueueSettings(), data_dir, host.peer_id, self.fairness, self.losses.add
         )
@@ -135,15 +135,15 @@ class NodeServices:
         """Start the parts that all realms share, before the first one is joined. Raises StoreError."""
         if self._outbox_on_disk and self._data_dir is not None:
             path = self._data_dir / "delivery.sqlite"
-            self._journal = Journal(await trio.to_thread.run_sync(SqliteDeliveryStore, path, self.losses.add))
+            self.journal = Journal(await trio.to_thread.run_sync(SqliteDeliveryStore, path, self.losses.add))
         await nursery.start(self.fairness.run)
-        await nursery.start(self._journal.run)
+        await nursery.start(self.journal.run)
         await self.queue_store.open()
         await nursery.start(self.queue_store.run)
 
     async def aclose(self) -> None:
         """Close files and threads, after the last realm was left. A cancelled caller does not stop this step."""
-        await self._journal.aclose()
+        await self.journal.aclose()
         await self.queue_store.aclose()
 
     def of_realm(self, parts: RealmParts) -> RealmServices:
@@ -158,7 +158,7 @@ class NodeServices:
         follow_removals()
         parts.membership.subscribe_rights(follow_removals)
         delivery = ReliableDelivery(
-            self._host, parts.membership, realm_id, self._limits, parts.messaging, self._journal, rng=self._rng
+            self._host, parts.membership, realm_id, self._limits, parts.messaging, self.journal, rng=self._rng
         )
         DeliveryTopics(delivery, parts.pubsub)
         return RealmServices(

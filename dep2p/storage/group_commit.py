@@ -327,6 +327,27 @@ class GroupCommit(Generic[B]):
         """Call a function in the worker thread, between two commits. Raises what it raises."""
         return await trio.to_thread.run_sync(function, limiter=self._limiter)
 
+    async def read_in_steps(self, function: Callable[[Callable[[], None]], T]) -> T:
+        """Call a long function in a thread. It gets a function to call between its steps, during which commits go on.
+
+        That one raises when the caller is cancelled, and StoreError when the store is closed.
+        """
+        borrower = object()
+
+        async def pause() -> None:
+            self._limiter.release_on_behalf_of(borrower)
+            with trio.CancelScope(shield=True):
+                await self._limiter.acquire_on_behalf_of(borrower)
+            await trio.lowlevel.checkpoint_if_cancelled()
+            if self._is_closed:
+                raise StoreError(f"{self.store.location} was closed meanwhile")
+
+        await self._limiter.acquire_on_behalf_of(borrower)
+        try:
+            return await trio.to_thread.run_sync(function, lambda: trio.from_thread.run(pause))
+        finally:
+            self._limiter.release_on_behalf_of(borrower)
+
     async def aclose(self) -> None:
         """Write the rest and close the store, also when the caller is cancelled."""
         if self._is_closed:

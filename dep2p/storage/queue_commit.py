@@ -62,24 +62,3 @@ class QueueCommit(GroupCommit[StoreBatch]):
             return await super().read(function)
         await trio.lowlevel.checkpoint()
         return function()
-
-    async def read_in_steps(self, function: Callable[[Callable[[], None]], T]) -> T:
-        """Call a long function in a thread. It gets a function to call between its steps, during which commits go on.
-
-        That one raises when the caller is cancelled, and StoreError when the store is closed.
-        """
-        borrower = object()
-
-        async def pause() -> None:
-            self._limiter.release_on_behalf_of(borrower)
-            with trio.CancelScope(shield=True):
-                await self._limiter.acquire_on_behalf_of(borrower)
-            await trio.lowlevel.checkpoint_if_cancelled()
-            if self._is_closed:
-                raise StoreError(f"the queues in {self.store.location} were closed meanwhile")
-
-        await self._limiter.acquire_on_behalf_of(borrower)
-        try:
-            return await trio.to_thread.run_sync(function, lambda: trio.from_thread.run(pause))
-        finally:
-            self._limiter.release_on_behalf_of(borrower)

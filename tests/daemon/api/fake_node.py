@@ -22,6 +22,7 @@ from dep2p.daemon.node_interface import (
     NodeInterface,
     StreamInterface,
 )
+from dep2p.delivery.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import (
     Dep2pError,
@@ -62,6 +63,8 @@ from dep2p.realm.ledger.governance import Governance
 from dep2p.rights.block_list import BlockList
 from dep2p.rights.roster import NodeRoster
 from dep2p.sessions.service import SessionHandlers
+from dep2p.storage.delivery_store import MemoryDeliveryStore
+from dep2p.storage.losses import LossRecord
 from dep2p.testing.memory import MemoryNetwork
 from dep2p.types import Headers, PeerId, RealmId, parse_peer_id
 from tests.daemon.api.fake_pubsub import FakePubSub, FakeTopic
@@ -366,6 +369,8 @@ class FakeNode:
         self.outbox = Outbox(self)
         self.queues = FakeQueues()
         self.queue_store = self.queues.ownership
+        self.journal = Journal(MemoryDeliveryStore())
+        self.losses = LossRecord(None)
         self.tracer = Tracer(self.peer_id, 1_000, TraceSources(list, list, list, list, list, list))
         self._add(Realm.from_psk(bytes(32), "team"))
 

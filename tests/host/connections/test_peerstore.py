@@ -122,6 +122,7 @@ async def test_rows_that_make_no_sense_are_skipped(tmp_path: Path) -> None:
     await store.save()
     with sqlite3.connect(path) as db:
         db.execute("INSERT INTO addrs VALUES ('nobody', 'nowhere', 9e9), (?, 'nowhere', 9e9)", (str(PEERS[1]),))
+        db.execute("DELETE FROM addrs WHERE peer = ''")  # as earlier releases write it: without a checksum
     db.close()
     again, counters = peer_store(path=path)
     again.load()

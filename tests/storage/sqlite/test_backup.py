@@ -78,7 +78,7 @@ async def test_a_cancelled_backup_leaves_no_file_and_a_working_store(
         with scope:
             await write_backup(engine, tmp_path / "copy")
         assert scope.cancelled_caught
-        assert sorted(os.listdir(tmp_path)) == ["q", "q-wal"]
+        assert sorted(os.listdir(tmp_path)) == ["q", "q-tally", "q-wal"]
         await engine.publish("", "jobs", [NewMessage(b"after")])
 
 

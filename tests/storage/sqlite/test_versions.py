@@ -60,6 +60,7 @@ def test_a_file_of_a_newer_version_is_left_as_it_is(tmp_path: Path) -> None:
     store.close()
     with sqlite3.connect(path) as db:
         db.execute(f"pragma user_version={SCHEMA_VERSION + 1}")
+        db.execute("update format set oldest_reader = '9.0.0'")
     db.close()
     before = path.read_bytes()
     with pytest.raises(StoreError, match="newer dep2p"):

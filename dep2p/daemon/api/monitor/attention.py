@@ -21,6 +21,7 @@ class NodeCondition:
     state: str = "running"
     figures: NodeFigures = field(default_factory=NodeFigures)
     problems: Sequence[str] = ()
+    losses: Sequence[str] = ()
     store_problem: str = ""
     store_checks: Sequence[StoreCheckSummary] = ()
     members: Sequence[MemberRow] = ()
@@ -66,6 +67,10 @@ def _process(node: NodeCondition) -> Iterator[Attention]:
         if each.state != "ok":
             kind: AttentionKind = "store_unchecked" if each.state == "unknown" else "store_setup"
             yield _warn(kind, f"The server of the queues: {each.text}", f"{each.todo}.", "log")
+    for loss in node.losses:
+        yield _fail(
+            "data_loss", loss, "Check the disk, send again what is missing, then `dep2p losses --acknowledge`.", "log"
+        )
     if node.free_bytes is not None and node.free_bytes < _FREE_BYTES_WARN:
         judge = _fail if node.free_bytes < _FREE_BYTES_FAIL else _warn
         text = f"The data directory's disk has {node.free_bytes // 1_000_000} MB free"

@@ -317,6 +317,7 @@ class NodeMonitor:
                     if queue_rows and (count := node.queues.distributed_values(realm.name).get("to_repair"))
                 ),
             ],
+            losses=[loss.text for loss in node.losses.unacknowledged],
             store_problem=node.queue_store.problem(),
             store_checks=msgspec.convert(node.queue_store.status(), StoreOwnershipSummary).checks,
             members=members,

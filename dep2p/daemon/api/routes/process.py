@@ -99,6 +99,7 @@ async def status(control: Control, _request: HttpRequest) -> ASGIApp:
             queues=parse_reply(node.queue_store.status(), StoreOwnershipSummary),
             nsq=None if control.nsq is None else control.nsq.status(),
             problems=(*control.problems, *node.unreached_bootstrap()[:_UNREACHED_SHOWN]),
+            losses=node.losses.unacknowledged,
             quotas=tuple(
                 MemberQuotas(peer=each.peer, held=dict(each.held), refused=dict(each.refused))
                 for each in node.quotas()[:_QUOTAS_SHOWN]

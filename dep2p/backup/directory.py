@@ -1,0 +1,96 @@
+"""Which files of a data directory are the node's state, and the lock that keeps its daemon away."""
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Generator
+from fnmatch import fnmatchcase
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from dep2p.errors import StoreError, StoreLockedError
+
+KEY: Final = "node.key"
+QUEUES: Final = "queues.sqlite"
+OUTBOX: Final = "delivery.sqlite"
+PEERS: Final = "peers.sqlite"
+LOCK: Final = "daemon.lock"
+RESTORING: Final = "restore.incomplete"
+"""Exists while a restore exchanges the files. A daemon does not start then."""
+
+_STAYS: Final = (LOCK, RESTORING, "*.sock", "*.log", "*.log.*", "*.tar", "trace", "lost+found", "replaced-*", ".*")
+"""Neither copied by a backup, nor replaced by a restore."""
+_LEFTOVERS: Final = (
+    "dashboard.json", "*-spare", "*-held", "*-backup", "*.kept", "*.new", "*.corrupt", "*.damaged-*", "*.format-*",
+    "*.replaced-*",
+)  # fmt: skip
+"""Not copied by a backup: logins of browsers, temporary files, and copies that were set aside."""
+_DEPTH_MAX: Final = 4
+_NAME_BYTES_MAX: Final = 255
+
+
+def stays(name: str) -> bool:
+    """Whether a restore leaves this entry of the data directory where it is."""
+    return any(fnmatchcase(name, pattern) for pattern in _STAYS)
+
+
+def is_state(name: str) -> bool:
+    """Whether a backup may hold a file with this relative path. No such path leads out of the directory."""
+    parts = name.split("/")
+    return (
+        name.isprintable()
+        and "\\" not in name
+        and len(parts) <= _DEPTH_MAX
+        and all(0 < len(part.encode()) <= _NAME_BYTES_MAX and not part.startswith(".") for part in parts)
+        and not stays(parts[0])
+        and (name.endswith(".realm") or not any(fnmatchcase(parts[-1], pattern) for pattern in _LEFTOVERS))
+    )
+
+
+def state_files(data_dir: Path) -> list[str]:
+    """Return the relative paths of the node's state. Links are followed. Raises ``OSError``."""
+
+    def below(folder: PurePosixPath) -> Generator[str, None, None]:
+        for entry in sorted((data_dir / folder).iterdir()):
+            name = folder / entry.name
+            if is_state(str(name)):
+                yield from below(name) if entry.is_dir() else [str(name)] if entry.is_file() else []
+
+    return list(below(PurePosixPath()))
+
+
+def require_data_dir(path: Path) -> None:
+    """Raise StoreError unless a node has used this directory."""
+    if not any((path / name).exists() for name in (KEY, LOCK, OUTBOX, QUEUES, "realms", "config.toml")):
+        raise StoreError(f"{path} is not a data directory of dep2p: it has none of its files. Check --data-dir")
+
+
+def require_restored(data_dir: Path) -> None:
+    """Raise StoreError if a restore was interrupted, and left files of two states."""
+    if (data_dir / RESTORING).exists():
+        raise StoreError(f"a restore of {data_dir} was interrupted: run `dep2p restore` again")
+
+
+@contextlib.contextmanager
+def unused(data_dir: Path) -> Generator[None, None, None]:
+    """Keep a daemon from starting on the directory. Raises StoreLockedError if a node uses it, ``OSError``.
+
+    No node of this process may use it: closing a file would end that node's locks.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                fcntl.flock(stack.enter_context((data_dir / LOCK).open("rb")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for name in (OUTBOX, QUEUES):  # a node inside a program holds only the locks of SQLite
+                with contextlib.suppress(FileNotFoundError), (data_dir / name).open("rb") as store:
+                    fcntl.lockf(store, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StoreLockedError(f"a node is running on {data_dir}: stop it first") from None
+        yield
+
+
+def create_private(path: Path) -> int:
+    """Create a file of mode 0600, in folders of mode 0700, and return its descriptor. Raises ``OSError``."""
+    for folder in reversed([each for each in path.parents if not each.exists()]):
+        folder.mkdir(mode=0o700)
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -1,0 +1,47 @@
+"""The node's stores as a whole: their copies for a backup, and the data that they have lost."""
+
+import os
+from typing import BinaryIO, Final
+
+import trio
+
+from dep2p.control_api.losses import DataLosses
+from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.fields import query_fields
+from dep2p.daemon.api.routing import ApiRoute
+from dep2p.daemon.asgi import ASGIApp, HttpRequest, Receive, Scope, Send
+from dep2p.daemon.problems import json_response
+
+_PIECE_BYTES: Final = 262_144
+
+
+def sqlite_response(file: BinaryIO) -> ASGIApp:
+    """Return an answer that sends the copy of a store, and closes it."""
+
+    async def answer(_scope: Scope, _receive: Receive, send: Send) -> None:
+        with file:
+            size = os.fstat(file.fileno()).st_size
+            headers = [(b"content-type", b"application/vnd.sqlite3"), (b"content-length", b"%d" % size)]
+            await send({"type": "http.response.start", "status": 200, "headers": headers})
+            while piece := await trio.to_thread.run_sync(file.read, _PIECE_BYTES):
+                await send({"type": "http.response.body", "body": piece, "more_body": file.tell() < size})
+
+    return answer
+
+
+async def back_up_outbox(control: Control, request: HttpRequest) -> ASGIApp:
+    """Send a copy of the store of reliable delivery."""
+    query_fields(request).finish()
+    return sqlite_response(await control.node.journal.stage_backup())
+
+
+async def acknowledge_losses(control: Control, request: HttpRequest) -> ASGIApp:
+    """Stop reporting the losses of stored data, and list them a last time."""
+    query_fields(request).finish()
+    return json_response(DataLosses(losses=await trio.to_thread.run_sync(control.node.losses.acknowledge)))
+
+
+ROUTES: list[ApiRoute] = [
+    ApiRoute("GET", "/v1/outbox-backup", back_up_outbox),
+    ApiRoute("DELETE", "/v1/losses", acknowledge_losses),
+]
