@@ -84,6 +84,10 @@ def _copy_small_files(config: "Config", folder: Path) -> None:
     copies.copy_file(config.key_file, folder / directory.KEY)
 
 
+def _is_file(store: str) -> bool:
+    return store != "memory" and "://" not in store
+
+
 def _elsewhere(store: str) -> list[str]:
     return [] if store == "memory" else ["the queues in PostgreSQL or Redis; use that server's own backup"]
 
@@ -95,7 +99,7 @@ def _copy_stopped(config: "Config", folder: Path) -> list[str]:
 
     _copy_small_files(config, folder)
     stores, store = {directory.OUTBOX: config.data_dir / directory.OUTBOX}, config.queues.store
-    if store != "memory" and "://" not in store:
+    if _is_file(store):
         stores[directory.QUEUES] = config.data_dir / directory.QUEUES if store == "auto" else Path(store).expanduser()
     for name, path in stores.items():
         for source, target in zip(files_of(path), files_of(folder / name), strict=True):
@@ -118,7 +122,7 @@ async def _copy_running(transport: "Transport", config: "Config", folder: Path) 
             tries=("run this on the daemon's machine, with its --data-dir and without a context",),
         )
     routes = {directory.OUTBOX: "/v1/outbox-backup"}
-    if status.queues.store.endswith(directory.QUEUES) or Path(status.queues.store).is_file():
+    if _is_file(status.queues.store):
         routes[directory.QUEUES] = "/v1/queue-backup"
     for name, route in routes.items():
         async with transport.opened("GET", route) as body:
@@ -173,7 +177,7 @@ def _name_files_to_move(run: Invocation) -> None:
     store = config.queues.store
     if config.node.key_file != "auto":
         run.warn(f"before you start the daemon, move node.key to {printable(str(config.key_file))} ([node] key_file)")
-    if store not in ("auto", "memory") and "://" not in store:
+    if store != "auto" and _is_file(store):
         run.warn(f"before you start the daemon, move queues.sqlite* to {printable(store)}* ([queues] store)")
 
 

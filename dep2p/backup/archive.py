@@ -48,7 +48,7 @@ def _digest(path: Path) -> str:
 
 
 def write_archive(folder: Path, path: Path) -> BackupManifest:
-    """Pack the files of a folder into a new file of mode 0600, complete or not at all. Raises StoreError, ``OSError``."""
+    """Pack a folder into a new file of mode 0600, complete or not at all. Raises StoreError, ``OSError``."""
     names = [name for name in state_files(folder) if name != MANIFEST]
     if len(names) > _FILES_MAX:
         raise StoreError(f"a backup holds at most {_FILES_MAX:,} files: move other files out of the data directory")

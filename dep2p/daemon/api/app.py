@@ -23,6 +23,7 @@ from dep2p.daemon.api.routes import realms as routes_realms
 from dep2p.daemon.api.routes import rights as routes_rights
 from dep2p.daemon.api.routes import services as routes_services
 from dep2p.daemon.api.routes import sessions as routes_sessions
+from dep2p.daemon.api.routes import storage as routes_storage
 from dep2p.daemon.api.routes import streams as routes_streams
 from dep2p.daemon.api.routes import topics as routes_topics
 from dep2p.daemon.api.routes import trace as routes_trace
@@ -54,6 +55,7 @@ _ROUTES: Final = [
     *routes_monitor.ROUTES,
     *routes_peers.ROUTES,
     *routes_rights.ROUTES,
+    *routes_storage.ROUTES,
     *routes_network.ROUTES,
     *routes_realms.ROUTES,
     *routes_governance.ROUTES,

@@ -1,6 +1,5 @@
 """The commands of each how-to run in their order on real daemons. A test adds what its page takes for granted."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -16,7 +15,7 @@ from dep2p.identity import Identity
 from tests.cli.conftest import Outcome
 from tests.cli.test_real_daemons import DEP2P, WAIT_S, Person, wait_for
 from tests.daemon.processes import DaemonProcess
-from tests.docs.howto.pages import HOWTO, Cli, HowtoReader
+from tests.docs.howto.pages import Cli, HowtoReader
 from tests.services.servers import free_port
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("howto"), pytest.mark.timeout(400)]
@@ -266,13 +265,22 @@ def test_queues_and_a_whole_node_are_backed_up_and_restored(cli: Cli, monkeypatc
             assert "a book" in replay.run("--key").out
             assert replay.run("--id").lines
             replay.run("--check")
-            HowtoReader("upgrade", cli).finish()
-            (archive,) = re.findall("^flock .*", (HOWTO / "upgrade.md").read_text(), re.MULTILINE)
-            subprocess.run(["sh", "-c", archive], env={**os.environ, "HOME": root}, check=True)
+            backup = HowtoReader("backup", cli)
+            backup.run("shutdown")
+            daemon.process.wait(WAIT_S)
         shutil.rmtree(data)
-        subprocess.run(["tar", "-C", data.parent, "-xzf", "dep2p-backup.tar.gz"], check=True)
+        backup.run_before("losses")
         replay.run("restore", "--yes")
         replay.finish()
         with closing(DaemonProcess(data)) as daemon:
             assert daemon.wait_ready(WAIT_S).get("/v1/status")["peer_id"] == peer
             assert "a book" in cli("queue", "browse", "orders-new").out
+            assert cli("queue", "put", "orders", "a pen").code == 0
+            daemon.process.kill()
+        (data / "queues.sqlite-wal").unlink()
+        with closing(DaemonProcess(data)) as daemon:
+            daemon.wait_ready(WAIT_S)
+            for command in ("status", "check"):
+                assert f"Lost queued messages in {data}/queues.sqlite: 1," in cli(command).out
+            backup.finish()
+            assert cli("status", "--json").json["losses"] == []
