@@ -8,10 +8,13 @@ import trio
 from dep2p.control_api.losses import DataLosses
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields
+from dep2p.daemon.api.route_rights import owner_only
+from dep2p.daemon.api.route_types import RouteTypes, returns
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, Receive, Scope, Send
 from dep2p.daemon.problems import json_response
 
+SQLITE_FILE: Final = RouteTypes(media_type="application/vnd.sqlite3")
 _PIECE_BYTES: Final = 262_144
 
 
@@ -21,7 +24,7 @@ def sqlite_response(file: BinaryIO) -> ASGIApp:
     async def answer(_scope: Scope, _receive: Receive, send: Send) -> None:
         with file:
             size = os.fstat(file.fileno()).st_size
-            headers = [(b"content-type", b"application/vnd.sqlite3"), (b"content-length", b"%d" % size)]
+            headers = [(b"content-type", SQLITE_FILE.media_type.encode()), (b"content-length", b"%d" % size)]
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             while piece := await trio.to_thread.run_sync(file.read, _PIECE_BYTES):
                 await send({"type": "http.response.body", "body": piece, "more_body": file.tell() < size})
@@ -42,6 +45,6 @@ async def acknowledge_losses(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 ROUTES: list[ApiRoute] = [
-    ApiRoute("GET", "/v1/outbox-backup", back_up_outbox),
-    ApiRoute("DELETE", "/v1/losses", acknowledge_losses),
+    ApiRoute("GET", "/v1/outbox-backup", back_up_outbox, owner_only, SQLITE_FILE),
+    ApiRoute("DELETE", "/v1/losses", acknowledge_losses, owner_only, returns(DataLosses)),
 ]

@@ -1,16 +1,14 @@
 """Copies of stored messages: the export of a queue, and the backup of the store."""
 
-import os
 from typing import Final
-
-import trio
 
 from dep2p.control_api.encoding import encode_line
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.queue_choice import chosen_queues
 from dep2p.daemon.api.route_rights import OnQueue, owner_only
-from dep2p.daemon.api.route_types import BROKER_QUERY, RouteTypes, feed_of
+from dep2p.daemon.api.route_types import BROKER_QUERY, feed_of
 from dep2p.daemon.api.routes.queues.reading import query_alone
+from dep2p.daemon.api.routes.storage import SQLITE_FILE, sqlite_response
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, Receive, Scope, Send
 from dep2p.daemon.problems import problem_of, problem_response
@@ -70,20 +68,10 @@ async def export(control: Control, request: HttpRequest) -> ASGIApp:
 async def backup(control: Control, request: HttpRequest) -> ASGIApp:
     """Send a copy of the embedded store."""
     query_alone(request).finish()
-    file = await stage_backup(control.node.queues.ownership.engine)
-
-    async def answer(_scope: Scope, _receive: Receive, send: Send) -> None:
-        with file:
-            size = os.fstat(file.fileno()).st_size
-            headers = [(b"content-type", b"application/vnd.sqlite3"), (b"content-length", b"%d" % size)]
-            await send({"type": "http.response.start", "status": 200, "headers": headers})
-            while piece := await trio.to_thread.run_sync(file.read, _BATCH_BYTES):
-                await send({"type": "http.response.body", "body": piece, "more_body": file.tell() < size})
-
-    return answer
+    return sqlite_response(await stage_backup(control.node.queues.ownership.engine))
 
 
 ROUTES: list[ApiRoute] = [
     ApiRoute("GET", f"{QUEUE}/export", export, OnQueue(RightKind.QUEUE_CONSUME), feed_of(BROKER_QUERY, MessageInfo)),
-    ApiRoute("GET", "/v1/queue-backup", backup, owner_only, RouteTypes(media_type="application/vnd.sqlite3")),
+    ApiRoute("GET", "/v1/queue-backup", backup, owner_only, SQLITE_FILE),
 ]
