@@ -152,6 +152,7 @@ def test_an_outbox_of_schema_4_opens_with_no_byte_free_and_is_converted_when_the
     with contextlib.closing(SqliteDeliveryStore(path)) as store:
         store.commit(DeliveryBatch(added=[first]))
     with contextlib.closing(sqlite3.connect(path)) as db:
+        db.execute("alter table outbox drop sum")
         db.executescript("alter table outbox drop following; alter table outbox drop followers; pragma user_version=4")
     fill(disk)
     with contextlib.closing(SqliteDeliveryStore(path)) as store:
