@@ -17,7 +17,7 @@ from dep2p.errors import Dep2pError, StoreError, StoreLockedError
 from dep2p.outside_text import one_line, printable
 
 if TYPE_CHECKING:
-    from dep2p.backup.verify import FileVerdict
+    from dep2p.backup.verify import StoredFileState
     from dep2p.client.transport import Transport
     from dep2p.config.loader import Config
 
@@ -38,7 +38,7 @@ def _explained(place: Path) -> Generator[None, None, None]:
         raise CliError(f"cannot use {error.filename or place}: {error.strerror or error}", "D6006") from None
 
 
-def _damaged(verdicts: "Sequence[FileVerdict]") -> "list[FileVerdict]":
+def _damaged(verdicts: "Sequence[StoredFileState]") -> "list[StoredFileState]":
     return [each for each in verdicts if each.state == "damaged"]
 
 
@@ -210,7 +210,7 @@ def verify(
     return EXIT_FAILED if damaged else EXIT_OK
 
 
-def _verify_directory(path: Path, *, add_checksums: bool) -> "list[FileVerdict]":
+def _verify_directory(path: Path, *, add_checksums: bool) -> "list[StoredFileState]":
     from dep2p.backup import directory
     from dep2p.backup import verify as checks
 
@@ -225,7 +225,7 @@ def _verify_directory(path: Path, *, add_checksums: bool) -> "list[FileVerdict]"
         raise CliError(str(error), "D5303", tries=("dep2p backup FILE   (checks a running node)",)) from None
 
 
-def _verify_backup(path: Path) -> "list[FileVerdict]":
+def _verify_backup(path: Path) -> "list[StoredFileState]":
     from dep2p.backup.archive import unpack_archive
     from dep2p.backup.copies import private_folder
     from dep2p.backup.verify import verify_files, verify_queues

@@ -134,5 +134,5 @@ def _read_manifest(path: Path, archive: Path) -> BackupManifest:
         document = msgspec.json.decode(checked_text(content), type=dict[str, object])
         check_version(document, archive, BACKUP)
         return msgspec.convert(document, BackupManifest)
-    except ValueError:
+    except (ValueError, RecursionError):
         raise ValueError("its list of files is damaged") from None

@@ -27,7 +27,7 @@ from dep2p.storage.sqlite.store import QUEUED
 from dep2p.stored_json import check_version
 
 
-class FileVerdict(Struct, frozen=True):
+class StoredFileState(Struct, frozen=True):
     """The result for one file."""
 
     file: str
@@ -113,22 +113,22 @@ _CHECKS: Final[dict[str, _Check]] = _TEXTS | {
 }
 
 
-def _verdict(name: str, path: Path, check: _Check) -> FileVerdict:
+def _verdict(name: str, path: Path, check: _Check) -> StoredFileState:
     try:
         has_checksum, detail = check(path)
     except PermissionError:
         raise
     except (Dep2pError, ValueError, OSError, RecursionError, *SQLITE_ERRORS) as error:
-        return FileVerdict(name, "damaged", str(error).replace(str(path), name))
-    return FileVerdict(name, "ok" if has_checksum else "no checksum", detail)
+        return StoredFileState(name, "damaged", str(error).replace(str(path), name))
+    return StoredFileState(name, "ok" if has_checksum else "no checksum", detail)
 
 
-def verify_queues(path: Path) -> FileVerdict:
+def verify_queues(path: Path) -> StoredFileState:
     """Check a queue store that is not in use, or a copy of one. Raises ``OSError``."""
     return _verdict(path.name, path, _queues)
 
 
-def verify_files(data_dir: Path) -> list[FileVerdict]:
+def verify_files(data_dir: Path) -> list[StoredFileState]:
     """Check the files that dep2p writes in a directory that no node uses. Raises ``OSError``."""
     stores = [name for name in (OUTBOX, QUEUES) if any(each.exists() for each in files_of(data_dir / name))]
     return [
