@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import cached_property
 from typing import ClassVar, Final, Self
 
 from dep2p.outside_text import printable
@@ -65,25 +66,26 @@ class HandlerError(WireError):
 
     A handler raises it to tell the caller why: ``raise HandlerError("no order 7", app_code="not_found")``. The text of
     any other exception stays in the handler's log. ``app_code`` has 1 to 64 ASCII letters, digits, ``_``, ``.`` and
-    ``-``; another one raises ``ValueError``.
+    ``-``; another one raises ``ValueError``. The caller reads the attributes ``app_code`` (None without one) and
+    ``detail``, the text without the code.
     """
 
     code = ErrorCode.HANDLER_FAILED
 
-    def __init__(self, *args: object, app_code: str | None = None) -> None:
+    def __init__(self, *args: object, app_code: str | None = None, **of_other_bases: object) -> None:
         if app_code is not None:
             if not (isinstance(app_code, str) and re.fullmatch(_APP_CODE, app_code)):  # pyright: ignore[reportUnnecessaryIsInstance]
                 raise ValueError(f"app_code {app_code!r:.80} must be text of 1 to 64 ASCII letters, digits, _ . and -")
             args = (" ".join(["[code=" + app_code + "]", *map(str, args)]),)
-        super().__init__(*args)
+        super().__init__(*args, **of_other_bases)
 
-    @property
+    @cached_property  # a program's subclass may have attributes of these names
     def app_code(self) -> str | None:
         """The handler's own code; None when it gave none."""
         coded = re.match(_CODED, str(self))
         return coded[1] if coded else None
 
-    @property
+    @cached_property
     def detail(self) -> str:
         """The handler's text, without its code."""
         return re.sub(f"^{_CODED}", "", str(self))

@@ -226,7 +226,7 @@ def code_of(error: BaseException) -> str:
 
 def handler_fields(error: BaseException) -> dict[str, str]:
     """Return the fields that a problem has for a handler's own code, and for the wrong field of an invalid body."""
-    if not isinstance(error, HandlerError | DeliveryFailedError) or error.app_code is None:
+    if not isinstance(error, HandlerError | DeliveryFailedError) or not isinstance(error.app_code, str):
         return {}
     return {"app_code": error.app_code} | ({"field": error.field} if isinstance(error, InvalidBodyError) else {})
 

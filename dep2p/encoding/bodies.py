@@ -260,24 +260,24 @@ class _InnerFault(ValueError):
 
 
 def _json_decoder(body_type: Any) -> Callable[[bytes], Any]:
-    import msgspec.inspect
+    from msgspec.inspect import CustomType, Field, Type, type_info
 
     # msgspec takes any class, and would refuse every message later.
     todo: list[object] = []
     try:
-        todo.append(msgspec.inspect.type_info(body_type))
+        todo.append(type_info(body_type))
     except (TypeError, NameError) as error:
         raise WrongTypeError(f"JSON cannot be decoded to {body_type!r}: {error}") from None
     seen: dict[int, object] = {}
     while todo:
         part = todo.pop()
-        if isinstance(part, msgspec.inspect.CustomType) and part.cls is not object and not _is_model(part.cls):
+        if isinstance(part, CustomType) and part.cls is not object and not _is_model(part.cls):
             raise WrongTypeError(
                 f"JSON cannot be decoded to {part.cls!r}: use a dataclass, a msgspec struct or a pydantic model"
             )
         if isinstance(part, tuple):
             todo += cast(tuple[object, ...], part)
-        elif isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field) and id(part) not in seen:
+        elif isinstance(part, Type | Field) and id(part) not in seen:
             seen[id(part)] = part
             todo += msgspec.structs.astuple(part)
     return msgspec.json.Decoder(body_type, dec_hook=_decode_model).decode

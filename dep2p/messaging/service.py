@@ -364,6 +364,7 @@ class Messaging:
         None, with nothing done, when it cannot be sent at once."""
         return self._caller.request_now(peer, name, body) if self._trace_log is None else None
 
+    @unchecked
     async def request_once(self, peer: PeerId, call: MessageCall) -> bytes:
         """As `request`, with its arguments in ``call``, which also says whether the caller tries again itself."""
         return await self._request(peer, call)

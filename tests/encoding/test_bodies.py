@@ -137,6 +137,7 @@ def test_a_handlers_code_is_checked_and_plain_texts_have_none():
     error = HandlerError("no order 7", app_code="not_found")
     assert (str(error), error.app_code, error.detail) == ("[code=not_found] no order 7", "not_found", "no order 7")
     assert HandlerError("[Errno 2] gone").app_code is None
+    error.detail = "as a subclass in a program of an earlier release may do"
     assert "app_code" not in problem_of(HandlerError("no"))
     for code in ("", "a b", "x" * 65, "a\n", 404):
         with pytest.raises(ValueError, match="app_code"):

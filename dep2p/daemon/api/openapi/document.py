@@ -32,6 +32,8 @@ class ProblemDetails(msgspec.Struct):
     detail: str
     code: str
     todo: str = msgspec.field(name="try")
+    app_code: str | msgspec.UnsetType = msgspec.UNSET
+    field: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class FeedLoss(msgspec.Struct, forbid_unknown_fields=True):
