@@ -9,6 +9,9 @@ from types import GenericAlias
 from typing import Any, Final, cast
 
 from dep2p.arguments import WrongTypeError
+from dep2p.client.link.blocking_shell import run_blocking
+from dep2p.client.topics import ClientSubscription
+from dep2p.gossipsub.topic_types import DecodedMessages
 from dep2p.sync.hand_over import PumpedItems
 from dep2p.sync.loop_thread import HostedBlock, LoopThread
 from dep2p.sync.waits import LoopCall
@@ -161,6 +164,8 @@ class Blocking:
         thread, block = self._thread, self._block
         if (call := self._interrupted) is not None:  # Ctrl-C may have come just when it had an item
             call.over.wait(unless=thread.ended)
+        elif _has_message(target):
+            return self._wrap(run_blocking(target.__anext__()))
         if call is None or not call.has_result:
             call = self._interrupted = thread.start_call(target.__anext__, block)
         try:
@@ -175,6 +180,13 @@ class Blocking:
         if block is None or thread.root.group is None:
             raise thread.end_error()
         raise block.error or StopIteration
+
+
+def _has_message(iterator: object) -> bool:
+    """Whether a subscription still has a message of its last read. Only its reader touches those, so its thread can
+    take one without the loop, several times as fast."""
+    source = vars(iterator)["_items"] if type(iterator) is DecodedMessages else iterator
+    return type(source) is ClientSubscription and bool(vars(source)["_ready"]) and not vars(source)["_is_over"]
 
 
 async def _outcome(

@@ -138,3 +138,36 @@ with client.subscribe("quiet") as messages:
     printed, errors, code = run(program, data_dir)
     assert (printed, code) == ("interrupted\n" * 9 + "b'on'\n", 0), errors
     assert "buffered messages" in errors and "Traceback" not in errors
+
+
+def test_the_timeout_of_a_programs_own_alarm_reaches_it(data_dir):
+    program = """
+def alarm(*_):
+    raise TimeoutError("own")
+me = client.peer_id()
+client.on_request("alarm")(lambda request: signal.setitimer(signal.ITIMER_REAL, 0.1) and threading.Event().wait())
+client.handlers_ready()
+signal.signal(signal.SIGALRM, alarm)
+try:
+    client.request(me, "alarm", b"", timeout_s=60)
+except TimeoutError as error:
+    print(error)
+"""
+    assert run(program, data_dir) == ("own\n", "", 0)
+
+
+def test_an_embedded_node_stays_with_the_parent_and_ends_at_its_exit(tmp_path):
+    program = """
+from dep2p import Realm
+client = Client.embedded(Realm.generate("inside"), listen=["/ip4/127.0.0.1/tcp/0"])
+me = client.peer_id()
+if not (child := os.fork()):
+    try:
+        client.peer_id()
+    except RuntimeError as error:
+        print(error)
+    sys.exit()
+print(os.waitpid(child, 0)[1], client.peer_id() == me)
+"""
+    refusal = "the embedded node runs in the parent process: start it after the fork"
+    assert run(program, tmp_path) == (f"{refusal}\n0 True\n", "", 0)

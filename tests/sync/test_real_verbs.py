@@ -154,6 +154,16 @@ def test_buffered_and_other_publishes_keep_their_order(client):
     assert isinstance(received[0], TopicMessage) and isinstance(received[0], dep2p.client.TopicMessage)
 
 
+@pytest.mark.parametrize("view", [iter, lambda messages: messages.decoded(int)], ids=["bytes", "decoded"])
+def test_messages_that_came_together_are_read_without_the_loop(view, client, monkeypatch):
+    with client.subscribe("burst") as messages:
+        items, calls, start = view(messages), [], client._thread.start_call
+        client.publish_from("burst", [b"%d" % number for number in range(200)])
+        monkeypatch.setattr(client._thread, "start_call", lambda *given: calls.append(1) or start(*given))
+        assert [int(each.body) for each in islice(items, 199)] == list(range(199))
+    assert len(calls) < 100 and list(items) == []
+
+
 def test_the_error_of_a_buffered_publish_is_raised_once(data_dir):
     client = Client(data_dir=data_dir)
     client.publish_buffered("unread", b"")

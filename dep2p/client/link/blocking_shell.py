@@ -61,8 +61,8 @@ class BlockingLink(LinkShell):
             try:
                 data = self._socket.recv(_READ_BYTES)
             except OSError as error:
-                if _is_timeout(error) and time.monotonic() < until_s - _CLOCK_STEP_S:
-                    raise  # the program's own, from a handler of SIGALRM
+                if _is_timeout(error) and ("timed out" not in str(error) or time.monotonic() < until_s - _CLOCK_STEP_S):
+                    raise  # not the socket's: the program's own, from a handler of SIGALRM
                 if _would_block(error):
                     return False
                 data = b""
