@@ -41,7 +41,7 @@ fuzz: setup  ## each fuzz target for FUZZ_S seconds (60); keeps new inputs and f
 	DEP2P_FUZZ_S=$(FUZZ_S) DEP2P_FUZZ_KEEP=1 DEP2P_FUZZ_REPORT=.fuzz-report $(PY) -m pytest -q -m fuzz \
 	    --timeout $$(( $(FUZZ_S) + 600 )) tests/fuzz; status=$$?; cat .fuzz-report; rm -f .fuzz-report; exit $$status
 
-services:  ## PostgreSQL, Redis, Chromium and Prometheus for the tests
+services:  ## PostgreSQL, MariaDB, Redis, Chromium and Prometheus for the tests
 	@packaging/services.sh
 
 interop-peer: setup  ## install the peers of the interop tests: js-libp2p, go-libp2p, NSQ clients

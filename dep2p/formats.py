@@ -65,7 +65,10 @@ def _numbers_of(release: str) -> tuple[int, ...]:
 
 QUEUES_SQLITE: Final = StoredFormat("queues.sqlite", {"0.1.0": 4, "0.2.0": 5}, "0.2.0")
 QUEUES_POSTGRES: Final = StoredFormat("queues in PostgreSQL", {"0.1.0": 2, "0.3.0": 3}, "0.3.0")
+QUEUES_MYSQL: Final = StoredFormat("queues in MySQL", {"0.3.0": 1}, "0.3.0")
 QUEUES_REDIS: Final = StoredFormat("queues in Redis", {"0.1.0": 0, "0.3.0": 1}, "0.3.0")
+STORE_SCHEMES: Final = ("postgresql", "postgres", "mysql", "mariadb", "redis", "rediss")
+"""The schemes of the addresses of these servers."""
 
 DELIVERY: Final = StoredFormat("delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 7}, "0.3.0")
 APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.1.0": 0, "0.3.0": 1}, "0.2.0")

@@ -14,7 +14,7 @@ venv=build/dependencies/$1
 rm -rf "$venv"
 .venv/bin/uv venv -q --python .venv/bin/python "$venv"
 .venv/bin/uv pip compile -q pyproject.toml --python "$venv" --resolution "$resolution" --no-header --no-annotate \
-    --extra analysis --extra postgres --extra redis --extra otel >"$venv/versions.txt"
+    --extra analysis --extra postgres --extra mysql --extra redis --extra otel >"$venv/versions.txt"
 .venv/bin/uv pip install -q --python "$venv" -r "$venv/versions.txt" -e . \
     pytest pytest-trio pytest-timeout pytest-xdist hypothesis opentelemetry-sdk
 echo "the $1 versions: $(tr '\n' ' ' <"$venv/versions.txt")"

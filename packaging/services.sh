@@ -8,6 +8,7 @@ say() { printf 'services: %s\n' "$*" >&2; }
 missing=()
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || command -v postgres >/dev/null || missing+=(postgresql)
 command -v redis-server >/dev/null || missing+=(redis-server)
+command -v mariadb-install-db >/dev/null || missing+=(mariadb-server)
 command -v pgbouncer >/dev/null || [ -x /usr/sbin/pgbouncer ] || missing+=(pgbouncer)
 command -v nats-server >/dev/null || [ -x /usr/sbin/nats-server ] || missing+=(nats-server)
 command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core fonts-inter)

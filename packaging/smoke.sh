@@ -21,7 +21,7 @@ tests=(
     tests/cli/test_real_monitor.py::test_top_without_a_terminal_prints_one_view  # textual, rich
     tests/cli/test_errors_and_exit_codes.py                                    # typer
     tests/daemon/api/test_routes.py                                            # h11, prometheus-client
-    tests/storage/test_store_contract.py                                       # psycopg, redis
+    tests/storage/test_store_contract.py                                       # psycopg, pymysql, redis
     tests/test_otel.py                                                         # opentelemetry-api
 )
 # A library at one end of its range may warn of its own deprecations.

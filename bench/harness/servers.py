@@ -1,4 +1,4 @@
-"""PostgreSQL and Redis servers of tests and benchmarks: on free loopback ports, in temporary directories."""
+"""Database servers of tests and benchmarks: on free loopback ports, in temporary directories."""
 
 import contextlib
 import os
@@ -11,6 +11,8 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
+
+_READY = re.compile(rb"eady (to accept (read-only )?|for )connections|Server is ready|process up: PgBouncer")
 
 
 def free_port() -> int:
@@ -50,10 +52,7 @@ class Server:
             before = log.tell()
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log, start_new_session=True)
         for _ in range(600):
-            if re.search(
-                rb"eady to accept (read-only )?connections|Server is ready|process up: PgBouncer",
-                (self._folder / "log").read_bytes()[before:],
-            ):
+            if _READY.search((self._folder / "log").read_bytes()[before:]):
                 return
             if self._process.poll() is not None:
                 break
@@ -144,6 +143,29 @@ def redis(port: int = 0, *, follows: Server | None = None, options: Sequence[str
     if follows is not None:
         command += ["--replicaof", "127.0.0.1", str(follows.port)]
     return Server(f"redis://127.0.0.1:{port}/0", command, port, folder)
+
+
+class _Mariadb(Server):
+    def stop(self, how: signal.Signals = signal.SIGTERM) -> None:
+        super().stop(how)  # it ignores SIGINT
+
+
+def mariadb(*options: str) -> Server:
+    """A new server with the database ``dep2p``, not started. Its user ``dep2p`` has all rights."""
+    program, install = shutil.which("mariadbd", path=f"{os.defpath}:/usr/sbin"), shutil.which("mariadb-install-db")
+    if program is None or install is None:
+        raise missing("MariaDB")
+    folder, port = Path(tempfile.mkdtemp(prefix="dep2p-mariadb-", dir="/tmp")), free_port()
+    common = ["--no-defaults", f"--datadir={folder}/data", "--innodb-log-file-size=16M"]
+    common += ["--user=root"] if os.geteuid() == 0 else []
+    subprocess.run([install, *common, "--skip-test-db", "--skip-name-resolve"], check=True, capture_output=True)
+    (folder / "init.sql").write_text(
+        "create database if not exists dep2p;\ncreate user if not exists dep2p;\n"
+        "grant all on *.* to dep2p with grant option;\n"
+    )
+    command = [program, *common, "--bind-address=127.0.0.1", f"--port={port}", f"--socket={folder}/socket"]
+    command += [f"--init-file={folder}/init.sql", "--skip-name-resolve", *options]
+    return _Mariadb(f"mysql://dep2p@127.0.0.1:{port}/dep2p", command, port, folder)
 
 
 def _nats_program() -> str:

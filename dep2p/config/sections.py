@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from dep2p.errors import ConfigError
+from dep2p.formats import STORE_SCHEMES
 from dep2p.secret_text import SecretText
 from dep2p.types import parse_peer_id
 
@@ -15,7 +16,7 @@ class QueuesConfig:
 
     store: str = "auto"
     """The store: "auto" is SQLite in <data_dir>/queues.sqlite, "memory" forgets everything at the end; else a path, or
-    postgresql://… or redis://…, whose drivers come with dep2p[postgres] and dep2p[redis]."""
+    postgresql://…, mysql://… or redis://… (docs/howto/database-stores.md)."""
     sync: Literal["always", "interval", "never"] = "always"
     """When a publish is acknowledged: "always" when it is on the disk; "interval" and "never" sooner, so that a power
     failure, but not a crash of the daemon, may lose the last messages ("interval" syncs at most once a second, with a
@@ -60,10 +61,10 @@ def check_store(value: object, where: str) -> None:
     scheme, separator, _ = text.partition("://")
     # Taken for a path, a mistyped address would put its password into the name of a file.
     is_mistyped = not separator and text.has_password and not text.startswith(("/", ".", "~"))
-    if not text or is_mistyped or (separator and scheme not in ("postgresql", "postgres", "redis", "rediss")):
+    if not text or is_mistyped or (separator and scheme not in STORE_SCHEMES):
         raise ConfigError(
             f'{where}: "{text.shown[:80]}" is no store. Write "auto", "memory", the path of a file, or an address that '
-            "starts with postgresql:// or redis://."
+            "starts with postgresql://, mysql:// or redis://."
         )
 
 
@@ -72,7 +73,8 @@ def check_standby(chosen: QueuesConfig, origins: Mapping[str, str]) -> None:
     replicas that it cannot have."""
     if not 1 <= chosen.standby_lease_s <= 300:
         raise ConfigError(f"{origins['queues.standby_lease_s']}: [queues] standby_lease_s: write 1 to 300 seconds.")
-    if chosen.replicas and ("://" not in chosen.store or chosen.sync != "always" or chosen.replicas > 7):
+    can_replicate = chosen.store.startswith(("postgres", "redis")) and "://" in chosen.store
+    if chosen.replicas and (not can_replicate or chosen.sync != "always" or chosen.replicas > 7):
         raise ConfigError(
             f"{origins['queues.replicas']}: [queues] replicas: write at most 7, with a store in PostgreSQL or Redis "
             'and sync = "always"; or 0.'

@@ -21,7 +21,7 @@ class QueueSettings:
 
     store: str = "auto"
     """``auto``: SQLite in ``queues.sqlite`` of the data directory, in memory without one; ``memory``; the path of a
-    file; or ``postgresql://…``, ``redis://…`` (extras ``dep2p[postgres]``, ``dep2p[redis]``)."""
+    file; or ``postgresql://…``, ``mysql://…``, ``redis://…`` (docs/howto/database-stores.md)."""
     sync: Sync = "always"
     """When a publish is acknowledged: on the disk, or sooner."""
     defaults: QueueOptions = field(default_factory=QueueOptions)

@@ -5,6 +5,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dep2p.errors import StoreError
+from dep2p.formats import STORE_SCHEMES
 from dep2p.secret_text import SecretText
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.replication import HOSTS_MAX, address_of_each_host
@@ -25,7 +26,7 @@ def open_url(url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_
     """
     scheme = url.partition("://")[0]
     is_synced = sync == "always"
-    if scheme in ("postgresql", "postgres", "redis", "rediss"):
+    if scheme in STORE_SCHEMES:
         _check_address(scheme, url)
     if scheme in ("postgresql", "postgres"):
         try:
@@ -40,7 +41,15 @@ def open_url(url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_
         except ImportError:
             raise _no_driver("Redis", "redis") from None
         return RedisStore(url, is_synced=is_synced, replicas=replicas, lease_s=lease_s)
-    raise ValueError(f"{scheme}:// is no store: use memory, a path, postgresql://… or redis://…")
+    if scheme in ("mysql", "mariadb"):
+        if replicas:
+            raise ValueError("[queues] replicas needs a store in PostgreSQL or Redis")
+        try:
+            from dep2p.storage.mysql.store import MysqlStore
+        except ImportError:
+            raise _no_driver("MySQL", "mysql") from None
+        return MysqlStore(url, is_synced=is_synced, lease_s=lease_s)
+    raise ValueError(f"{scheme}:// is no store: use memory, a path, postgresql://…, mysql://… or redis://…")
 
 
 def open_shared(url: str, sync: Sync, peer: str, *, replicas: int = 0, lease_s: float = LEASE_S) -> SharedStores:

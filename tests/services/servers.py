@@ -1,4 +1,4 @@
-"""PostgreSQL and Redis for tests: skipped with the reason where they are not installed; where CI=true that fails."""
+"""Database servers for tests: skipped with the reason where they are not installed; where CI=true that fails."""
 
 import os
 from collections.abc import Callable
@@ -9,7 +9,7 @@ import pytest
 from bench.harness import servers
 from bench.harness.servers import NotInstalledError, Server, free_port
 
-__all__ = ["Server", "free_port", "missing", "pgbouncer", "postgres", "redis"]
+__all__ = ["Server", "free_port", "mariadb", "missing", "of_kind", "pgbouncer", "postgres", "redis"]
 
 
 def missing(reason: str) -> NoReturn:
@@ -32,6 +32,16 @@ def pgbouncer(server: Server, mode: str = "transaction") -> Server:
 def redis(*options: str) -> Server:
     """A new server, not started."""
     return _made(lambda: servers.redis(options=options))
+
+
+def mariadb(*options: str) -> Server:
+    """A new server, not started."""
+    return _made(lambda: servers.mariadb(*options))
+
+
+def of_kind(kind: str) -> Server:
+    """A new server, not started."""
+    return {"postgres": postgres, "mariadb": mariadb, "redis": redis}[kind]()
 
 
 def _made(make: Callable[[], Server]) -> Server:

@@ -10,7 +10,7 @@ from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.services import servers
 
-ON_SERVERS = [pytest.param(name, marks=pytest.mark.real) for name in ("postgres", "redis")]
+ON_SERVERS = [pytest.param(name, marks=pytest.mark.real) for name in ("postgres", "mariadb", "redis")]
 DURABLE = ["sqlite", *ON_SERVERS]
 ALL = ["memory", *DURABLE]
 POOLED = pytest.param("pgbouncer", marks=pytest.mark.real)
@@ -50,7 +50,7 @@ def running_servers() -> Iterator[Callable[[str], servers.Server]]:
             if kind == "pgbouncer":
                 server = servers.pgbouncer(get("postgres"))
             else:
-                server = servers.postgres() if kind == "postgres" else servers.redis()
+                server = servers.of_kind(kind)
             server.start()
             started[kind] = server
         return started[kind]
@@ -74,9 +74,12 @@ def fresh_place(kind: str, folder: Path, get_server: Callable[[str], servers.Ser
     server = get_server(kind)
 
     def on_server() -> QueueStore:
+        from dep2p.storage.mysql.store import MysqlStore
         from dep2p.storage.postgres.store import PostgresStore
         from dep2p.storage.redis.store import RedisStore
 
+        if kind == "mariadb":
+            return MysqlStore(server.url, prefix=name + "_")
         if kind == "redis":
             return RedisStore(server.url, prefix=name + ":")
         return PostgresStore(server.url, schema=name)

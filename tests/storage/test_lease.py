@@ -16,13 +16,14 @@ from dep2p.errors import StoreLockedError
 from dep2p.formats import LaterReleaseError
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.storage import lease
+from dep2p.storage.mysql.store import MysqlStore
 from dep2p.storage.postgres.shared_store import PostgresStores
 from dep2p.storage.postgres.store import PostgresStore
 from dep2p.storage.redis.store import RedisStore
 from dep2p.storage.shared_store import StoreOwner
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
-everywhere = pytest.mark.parametrize("place", ["postgres", "pgbouncer", "redis"], indirect=True)
+everywhere = pytest.mark.parametrize("place", ["postgres", "pgbouncer", "mariadb", "redis"], indirect=True)
 in_both = pytest.mark.parametrize("place", ["postgres", "redis"], indirect=True)
 in_postgres = pytest.mark.parametrize("place", ["postgres", "pgbouncer"], indirect=True)
 FOREVER_S = 3_600.0
@@ -39,6 +40,8 @@ class Place:
     def store(self, lease_s=FOREVER_S, url=""):
         if self.is_redis:
             made = RedisStore(self.url, prefix=f"{self.name}:", lease_s=lease_s)
+        elif self.url.startswith("mysql"):
+            made = MysqlStore(self.url, prefix=f"{self.name}_", lease_s=lease_s)
         else:
             made = PostgresStore(url or self.url, schema=self.name, lease_s=lease_s)
         self.stack.callback(made.close)

@@ -14,9 +14,9 @@ from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.local_consumer import LocalConsumer
 from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.factory import open_url
-from dep2p.storage.postgres import store as postgres
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.redis import store as redis
+from dep2p.storage.relational import store as relational
 from tests.queues.nodes import running_engine
 from tests.services import servers
 from tests.services.cutting_proxy import CuttingProxy
@@ -26,9 +26,9 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 MARKER = b"cut-me-here"
 
 
-@pytest.fixture(params=["postgres", "redis"])
+@pytest.fixture(params=["postgres", "mariadb", "redis"])
 def server(request: pytest.FixtureRequest) -> Iterator[servers.Server]:
-    made = servers.postgres() if request.param == "postgres" else servers.redis()
+    made = servers.of_kind(request.param)
     made.start()
     yield made
     made.remove()
@@ -47,12 +47,14 @@ def _store(url: str) -> QueueStore:
 
 def _cut(proxy: CuttingProxy, *, is_written: bool, refuse: bool = False) -> None:
     """At the next commit: when the server says that it is done, or before it hears of it."""
-    is_redis = proxy.url.startswith("redis")
-    if is_written:
+    is_redis, is_mysql = proxy.url.startswith("redis"), proxy.url.startswith("mysql")
+    if not is_written:
+        proxy.cut_before(MARKER.hex().encode() if is_mysql else MARKER, refuse=refuse)
+    elif is_mysql:
+        proxy.cut_after(b"COMMIT", b"", refuse=refuse)
+    else:
         # PostgreSQL: the answer to COMMIT; Redis: any answer to the step that holds the message.
         proxy.cut_after(MARKER, b"" if is_redis else b"COMMIT", refuse=refuse)
-    else:
-        proxy.cut_before(MARKER, refuse=refuse)
 
 
 def _batch(seq: int) -> StoreBatch:
@@ -83,7 +85,7 @@ def test_away_for_longer_the_outcome_is_not_known_and_the_same_batch_is_written_
     proxy: CuttingProxy, is_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was told to have failed, also when it was stored."""
-    for module in (postgres, redis):
+    for module in (relational, redis):
         monkeypatch.setattr(module, "RECONNECT_S", 0.3)
     store = _store(proxy.url)
     store.open()
@@ -105,7 +107,7 @@ def test_away_for_longer_the_outcome_is_not_known_and_the_same_batch_is_written_
 
 
 def test_away_before_anything_was_sent_it_has_failed(proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (postgres, redis):
+    for module in (relational, redis):
         monkeypatch.setattr(module, "RECONNECT_S", 0.3)
     store = _store(proxy.url)
     store.open()
@@ -122,7 +124,7 @@ def test_away_before_anything_was_sent_it_has_failed(proxy: CuttingProxy, monkey
 def test_a_publisher_is_reported_that_it_is_not_known_and_nothing_is_lost_or_doubled(
     proxy: CuttingProxy, is_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (postgres, redis):
+    for module in (relational, redis):
         monkeypatch.setattr(module, "RECONNECT_S", 0.3)
 
     async def publish(engine: QueueEngine, body: bytes, number: int) -> tuple[int, int]:

@@ -14,9 +14,9 @@ from dep2p.errors import NotOwnerError, StoreBehindError, StoreError, StoreUnkno
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.storage.factory import open_shared, open_url
 from dep2p.storage.postgres import primary
-from dep2p.storage.postgres import store as postgres
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.redis import store as redis
+from dep2p.storage.relational import store as relational
 from tests.services.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
@@ -55,7 +55,7 @@ def _seqs(store: QueueStore) -> list[int]:
 
 
 def _be_impatient(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(postgres, "RECONNECT_S", 0.2)
+    patch.setattr(relational, "RECONNECT_S", 0.2)
     patch.setattr(redis, "RECONNECT_S", 0.2)
     patch.setattr(primary, "STALLED_S", 0.2)
 

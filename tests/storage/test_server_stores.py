@@ -18,6 +18,7 @@ from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, 
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
+from dep2p.storage.mysql.store import MysqlStore
 from dep2p.storage.postgres.store import PostgresStore
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.redis.store import RedisStore
@@ -29,9 +30,9 @@ pytestmark = pytest.mark.real
 Make = Callable[[], QueueStore]
 
 
-@pytest.fixture(scope="module", params=["postgres", "redis"])
+@pytest.fixture(scope="module", params=["postgres", "mariadb", "redis"])
 def server(request: pytest.FixtureRequest) -> Iterator[servers.Server]:
-    made = servers.postgres() if request.param == "postgres" else servers.redis()
+    made = servers.of_kind(request.param)
     made.start()
     yield made
     made.remove()
@@ -45,6 +46,8 @@ def make(server: servers.Server, request: pytest.FixtureRequest) -> Make:
         made: QueueStore
         if server.url.startswith("redis"):
             made = RedisStore(server.url, prefix=name + ":")
+        elif server.url.startswith("mysql"):
+            made = MysqlStore(server.url, prefix=name + "_")
         else:
             made = PostgresStore(server.url, schema=name)
         request.addfinalizer(made.close)
@@ -98,7 +101,7 @@ def test_a_server_killed_under_load_loses_nothing_acknowledged(make: Make, serve
     store.open()
 
     def restart() -> None:
-        server.stop(signal.SIGKILL if server.url.startswith("redis") else signal.SIGQUIT)
+        server.stop(signal.SIGQUIT if server.url.startswith("postgres") else signal.SIGKILL)
         server.start()
 
     killer: threading.Thread | None = None
@@ -121,6 +124,7 @@ def test_a_password_is_in_no_text(caplog: pytest.LogCaptureFixture) -> None:
     port = servers.free_port()
     for store in (
         PostgresStore(f"postgresql://me:hush@127.0.0.1:{port}/x"),
+        MysqlStore(f"mysql://me:hush@127.0.0.1:{port}/x"),
         RedisStore(f"redis://me:hush@127.0.0.1:{port}/0"),
     ):
         with pytest.raises(StoreError) as raised:
@@ -167,7 +171,7 @@ def test_an_engine_whose_server_is_killed_under_load_goes_on_and_loses_nothing(
             await progress.park()
 
     def restart() -> None:
-        server.stop(signal.SIGKILL if server.url.startswith("redis") else signal.SIGQUIT)
+        server.stop(signal.SIGQUIT if server.url.startswith("postgres") else signal.SIGKILL)
         server.start()
 
     async def main() -> None:
@@ -193,6 +197,7 @@ def test_an_engine_whose_server_is_killed_under_load_goes_on_and_loses_nothing(
     trio.run(main)
 
 
+@pytest.mark.parametrize("server", ["postgres", "redis"], indirect=True)  # MySQL opens its port when it is ready
 def test_a_server_that_is_still_starting_is_waited_for(
     make: Make, server: servers.Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

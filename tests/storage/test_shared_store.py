@@ -10,12 +10,11 @@ import pytest
 
 from dep2p.errors import NotOwnerError, StoreError, StoreLockedError
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
-from dep2p.storage import shared_store as failover
 from dep2p.storage.factory import open_shared
 from dep2p.storage.postgres import shared_store as postgres_shared
-from dep2p.storage.postgres import store as postgres
 from dep2p.storage.postgres.shared_store import OwnedPostgresStore, PostgresStores
 from dep2p.storage.postgres.store import PostgresStore
+from dep2p.storage.relational import store as relational
 from tests.services import servers
 from tests.services.cutting_proxy import CuttingProxy
 
@@ -149,7 +148,7 @@ def test_an_owner_that_stopped_inside_a_transaction_is_cut_off(nodes: Nodes) -> 
     db = first._db
     assert db is not None
     db.execute("begin")
-    db.execute(first._sql("update {s}.owner set batch = batch + 1"))  # as a commit begins; it holds the row's lock now
+    db.execute(first._schema.qualify("update {s}.owner set batch = batch + 1"))  # as a commit begins; it holds the row's lock now
     _wait_until_free(b)
     second = _take(b)
     second.commit(_batch(2))
@@ -202,7 +201,7 @@ def test_whether_the_last_batch_of_an_owner_that_was_replaced_is_written_is_know
     nodes: Nodes, proxy: CuttingProxy, is_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The answer was lost, and before it came back, another one had the store and had written more."""
-    monkeypatch.setattr(postgres, "RECONNECT_S", 0.2)
+    monkeypatch.setattr(relational, "RECONNECT_S", 0.2)
     a, b = nodes("a", url=proxy.url), nodes("b")
     first = _take(a)
     first.commit(_batch(1))
@@ -233,7 +232,7 @@ def test_whether_the_last_batch_of_an_owner_that_was_replaced_is_written_is_know
 def test_the_clocks_of_the_nodes_do_not_matter(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b = nodes("a", lease_s=3_600.0), nodes("b")
     first = _take(a)
-    real = failover.boot_s
+    real = postgres_shared.boot_s
     for by_s in (-1e7, 1e7):
         monkeypatch.setattr(postgres_shared, "boot_s", lambda by_s=by_s: real() + by_s)
         monkeypatch.setattr(time, "time", lambda by_s=by_s: by_s)

@@ -1,7 +1,9 @@
-"""The tables of queues in PostgreSQL: their names, their creation, and their conversion from earlier releases."""
+"""The tables of queues in PostgreSQL: their creation and conversion, and the statements that only it has."""
 
+import contextlib
 import logging
 import zlib
+from collections.abc import Sequence
 from typing import Final, LiteralString
 
 import psycopg
@@ -10,6 +12,10 @@ from psycopg.rows import TupleRow
 
 from dep2p.errors import StoreLockedError
 from dep2p.formats import QUEUES_POSTGRES
+from dep2p.protocols.queues.records import MessageRow
+from dep2p.storage.queue_store import GAPS_CHANNEL
+from dep2p.storage.relational.dialect import SqlRow, Values
+from dep2p.storage.shared_store import NODES_MAX, StoreOwner
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 
@@ -50,10 +56,56 @@ _EXISTS: Final = """
 select exists(select 1 from pg_class where relnamespace = n.oid and relname = 'owner') from pg_namespace n
 where nspname = %s
 """
+_STALLED_S: Final = 2.0
+"""Seconds after which a transaction that holds the row and waits for its client may be ended."""
+_LOCAL: Final = """
+set_config('lock_timeout', %(lock_ms)s, true) || set_config('synchronous_commit', %(sync)s, true)
+    || set_config('idle_in_transaction_session_timeout', %(idle_ms)s, true) is not null
+"""
+"""SET LOCAL as a condition, which the server evaluates before it waits for the row. It saves a round trip a commit."""
+_READ: Final = """
+select epoch, holder, lease_s, extract(epoch from clock_timestamp() - renewed_at)::float8,
+    extract(epoch from renewed_at)::float8,
+    coalesce((select extract(epoch from since)::float8 from {s}.terms where terms.epoch = owner.epoch), 0),
+    array(select peer from {s}.nodes where seen_at > clock_timestamp() - interval '1 day' order by seen_at desc
+        limit %s)
+from {s}.owner
+"""
+_END_STALLED: Final = """
+select pg_terminate_backend(activity.pid) from pg_locks locks join pg_stat_activity activity on activity.pid = locks.pid
+where locks.relation = %s::regclass and activity.datname = current_database()
+    and locks.mode in ('RowExclusiveLock', 'RowShareLock') and locks.granted and activity.usename = current_user
+    and activity.wait_event_type = 'Client'
+    and activity.pid <> pg_backend_pid() and activity.xact_start < clock_timestamp() - %s * interval '1 second'
+"""
+_TRIM: Final = """
+with bound as (select least(%(s)s, min(seq) + %(n)s - 1) as last from {s}.messages where partition = %(p)s),
+    gone as (delete from {s}.messages using bound where partition = %(p)s and seq <= bound.last
+        returning length(body) as size),
+    passed as (delete from {s}.done where channel = %(g)s and partition = %(p)s and low <= %(s)s)
+insert into {s}.partitions values(%(p)s, %(s)s, %(s)s, 0, 0) on conflict(partition) do update set
+    trimmed = greatest(partitions.trimmed, excluded.trimmed),
+    last_seq = greatest(partitions.last_seq, excluded.last_seq),
+    items = partitions.items - (select count(*) from gone),
+    bytes = partitions.bytes - (select coalesce(sum(size), 0) from gone)
+returning (select count(*) from gone), (select last from bound)
+"""
+_REMOVE: Final = """
+with gone as (delete from {s}.messages where partition = %s and seq between %s and %s
+    returning length(body) as size)
+update {s}.partitions set items = items - (select count(*) from gone),
+    bytes = bytes - (select coalesce(sum(size), 0) from gone) where partition = %s
+"""
+_SIZE: Final = """
+select coalesce(sum(pg_total_relation_size(c.oid)), 0) from pg_class c join pg_namespace n on n.oid = c.relnamespace
+where n.nspname = %s and c.relkind = 'r'
+"""
 
 
 class Schema:
-    """The schema of one store. Queries name it, so that they depend on no ``search_path``."""
+    """The schema of one store. Queries name it, so that they depend on no ``search_path``. See `SqlDialect`."""
+
+    local_settings: LiteralString = _LOCAL
 
     def __init__(self, name: str, location: str) -> None:
         self.name = name
@@ -65,6 +117,23 @@ class Schema:
     def qualify(self, query: LiteralString) -> bytes:
         """Put the schema's name in the place of each ``{s}``."""
         return query.replace("{s}", self.quoted).encode()
+
+    def rows(self, db: Db, query: LiteralString, values: Values = ()) -> list[SqlRow]:
+        """Run a query."""
+        return db.execute(self.qualify(query), values, binary=True).fetchall()
+
+    def change(self, db: Db, query: LiteralString, values: Values = ()) -> int:
+        """Run a statement."""
+        return db.execute(self.qualify(query), values).rowcount
+
+    def change_each(self, db: Db, query: LiteralString, rows: Sequence[Values]) -> None:
+        """Run a statement for each row, in one round trip."""
+        with db.cursor() as cursor:
+            cursor.executemany(self.qualify(query), rows)
+
+    def transaction(self, db: Db, *, is_trial: bool = False) -> contextlib.AbstractContextManager[object]:
+        """Begin a transaction."""
+        return db.transaction(force_rollback=is_trial)
 
     def prepare(self, db: Db) -> None:
         """Create or convert the tables. Raises LaterReleaseError, and StoreLockedError while an earlier release has
@@ -125,3 +194,47 @@ class Schema:
         )
         epoch, batch = db.execute(self.qualify(query), (holder,)).fetchone() or (0, 0)
         return epoch, batch
+
+    def read_owner(self, db: Db) -> StoreOwner:
+        """Return the present owner."""
+        row = db.execute(self.qualify(_READ), (NODES_MAX,)).fetchone()
+        term, holder, lease_s, silent_s, renewed_s, since_s, nodes = row or (0, "", 0.0, 0.0, 0.0, 0.0, [])
+        return StoreOwner(
+            term=term,
+            peer=holder,
+            silent_s=silent_s,
+            renewed_unix_s=renewed_s,
+            lease_s=lease_s,
+            since_unix_s=since_s,
+            nodes=tuple(sorted(nodes)),
+        )
+
+    def end_stalled(self, db: Db) -> None:
+        """End the sessions that hold the row and wait for a client that is gone. The server undoes their transactions.
+
+        A session that works, or waits for a standby, ends by itself. So does a stalled one, after a lease, where the
+        role may not end sessions.
+        """
+        with contextlib.suppress(psycopg.errors.InsufficientPrivilege):
+            db.execute(_END_STALLED, (f"{self.quoted}.owner", _STALLED_S))
+
+    def size_bytes(self, db: Db) -> int:
+        """Return the size of the schema's tables."""
+        return int(self.rows(db, _SIZE, (self.name,))[0][0])
+
+    def add_messages(self, db: Db, rows: Sequence[MessageRow]) -> None:
+        """Insert messages."""
+        query = self.qualify("copy {s}.messages(partition, seq, meta, body) from stdin (format binary)")
+        with db.cursor() as cursor, cursor.copy(query) as copy:
+            copy.set_types(["int8", "int8", "bytea", "bytea"])
+            for row in rows:
+                copy.write_row((row.partition, row.seq, row.meta, row.body))
+
+    def remove_messages(self, db: Db, partition: int, ranges: Sequence[tuple[int, int]]) -> None:
+        """Delete messages."""
+        self.change_each(db, _REMOVE, [(partition, low, high, partition) for low, high in ranges])
+
+    def trim(self, db: Db, partition: int, up_to: int, items_max: int) -> tuple[int, int | None]:
+        """Trim a partition, in one round trip."""
+        ((count, reached),) = self.rows(db, _TRIM, {"p": partition, "s": up_to, "n": items_max, "g": GAPS_CHANNEL})
+        return count, reached

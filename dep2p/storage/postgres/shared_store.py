@@ -14,7 +14,6 @@ from dep2p.errors import NotOwnerError, StoreError, StoreLockedError
 from dep2p.operating_system import boot_s
 from dep2p.storage.lease import has_ended, is_alone
 from dep2p.storage.postgres.check import check_server
-from dep2p.storage.postgres.owner_row import read_owner
 from dep2p.storage.postgres.primary import PostgresServers
 from dep2p.storage.postgres.schema import Db, Schema
 from dep2p.storage.postgres.store import PostgresStore, connect_first
@@ -151,7 +150,7 @@ class PostgresStores:
             if boot_s() >= self._seen_s + _SEEN_S:
                 db.execute(self._schema.qualify(_BE_SEEN), (self._peer,))
                 self._seen_s = boot_s()
-            return read_owner(db, self._schema)
+            return self._schema.read_owner(db)
 
     def close(self) -> None:
         """See `SharedStores`."""

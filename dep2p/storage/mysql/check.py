@@ -1,0 +1,75 @@
+"""The check of a MySQL or MariaDB server. It reads only what every user may read."""
+
+from typing import Final
+
+import pymysql
+from pymysql.constants import ER
+
+from dep2p.storage.mysql.connection import MysqlConnection, code_of
+from dep2p.storage.mysql.schema import TABLES, MysqlSchema, body_bytes_max
+from dep2p.storage.server_check import ServerFinding, version_finding
+
+OLDEST_VERSIONS: Final = {"MySQL": "8.0", "MariaDB": "10.5"}
+_VARIABLES: Final = ["version", "read_only", "innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog", "wsrep_on"]
+_DEFAULT_BODY_BYTES: Final = 1_048_576
+
+
+def check_server(db: MysqlConnection, schema: MysqlSchema, *, is_synced: bool) -> list[ServerFinding]:
+    """Ask the server. Raises ``pymysql.Error`` when it cannot be reached, and LaterReleaseError."""
+    settings: dict[str, str] = dict(db.rows("show global variables where variable_name in %s", (_VARIABLES,)))
+    product = "MariaDB" if "MariaDB" in settings["version"] else "MySQL"
+    version = version_finding(product, settings["version"].partition("-")[0], OLDEST_VERSIONS[product])
+    mode = _mode(settings)
+    if mode.state == "fail":
+        return [version, mode]
+    return [version, mode, _rights(db, schema), _persistence(settings, is_synced=is_synced), _packets(db)]
+
+
+def _mode(settings: dict[str, str]) -> ServerFinding:
+    if settings.get("read_only", "OFF") != "OFF":
+        return ServerFinding("mode", "fail", "it is read-only", "Name the primary in [queues] store")
+    if settings.get("wsrep_on") == "ON":
+        text = "it is part of a Galera cluster, whose other members may answer with old data"
+        return ServerFinding("mode", "warn", text, "Let all nodes use the same member")
+    return ServerFinding("mode", "ok", "it takes writes")
+
+
+def _persistence(settings: dict[str, str], *, is_synced: bool) -> ServerFinding:
+    if not is_synced:
+        return ServerFinding("persistence", "ok", "[queues] sync does not ask for commits on the disk")
+    names = ["innodb_flush_log_at_trx_commit", *(["sync_binlog"] if settings.get("log_bin") == "ON" else [])]
+    for name in names:
+        if name not in settings:
+            text = f"it has no setting {name}, so whether commits reach its disk is not known"
+            return ServerFinding("persistence", "unknown", text, "Ask the server's operator")
+        if settings[name] != "1":
+            text = f"it may lose acknowledged messages when its machine dies: it has {name} {settings[name]}"
+            return ServerFinding("persistence", "warn", text, f"Set `{name} = 1` there")
+    return ServerFinding("persistence", "ok", ", ".join(f"{name} 1" for name in names))
+
+
+def _packets(db: MysqlConnection) -> ServerFinding:
+    text = f"max_allowed_packet lets it take bodies of {body_bytes_max(db):,} bytes"
+    if body_bytes_max(db) < _DEFAULT_BODY_BYTES:
+        return ServerFinding("packets", "warn", text, "Set `max_allowed_packet = 16M` there")
+    return ServerFinding("packets", "ok", text)
+
+
+def _rights(db: MysqlConnection, schema: MysqlSchema) -> ServerFinding:
+    """The server checks the rights for a statement that it only explains or prepares."""
+    try:
+        if not schema.version(db):
+            db.change("prepare dep2p_check from %s", (f"create table {schema.prefix}owner(id int)",))
+            db.change("deallocate prepare dep2p_check")
+            return ServerFinding("rights", "ok", "the user may create the tables")
+        for name, columns in TABLES.items():
+            column = columns.partition(" ")[0]
+            schema.rows(db, f"explain insert into {{s}}.{name} select * from {{s}}.{name} where false")
+            schema.rows(db, f"explain update {{s}}.{name} set {column} = {column} where false")
+            schema.rows(db, f"explain delete from {{s}}.{name} where false")
+    except pymysql.Error as error:
+        if code_of(error) not in (ER.TABLEACCESS_DENIED_ERROR, ER.DBACCESS_DENIED_ERROR):
+            raise
+        todo = "Grant it SELECT, INSERT, UPDATE and DELETE on the database, and CREATE for the first start"
+        return ServerFinding("rights", "fail", f"the user lacks a right ({error.args[1]})", todo)
+    return ServerFinding("rights", "ok", "the user may keep the queues")

@@ -1,0 +1,361 @@
+"""A queue store on an SQL server: its driver in the writer's thread, one transaction a batch.
+
+The owner holds a lease (owner_row.py); every commit checks its epoch and writes its own number, so that an owner that
+lost its connection neither writes over another's work nor takes a commit whose answer was lost for one that failed.
+"""
+
+import contextlib
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from dep2p.errors import StoreError, StoreLockedError, StoreUnknownError
+from dep2p.operating_system import boot_s
+from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, PartitionRecord, StoreBatch, StoreStatistics
+from dep2p.storage.lease import StoreLease, in_use, taken_over, wait_until_free
+from dep2p.storage.queue_store import no_wait
+from dep2p.storage.relational.dialect import Db, SqlDialect
+from dep2p.storage.relational.owner_row import OwnerRow
+from dep2p.storage.relational.tables import QueueTables
+from dep2p.storage.replication import behind
+from dep2p.storage.sequence_check import check_numbers
+from dep2p.storage.server_check import ServerFinding, ServerFindings
+from dep2p.storage.shared_store import StoreOwner
+
+logger: logging.Logger = logging.getLogger("dep2p.storage")
+
+RECONNECT_S: Final = 15.0
+"""Seconds for which a call waits for a server that went away."""
+_CLAIM_TRIES: Final = 4
+"""Seconds, about, for which a new owner waits for a transaction of the last one."""
+_SIZE_S: Final = 60.0
+"""Seconds between two looks at the size of the tables."""
+
+T = TypeVar("T")
+
+
+class SqlStore(ABC, Generic[Db]):
+    """The life and the commits of a store. A subclass for each kind of server connects, and reads its errors."""
+
+    is_durable = True
+    _driver_error: type[Exception]
+    """The base of the driver's errors."""
+
+    def __init__(self, sql: SqlDialect[Db], location: str, *, is_synced: bool, lease_s: float, peer: str = "") -> None:
+        self._sql = sql
+        self._tables = QueueTables(sql)
+        self._lease = StoreLease(lease_s, peer)
+        self._row = OwnerRow(sql, self._lease, is_synced=is_synced)
+        self._is_synced = is_synced
+        self._db: Db | None = None
+        self._is_open = False
+        self._batch = 0
+        self._acknowledged = 0
+        """The number of the last batch that is known to be written."""
+        self._is_unconfirmed = False
+        """The server has the last commit, and its standbys may not."""
+        self._last: dict[int, int] = {}
+        """The last number that was ever given, by partition."""
+        self._trimmed: dict[int, int] = {}
+        self._trims: dict[int, int] = {}
+        """The last number that has left the log, for partitions with such messages still in the tables."""
+        self._doubt: StoreBatch | None = None
+        """The batch that may have been written, under the last number."""
+        self._size_bytes = 0
+        self._size_s = 0.0
+        """The time of the next look at the size."""
+        self._commits = self._rows = 0
+        self.on_wait = no_wait
+        self.location: str = location
+        """The place of the store, human-readable, without its password."""
+        self.findings = ServerFindings(self.location)
+
+    # The kind of server
+
+    @abstractmethod
+    def _connect(self, *, is_first: bool) -> Db:
+        """Connect. The first connection may wait for a server that is starting."""
+
+    @abstractmethod
+    def _check_server(self, db: Db) -> list[ServerFinding]:
+        """Check the server's version and settings, and the user's rights."""
+
+    @abstractmethod
+    def _is_blocked(self, error: Exception) -> bool:
+        """Whether the driver's error says that another session holds a lock."""
+
+    @abstractmethod
+    def _explain(self, error: Exception) -> StoreError:
+        """Return the error for one of the driver."""
+
+    def _check_standbys(self, db: Db, *, is_first: bool = False) -> None:
+        """Raises StoreError when commits wait for fewer standbys than they must. By default they wait for none."""
+
+    def _confirm(self, db: Db) -> None:
+        """Wait until the standbys have the last commit."""
+        self._is_unconfirmed = False
+
+    # Life
+
+    @property
+    def term(self) -> int:
+        """The number of this term; 0 before `open`."""
+        return self._row.term
+
+    def is_held(self) -> bool:
+        """See `OwnedStore`."""
+        return self._lease.is_held()
+
+    def open(self) -> None:
+        """Connect, make missing tables, take the lease. Raises StoreError, StoreLockedError."""
+        try:
+            db = self._db = self._connect(is_first=True)
+            self.findings.require(self._check_server(db))
+            self._sql.prepare(db)
+            self._check_standbys(db, is_first=True)
+            self._take(db, self._last_owner(db))
+            self._is_open = True
+            self._confirm(db)
+            self._know_partitions(db)
+            self._look_at_size()
+        except self._driver_error as error:
+            self.close()
+            raise self._explain(error) from None
+        except BaseException:
+            self.close()
+            raise
+
+    def inspect(self) -> list[ServerFinding]:
+        """See `ServerStore`."""
+        try:
+            with contextlib.closing(self._connect(is_first=False)) as db:
+                return self._check_server(db)
+        except self._driver_error as error:
+            raise self._explain(error) from None
+
+    def _last_owner(self, db: Db) -> StoreOwner:
+        """Return the owner to replace."""
+        return wait_until_free(lambda: self._sql.read_owner(db), self._sql.place)
+
+    def _check_replaceable(self, last: StoreOwner, now: StoreOwner) -> None:
+        """Raise StoreLockedError unless ``last`` may still be replaced."""
+        if now.term != last.term or (now.peer and not now.is_same_renewal(last)):
+            raise self._in_use(now)
+
+    def _take(self, db: Db, last: StoreOwner) -> None:
+        """Begin a term. A transaction in which the last owner stopped is ended first."""
+        for _ in range(_CLAIM_TRIES):
+            asked_s = boot_s()
+            try:
+                with self._sql.transaction(db):
+                    self._row.lock(db)
+                    self._check_replaceable(last, self._sql.read_owner(db))
+                    self._batch = self._acknowledged = self._row.begin_term(db)
+            except self._driver_error as error:
+                if not self._is_blocked(error):
+                    raise
+                self._check_replaceable(last, self._sql.read_owner(db))
+                self._sql.end_stalled(db)
+            else:
+                self._lease.renewed(asked_s)
+                return
+        raise self._in_use(last)  # its commit is still under way in the server
+
+    def _in_use(self, owner: StoreOwner) -> StoreLockedError:
+        return in_use(self._sql.place)
+
+    def _know_partitions(self, db: Db) -> None:
+        rows = self._tables.partitions(db)
+        self._last = {partition: last_seq for partition, last_seq, _trimmed, _rest in rows}
+        self._trimmed = {partition: trimmed for partition, _last, trimmed, _rest in rows}
+        self._trims = {partition: trimmed for partition, _last, trimmed, rest in rows if rest}
+
+    def _reconnect(self) -> Db:
+        db = self._connect(is_first=False)
+        try:
+            if self._row.is_behind(db, self._acknowledged):
+                self._refuse_behind()
+        except BaseException:
+            db.close()
+            raise
+        return db
+
+    def _refuse_behind(self) -> None:
+        if self._is_synced:
+            raise behind(self.location)
+        logger.warning("the queues in %s have lost their last commits, as [queues] sync allows", self.location)
+
+    def close(self) -> None:
+        """Release the lease and disconnect. Idempotent."""
+        was_open, self._is_open = self._is_open, False
+        self._lease.end()
+        db, self._db = self._db, None
+        if db is not None:
+            with contextlib.suppress(self._driver_error), contextlib.closing(db):
+                if was_open:
+                    self._row.release(db)
+
+    def _call(self, step: Callable[[Db], T]) -> T:
+        """Do a step again for as long as the server is away, or a lost connection still holds the owner's row."""
+        until_s = time.monotonic() + RECONNECT_S
+        is_blocked = False
+        while True:
+            if not self._is_open:
+                raise StoreError(f"the queues' store in {self.location} is closed")
+            try:
+                if self._db is None or self._db.closed:
+                    self._db = self._reconnect()
+                if is_blocked:
+                    self._sql.end_stalled(self._db)
+                return step(self._db)
+            except self._driver_error as error:
+                is_blocked = self._is_blocked(error)
+                is_away = is_blocked or self._db is None or self._db.closed
+                if not is_away or time.monotonic() >= until_s:
+                    explained = self._explain(error)
+                    explained.is_away = is_away
+                    raise explained from None
+                time.sleep(0.1)
+
+    # Reading
+
+    def load(self) -> dict[str, bytes]:
+        """All definitions."""
+        return self._call(self._tables.definitions)
+
+    def load_partition(self, partition: int) -> PartitionRecord:
+        """All of a partition but its messages."""
+        return self._call(lambda db: self._tables.partition(db, partition, self._trims.get(partition)))
+
+    def scan(self, partition: int, from_seq: int, *, items_max: int, bytes_max: int) -> list[MessageRow]:
+        """Messages from ``from_seq`` on."""
+        from_seq = max(from_seq, self._trimmed.get(partition, 0) + 1)
+        return self._call(lambda db: self._tables.scan(db, partition, from_seq, items_max, bytes_max))
+
+    def get(self, partition: int, seqs: list[int]) -> list[MessageRow]:
+        """These messages."""
+        seqs = [seq for seq in seqs if seq > self._trimmed.get(partition, 0)]
+        return self._call(lambda db: self._tables.get(db, partition, seqs))
+
+    def scan_dead_letters(self, channel: int, after_id: int, *, items_max: int) -> list[DeadLetterRow]:
+        """Dead letters behind an id."""
+        return self._call(lambda db: self._tables.dead_letters(db, channel, after_id, items_max))
+
+    def count_dead_letters(self, channel: int) -> int:
+        """How many dead letters there are."""
+        return self._call(lambda db: self._tables.count_dead_letters(db, channel))
+
+    # Writing
+
+    def check(self, batch: StoreBatch) -> None:
+        """Raises what `commit` would raise."""
+
+        check_numbers(batch.appends, self._last)
+
+        def step(db: Db) -> None:
+            with self._sql.transaction(db, is_trial=True):
+                self._row.lock(db)
+                self._tables.write(db, batch, self._trims)
+
+        self._call(step)
+
+    def commit(self, batch: StoreBatch) -> None:
+        """Write the batch in one transaction, with its number."""
+        self.on_wait()  # nearly all the time it waits for an answer
+        self._commit(batch)
+        self._commits += 1
+        self._rows += len(batch.appends)
+
+    def tidy_in_s(self) -> float | None:
+        """Return when `tidy` has work to do."""
+        return 0.0 if self._trims else max(0.0, min(self._lease.renewal_in_s, self._size_s - time.monotonic()))
+
+    def tidy(self) -> None:
+        """Remove some trimmed messages, renew the lease, or look at the size and the server's settings."""
+        if self._trims:
+            self._commit(StoreBatch())
+        elif self._lease.renewal_in_s:
+            self._look_at_size()
+            self.findings.note(self._call(self._check_server))
+        else:
+            self._call(self._renew)
+
+    def _renew(self, db: Db) -> None:
+        """Renew without a batch's number: a replica that lacks only renewals has lost nothing."""
+        asked_s = boot_s()
+        self._check_standbys(db)
+        if not self._row.renew(db):
+            raise self._lost(db)
+        self._confirm(db)
+        self._lease.renewed(asked_s)
+
+    def _commit(self, batch: StoreBatch) -> None:
+        last = check_numbers(batch.appends, self._last)
+        is_again = self._doubt is batch
+        if not is_again:
+            self._batch += 1  # each number is used once, even for a failed batch
+        number, self._doubt = self._batch, None
+
+        def step(db: Db) -> dict[int, int]:
+            self._check_standbys(db)
+            trims = write(db)
+            self._confirm(db)
+            return trims
+
+        def write(db: Db) -> dict[int, int]:
+            nonlocal is_again
+            self._is_unconfirmed = is_again  # a server shows a commit whose wait for the standbys was cut short
+            if is_again:  # the lost session may still wait for the standbys, with its commit hidden
+                self._row.lock(db)
+                if self._row.is_last_batch(db, number):
+                    return {**self._trims, **batch.trims}  # the batch was written; only the answer was lost
+            is_again, asked_s = True, boot_s()
+            with self._sql.transaction(db):
+                # Behind a pooler the server can change without a new connection, so each batch checks for a loss.
+                if not self._row.begin_batch(db, number, after=self._acknowledged if self._is_synced else 0):
+                    raise self._lost(db)
+                trims = self._tables.write(db, batch, self._trims)
+            if not self._is_unconfirmed:
+                self._lease.renewed(asked_s)
+            return trims
+
+        try:
+            self._trims = self._call(step)
+        except StoreError as error:
+            if is_again and error.is_away:
+                self._doubt = batch
+                raise StoreUnknownError(f"whether this was written is not known: {error}") from None
+            raise
+        self._acknowledged = number
+        self._last.update(last)
+        for partition, up_to in batch.trims.items():
+            self._trimmed[partition] = max(self._trimmed.get(partition, 0), up_to)
+            self._last[partition] = max(self._last.get(partition, 0), up_to)
+        for partition in batch.partitions_removed:
+            for numbers in (self._last, self._trimmed, self._trims):
+                numbers.pop(partition, None)
+
+    def _lost(self, db: Db) -> StoreLockedError:
+        """Return the error for a term that has ended. Raises for a server that has lost commits."""
+        self._lease.end()
+        if self._row.is_behind(db, self._acknowledged):
+            self._refuse_behind()
+        return self._replaced_by(self._sql.read_owner(db))
+
+    def _replaced_by(self, owner: StoreOwner) -> StoreLockedError:
+        return taken_over(self._sql.place)
+
+    def _look_at_size(self) -> None:
+        self._size_s = time.monotonic() + _SIZE_S
+        self._size_bytes = self._call(self._sql.size_bytes)
+
+    def statistics(self) -> StoreStatistics:
+        """Counts since `open`; the size of the tables, a minute old at most."""
+        return StoreStatistics(
+            bytes_on_disk=self._size_bytes,
+            commits=self._commits,
+            fsyncs=self._commits if self._is_synced else 0,
+            rows_written=self._rows,
+        )
