@@ -13,6 +13,7 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
     StoreStatistics,
 )
+from dep2p.storage.compression import BodyCodec, PackedRow
 from dep2p.storage.queue_store import no_wait
 from dep2p.storage.sequence_check import check_numbers
 
@@ -22,7 +23,7 @@ class _Partition:
         self.last_seq = 0
         self.trimmed = 0
         self.seqs: list[int] = []
-        self.rows: dict[int, MessageRow] = {}
+        self.rows: dict[int, PackedRow] = {}
         self.bytes = 0
         self.gaps = Ranges()
 
@@ -47,6 +48,7 @@ class MemoryStore:
         self._cursors: dict[tuple[int, int], _CursorState] = {}
         self._dead: dict[int, dict[int, DeadLetterRow]] = {}
         self._last_dead: dict[int, int] = {}
+        self._codec = BodyCodec()
         self._commits = 0
         self._rows = 0
         self.on_wait = no_wait
@@ -85,16 +87,17 @@ class MemoryStore:
             row = kept.rows.get(seq)
             if row is None:
                 continue
-            size += len(row.body)
+            size += row.published_bytes
             if found and (len(found) >= items_max or size > bytes_max):
                 break
-            found.append(row)
+            found.append(self._codec.unpack(*row))
         return found
 
     def get(self, partition: int, seqs: list[int]) -> list[MessageRow]:
         """These messages."""
         kept = self._partitions.get(partition)
-        return [] if kept is None else [kept.rows[seq] for seq in sorted(seqs) if seq in kept.rows]
+        rows = [] if kept is None else [kept.rows[seq] for seq in sorted(seqs) if seq in kept.rows]
+        return [self._codec.unpack(*row) for row in rows]
 
     def scan_dead_letters(self, channel: int, after_id: int, *, items_max: int) -> list[DeadLetterRow]:
         """Dead letters behind an id."""
@@ -119,12 +122,12 @@ class MemoryStore:
                 self._definitions.pop(key, None)
             else:
                 self._definitions[key] = value
-        for row in batch.appends:
+        for row in self._codec.pack(batch):
             kept = self._partitions.setdefault(row.partition, _Partition())
             kept.last_seq = row.seq
             kept.seqs.append(row.seq)
             kept.rows[row.seq] = row
-            kept.bytes += len(row.body)
+            kept.bytes += row.published_bytes
         self._rows += len(batch.appends)
         for (channel, partition), change in batch.cursors.items():
             self._move(self._cursors.setdefault((channel, partition), _CursorState()), change)
@@ -169,7 +172,7 @@ class MemoryStore:
     def _remove(self, kept: _Partition, low: int, high: int) -> None:
         start, end = bisect.bisect_left(kept.seqs, low), bisect.bisect_right(kept.seqs, high)
         for seq in kept.seqs[start:end]:
-            kept.bytes -= len(kept.rows.pop(seq).body)
+            kept.bytes -= kept.rows.pop(seq).published_bytes
         del kept.seqs[start:end]
 
     def _trim(self, kept: _Partition, up_to: int) -> None:
@@ -187,4 +190,10 @@ class MemoryStore:
 
     def statistics(self) -> StoreStatistics:
         """Counts since it was made."""
-        return StoreStatistics(commits=self._commits, rows_written=self._rows)
+        return StoreStatistics(
+            commits=self._commits,
+            rows_written=self._rows,
+            bodies_compressed=self._codec.compressed,
+            compressed_from_bytes=self._codec.from_bytes,
+            compressed_to_bytes=self._codec.to_bytes,
+        )

@@ -8,6 +8,7 @@ from dep2p.protocols.queues.names import LOGICAL_PARTITIONS
 from dep2p.types import Headers
 
 ORDERS: Final = ("strict", "best_effort")
+COMPRESSIONS: Final = ("auto", "none", "zstd", "zlib")
 _LEASE_MIN_S: Final = 0.5
 _LEASE_MAX_S: Final = 3_600.0
 
@@ -67,6 +68,9 @@ class QueueOptions:
     of its key; ``best_effort``: it comes again later."""
     lease_s: float = 30.0
     """A consumer of an exclusive channel that is not heard of for so long has lost its partitions."""
+    compression: str = "auto"
+    """How the store compresses bodies: ``zstd``, ``zlib`` or ``none``. ``auto``: SQLite uses zstd from 4 KiB on, and
+    the other stores compress nothing."""
 
     def __post_init__(self) -> None:
         for each in fields(self):
@@ -79,6 +83,8 @@ class QueueOptions:
             raise ValueError("the options dedup_window_s and dedup_items_max are above 0: else no id is remembered")
         if self.order not in ORDERS:
             raise ValueError(f"the option order is {self.order!r}: it is {' or '.join(ORDERS)}")
+        if self.compression not in COMPRESSIONS:
+            raise ValueError(f"the option compression is {self.compression!r}: it is one of {', '.join(COMPRESSIONS)}")
         if not _LEASE_MIN_S <= self.lease_s <= _LEASE_MAX_S:
             raise ValueError(f"the option lease_s is {self.lease_s:g}: it is {_LEASE_MIN_S:g} to {_LEASE_MAX_S:g}")
         for name in ("items_max", "bytes_max", "message_bytes_max", "dead_items_max"):
@@ -149,3 +155,11 @@ def options_from(given: Mapping[str, object], defaults: QueueOptions | None = No
 def options_as_dict(options: QueueOptions) -> dict[str, bool | int | float | str]:
     """Every option by name."""
     return {each.name: getattr(options, each.name) for each in fields(QueueOptions)}
+
+
+def portable_options(options: QueueOptions) -> dict[str, bool | int | float | str]:
+    """The options to send or to store. One that dep2p 0.2 would refuse is left out while it has its default."""
+    values = options_as_dict(options)
+    if options.compression == "auto":
+        del values["compression"]
+    return values

@@ -125,6 +125,8 @@ class StoreBatch:
     """New messages; each partition's in rising order of seq."""
     groups: list[int] = field(default_factory=list[int])
     """How many of `appends` belong to each publish, in their order: they are written together or not at all."""
+    compression: dict[int, str] = field(default_factory=dict[int, str])
+    """By partition, `QueueOptions.compression` for the bodies in `appends`, unless it is ``auto``."""
     cursors: dict[tuple[int, int], CursorChange] = field(default_factory=dict[tuple[int, int], CursorChange])
     """By (channel, partition)."""
     dead_added: list[DeadLetterRow] = field(default_factory=list[DeadLetterRow])
@@ -143,7 +145,7 @@ class StoreBatch:
     def part(self, positions: Sequence[int]) -> "StoreBatch":
         """Return a batch with the appends of the publishes at these positions, and nothing else."""
         starts = [0, *itertools.accumulate(self.groups)]
-        part = StoreBatch(groups=[self.groups[position] for position in positions])
+        part = StoreBatch(groups=[self.groups[position] for position in positions], compression=self.compression)
         for position in positions:
             part.appends += self.appends[starts[position] : starts[position + 1]]
         return part

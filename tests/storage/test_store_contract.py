@@ -306,3 +306,18 @@ def test_any_sequence_of_batches_gives_what_the_reference_gives_also_reopened(
         tried = make()
         tried.open()
     tried.close()
+
+
+@in_all
+@pytest.mark.parametrize(("method", "compressed"), [("zstd", 4), ("zlib", 4), ("none", 0)])
+def test_compression_changes_neither_a_body_nor_the_count_of_bytes(stores, method, compressed):
+    store = stores.opened()
+    rows = [*_rows(1, 1, 4, b"ab" * 5_000), MessageRow(1, 5, b"m", b""), MessageRow(1, 6, b"m", bytes(range(256)))]
+    store.commit(StoreBatch(appends=rows, groups=[6], compression={1: method}))
+    assert store.statistics().bodies_compressed == compressed
+    store.close()
+    store = stores.opened()
+    assert _all(store, 1) == store.get(1, [1, 2, 3, 4, 5, 6]) == rows
+    assert store.scan(1, 1, items_max=9, bytes_max=25_000) == rows[:2]
+    store.commit(StoreBatch(trims={1: 1}, gaps={1: [(3, 3)]}))
+    assert store.load_partition(1).bytes == 2 * 10_001 + 256

@@ -11,7 +11,7 @@ from pymysql.constants import ER
 
 from dep2p.errors import StoreError
 from dep2p.formats import QUEUES_MYSQL
-from dep2p.protocols.queues.records import MessageRow
+from dep2p.storage.compression import PackedRow
 from dep2p.storage.mysql.connection import MysqlConnection, code_of
 from dep2p.storage.queue_store import GAPS_CHANNEL
 from dep2p.storage.relational.dialect import SqlRow, Values
@@ -19,7 +19,7 @@ from dep2p.storage.shared_store import StoreOwner
 
 TABLES: Final[dict[LiteralString, LiteralString]] = {
     "definitions": "key varbinary(3072) primary key, value longblob not null",
-    "messages": "partition bigint, seq bigint, meta mediumblob not null, body longblob not null, "
+    "messages": "partition bigint, seq bigint, meta mediumblob not null, body longblob not null, size integer, "
     "primary key (partition, seq)",
     "partitions": "partition bigint primary key, last_seq bigint not null, trimmed bigint not null, "
     "items bigint not null, bytes bigint not null",
@@ -138,17 +138,20 @@ class MysqlSchema:
     def end_stalled(self, db: MysqlConnection) -> None:
         """Nothing to do: the server ends a session that is silent for a lease."""
 
-    def add_messages(self, db: MysqlConnection, rows: Sequence[MessageRow]) -> None:
-        """Insert messages. A statement that is too large would only end the connection, at each retry."""
-        if (size := max(len(row.body) for row in rows)) > body_bytes_max(db):
+    def add_messages(self, db: MysqlConnection, rows: Sequence[PackedRow]) -> None:
+        """Insert messages. A statement that is too large would only end the connection, at each retry.
+
+        The published size counts, since a dead letter is not compressed.
+        """
+        if (size := max(row.published_bytes for row in rows)) > body_bytes_max(db):
             refused = StoreError(
                 f"the queues in {self.place} take bodies of {body_bytes_max(db)} bytes, and this one has {size}: "
                 "raise max_allowed_packet on the server, and restart this node"
             )
             refused.is_about_batch = True
             raise refused
-        query = "insert into {s}.messages(partition, seq, meta, body) values(%s,%s,%s,%s)"
-        self.change_each(db, query, [(row.partition, row.seq, row.meta, row.body) for row in rows])
+        query = "insert into {s}.messages(partition, seq, meta, body, size) values(%s,%s,%s,%s,%s)"
+        self.change_each(db, query, rows)
 
     def remove_messages(self, db: MysqlConnection, partition: int, ranges: Sequence[tuple[int, int]]) -> None:
         """Delete messages."""
@@ -157,7 +160,9 @@ class MysqlSchema:
 
     def _remove(self, db: MysqlConnection, partition: int, low: int, high: int) -> int:
         these: LiteralString = "from {s}.messages where partition = %s and seq between %s and %s"
-        ((count, size),) = self.rows(db, f"select count(*), sum(length(body)) {these}", (partition, low, high))
+        ((count, size),) = self.rows(
+            db, f"select count(*), sum(coalesce(size, length(body))) {these}", (partition, low, high)
+        )
         if count:
             self.change(db, f"delete {these}", (partition, low, high))
             query = "update {s}.partitions set items = items - %s, bytes = bytes - %s where partition = %s"

@@ -12,7 +12,7 @@ from psycopg.rows import TupleRow
 
 from dep2p.errors import StoreLockedError
 from dep2p.formats import QUEUES_POSTGRES
-from dep2p.protocols.queues.records import MessageRow
+from dep2p.storage.compression import PackedRow
 from dep2p.storage.queue_store import GAPS_CHANNEL
 from dep2p.storage.relational.dialect import SqlRow, Values
 from dep2p.storage.shared_store import NODES_MAX, StoreOwner
@@ -50,7 +50,9 @@ create table {s}.nodes(peer text primary key, seen_at timestamptz not null);
 """
 """The owner of the store. ``holder``: empty while there is none; ``batch`` of a term: the last written before it."""
 _READER: Final = "alter table {s}.owner add column if not exists oldest_reader text not null default '';"
-_MIGRATIONS: Final = (_TABLES, _TERMS, _READER)
+_SIZES: Final = "alter table {s}.messages add column if not exists size integer;"
+"""The size of a compressed body as it was published. The new column rewrites no row."""
+_MIGRATIONS: Final = (_TABLES, _TERMS, _READER, _SIZES)
 """Statements that lead from version n to n + 1."""
 _EXISTS: Final = """
 select exists(select 1 from pg_class where relnamespace = n.oid and relname = 'owner') from pg_namespace n
@@ -81,7 +83,7 @@ where locks.relation = %s::regclass and activity.datname = current_database()
 _TRIM: Final = """
 with bound as (select least(%(s)s, min(seq) + %(n)s - 1) as last from {s}.messages where partition = %(p)s),
     gone as (delete from {s}.messages using bound where partition = %(p)s and seq <= bound.last
-        returning length(body) as size),
+        returning coalesce(size, length(body)) as size),
     passed as (delete from {s}.done where channel = %(g)s and partition = %(p)s and low <= %(s)s)
 insert into {s}.partitions values(%(p)s, %(s)s, %(s)s, 0, 0) on conflict(partition) do update set
     trimmed = greatest(partitions.trimmed, excluded.trimmed),
@@ -92,7 +94,7 @@ returning (select count(*) from gone), (select last from bound)
 """
 _REMOVE: Final = """
 with gone as (delete from {s}.messages where partition = %s and seq between %s and %s
-    returning length(body) as size)
+    returning coalesce(size, length(body)) as size)
 update {s}.partitions set items = items - (select count(*) from gone),
     bytes = bytes - (select coalesce(sum(size), 0) from gone) where partition = %s
 """
@@ -153,8 +155,8 @@ class Schema:
             self._migrate(db, version)
         if version:
             logger.warning(
-                "converted the queues in %s from format %d to %d, which needs dep2p %s or later. Only the table owner "
-                "has changed; the old one is kept as owner_before",
+                "converted the queues in %s from format %d to %d, which needs dep2p %s or later. No message has "
+                "changed; the old table owner is kept as owner_before",
                 self.place,
                 version,
                 QUEUES_POSTGRES.version,
@@ -222,13 +224,13 @@ class Schema:
         """Return the size of the schema's tables."""
         return int(self.rows(db, _SIZE, (self.name,))[0][0])
 
-    def add_messages(self, db: Db, rows: Sequence[MessageRow]) -> None:
+    def add_messages(self, db: Db, rows: Sequence[PackedRow]) -> None:
         """Insert messages."""
-        query = self.qualify("copy {s}.messages(partition, seq, meta, body) from stdin (format binary)")
+        query = self.qualify("copy {s}.messages(partition, seq, meta, body, size) from stdin (format binary)")
         with db.cursor() as cursor, cursor.copy(query) as copy:
-            copy.set_types(["int8", "int8", "bytea", "bytea"])
+            copy.set_types(["int8", "int8", "bytea", "bytea", "int4"])
             for row in rows:
-                copy.write_row((row.partition, row.seq, row.meta, row.body))
+                copy.write_row(row)
 
     def remove_messages(self, db: Db, partition: int, ranges: Sequence[tuple[int, int]]) -> None:
         """Delete messages."""

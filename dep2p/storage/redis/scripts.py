@@ -34,7 +34,7 @@ while i <= n do
     if not last[part] then last[part] = tonumber(redis.call('HGET', p .. 'part:' .. part, 'last') or '0') end
     if seq <= last[part] then return 'message ' .. ARGV[i+2] .. ' of partition ' .. part .. ' is there already' end
     last[part] = seq
-    i = i + 5
+    i = i + 6
   else i = i + 2 + tonumber(ARGV[i+1]) end
 end
 if ARGV[3] == 'check' then return 'trims' end
@@ -47,6 +47,8 @@ local function forget(place, floor)
   end
   redis.call('ZREMRANGEBYSCORE', p .. 'due:' .. place, '-inf', floor)
 end
+-- The size of a body as it was published: a compressed one has it as a third field.
+local function size_of(row) return tonumber(row[2][6]) or #row[2][4] end
 local function drop(place)
   redis.call('DEL', p .. 'done:' .. place, p .. 'state:' .. place, p .. 'due:' .. place)
 end
@@ -61,7 +63,7 @@ local function trim(part, up_to)
   while items < left and size < 8388608 do
     local rows = redis.call('XRANGE', log, start, up_to, 'COUNT', 16)
     if #rows == 0 then break end
-    for _, row in ipairs(rows) do items, size, name = items + 1, size + #row[2][4], row[1] end
+    for _, row in ipairs(rows) do items, size, name = items + 1, size + size_of(row), row[1] end
     start = '(' .. name
   end
   left = left - items
@@ -76,10 +78,12 @@ while i <= n do
   local what = ARGV[i]
   if what == 'append' then
     local part, seq, meta, body = ARGV[i+1], ARGV[i+2], ARGV[i+3], ARGV[i+4]
-    redis.call('XADD', p .. 'log:' .. part, seq .. '-1', 'm', meta, 'b', body)
+    local size = ARGV[i+5]
+    if size == '' then redis.call('XADD', p .. 'log:' .. part, seq .. '-1', 'm', meta, 'b', body)
+    else redis.call('XADD', p .. 'log:' .. part, seq .. '-1', 'm', meta, 'b', body, 's', size) end
     redis.call('HSET', p .. 'part:' .. part, 'last', seq)
-    redis.call('HINCRBY', p .. 'part:' .. part, 'bytes', #body)
-    i = i + 5
+    redis.call('HINCRBY', p .. 'part:' .. part, 'bytes', size == '' and #body or size)
+    i = i + 6
   else
     local a, b, c, d = ARGV[i+2], ARGV[i+3], ARGV[i+4], ARGV[i+5]
     if what == 'define' then redis.call('HSET', p .. 'definitions', a, b)
@@ -103,7 +107,7 @@ while i <= n do
       repeat
         local rows, size = redis.call('XRANGE', p .. 'log:' .. a, b, c, 'COUNT', 16), 0
         for _, row in ipairs(rows) do
-          size = size + #row[2][4]
+          size = size + size_of(row)
           redis.call('XDEL', p .. 'log:' .. a, row[1])
         end
         if size > 0 then redis.call('HINCRBY', p .. 'part:' .. a, 'bytes', string.format('%.0f', 0 - size)) end

@@ -29,6 +29,7 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
     StoreStatistics,
 )
+from dep2p.storage.compression import BodyCodec
 from dep2p.storage.lease import StoreLease, taken_over
 from dep2p.storage.queue_store import GAPS_CHANNEL, no_wait
 from dep2p.storage.redis.check import check_server, info_of
@@ -75,6 +76,7 @@ class RedisStore:
         self._size_bytes = 0
         self._size_s = 0.0
         """The time of the next look at the memory."""
+        self._codec = BodyCodec()
         self._commits = self._rows = 0
         self.on_wait = no_wait
         self._acknowledged = (0, 0)
@@ -259,7 +261,7 @@ class RedisStore:
             read = functools.partial(self._db.xrange, self._key("log", partition), min=str(from_seq), count=count)
             rows = self._call(read)
             for name, fields in rows:
-                row = MessageRow(partition, int(name.split(b"-")[0]), fields[b"m"], fields[b"b"])
+                row = self._message(partition, name, fields)
                 size += len(row.body)
                 if found and size > bytes_max:
                     return found
@@ -277,13 +279,13 @@ class RedisStore:
             pipe = self._db.pipeline(transaction=False)
             for seq in sorted(each for each in seqs if each > trimmed):
                 pipe.xrange(self._key("log", partition), min=f"{seq}-1", max=f"{seq}-1")
-            return [
-                MessageRow(partition, int(name.split(b"-")[0]), fields[b"m"], fields[b"b"])
-                for rows in pipe.execute()
-                for name, fields in rows
-            ]
+            return [self._message(partition, name, fields) for rows in pipe.execute() for name, fields in rows]
 
         return self._call(read)
+
+    def _message(self, partition: int, name: bytes, fields: dict[bytes, bytes]) -> MessageRow:
+        size = int(fields[b"s"]) if b"s" in fields else None
+        return self._codec.unpack(partition, int(name.split(b"-")[0]), fields[b"m"], fields[b"b"], size)
 
     def scan_dead_letters(self, channel: int, after_id: int, *, items_max: int) -> list[DeadLetterRow]:
         """Dead letters behind an id."""
@@ -307,7 +309,9 @@ class RedisStore:
         """Raises what `commit` would raise."""
         self._answer(
             self._call(
-                lambda: self._step(keys=[self._prefix], args=[self.term, 0, "check", 0, *_steps(batch, batch.trims)])
+                lambda: self._step(
+                    keys=[self._prefix], args=[self.term, 0, "check", 0, *_steps(batch, batch.trims, self._codec)]
+                )
             )
         )
 
@@ -338,7 +342,7 @@ class RedisStore:
             self._batch += 1  # each number is used once, even for a failed batch
         number, self._doubt = self._batch, None
         trims = {**self._trims, **batch.trims}
-        steps = [self.term, number, "commit", _TRIM_ROWS, *_steps(batch, trims)]
+        steps = [self.term, number, "commit", _TRIM_ROWS, *_steps(batch, trims, self._codec)]
 
         def step() -> bytes:
             nonlocal is_again
@@ -392,6 +396,9 @@ class RedisStore:
             commits=self._commits,
             fsyncs=self._commits if self._is_synced else 0,
             rows_written=self._rows,
+            bodies_compressed=self._codec.compressed,
+            compressed_from_bytes=self._codec.from_bytes,
+            compressed_to_bytes=self._codec.to_bytes,
         )
 
 
@@ -400,8 +407,8 @@ def _range(text: bytes) -> tuple[int, int]:
     return int(low), int(high)
 
 
-def _steps(batch: StoreBatch, trims: Mapping[int, int]) -> list[object]:
-    """Encode the batch as the words of the script: a name, how many words follow, the words; four for each message."""
+def _steps(batch: StoreBatch, trims: Mapping[int, int], codec: BodyCodec) -> list[object]:
+    """Encode the batch as the words of the script: a name, how many words follow, the words; five for each message."""
     words: list[object] = []
 
     def add(name: str, *values: object) -> None:
@@ -412,8 +419,8 @@ def _steps(batch: StoreBatch, trims: Mapping[int, int]) -> list[object]:
             add("undefine", key)
         else:
             add("define", key, value)
-    for row in batch.appends:
-        words.extend(("append", row.partition, row.seq, row.meta, row.body))
+    for row in codec.pack(batch):
+        words.extend(("append", row.partition, row.seq, row.meta, row.body, row.size or ""))
     for (channel, partition), change in batch.cursors.items():
         _move(add, channel, partition, change)
     for dead in batch.dead_added:

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, LiteralString, Protocol, TypeVar
 
-from dep2p.protocols.queues.records import MessageRow
+from dep2p.storage.compression import PackedRow
 from dep2p.storage.shared_store import StoreOwner
 
 Values = Sequence[object] | Mapping[str, object]
@@ -72,7 +72,7 @@ class SqlDialect(Protocol[_Db_contra]):
         """End the sessions that hold the owner's row and wait for a client that is gone, where the server needs it."""
         ...
 
-    def add_messages(self, db: _Db_contra, rows: Sequence[MessageRow]) -> None:
+    def add_messages(self, db: _Db_contra, rows: Sequence[PackedRow]) -> None:
         """Insert messages. Raises StoreError for one that the server cannot take."""
         ...
 

@@ -358,4 +358,7 @@ class SqlStore(ABC, Generic[Db]):
             commits=self._commits,
             fsyncs=self._commits if self._is_synced else 0,
             rows_written=self._rows,
+            bodies_compressed=self._tables.codec.compressed,
+            compressed_from_bytes=self._tables.codec.from_bytes,
+            compressed_to_bytes=self._tables.codec.to_bytes,
         )

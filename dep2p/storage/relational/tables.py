@@ -13,12 +13,13 @@ from dep2p.protocols.queues.records import (
     StateRow,
     StoreBatch,
 )
+from dep2p.storage.compression import BodyCodec
 from dep2p.storage.queue_store import GAPS_CHANNEL
 from dep2p.storage.relational.dialect import Db, SqlDialect
 
 _TRIM_ROWS: Final = 4_000
 """Messages removed from the log in one commit; more of them go with later ones, so that no commit stalls."""
-_MESSAGES: Final = "select partition, seq, meta, body from {s}.messages where partition = %s"
+_MESSAGES: Final = "select partition, seq, meta, body, size from {s}.messages where partition = %s"
 
 
 class QueueTables(Generic[Db]):
@@ -26,6 +27,7 @@ class QueueTables(Generic[Db]):
 
     def __init__(self, sql: SqlDialect[Db]) -> None:
         self._sql = sql
+        self.codec = BodyCodec()
 
     # Reading
 
@@ -50,7 +52,8 @@ class QueueTables(Generic[Db]):
         if trimming_to is not None:
             ((count, size),) = sql.rows(
                 db,
-                "select count(*), coalesce(sum(length(body)), 0) from {s}.messages where partition = %s and seq <= %s",
+                "select count(*), coalesce(sum(coalesce(size, length(body))), 0) from {s}.messages "
+                "where partition = %s and seq <= %s",
                 (partition, trimming_to),
             )
             record.messages -= int(count)
@@ -83,7 +86,8 @@ class QueueTables(Generic[Db]):
         last = total = 0
         for seq, size in self._sql.rows(
             db,
-            "select seq, length(body) from {s}.messages where partition = %s and seq >= %s order by seq limit %s",
+            "select seq, coalesce(size, length(body)) from {s}.messages "
+            "where partition = %s and seq >= %s order by seq limit %s",
             (partition, from_seq, items_max),
         ):
             total += size
@@ -91,12 +95,14 @@ class QueueTables(Generic[Db]):
                 break
             last = seq
         query = f"{_MESSAGES} and seq between %s and %s order by seq"
-        return [MessageRow(*row) for row in self._sql.rows(db, query, (partition, from_seq, last))] if last else []
+        return (
+            [self.codec.unpack(*row) for row in self._sql.rows(db, query, (partition, from_seq, last))] if last else []
+        )
 
     def get(self, db: Db, partition: int, seqs: list[int]) -> list[MessageRow]:
         """These messages."""
         query = f"{_MESSAGES} and seq = any(%s) order by seq"
-        return [MessageRow(*row) for row in self._sql.rows(db, query, (partition, seqs))] if seqs else []
+        return [self.codec.unpack(*row) for row in self._sql.rows(db, query, (partition, seqs))] if seqs else []
 
     def dead_letters(self, db: Db, channel: int, after_id: int, items_max: int) -> list[DeadLetterRow]:
         """Dead letters behind an id."""
@@ -146,7 +152,7 @@ class QueueTables(Generic[Db]):
         return trims
 
     def _append(self, db: Db, batch: StoreBatch) -> None:
-        self._sql.add_messages(db, batch.appends)
+        self._sql.add_messages(db, list(self.codec.pack(batch)))
         sums: dict[int, list[int]] = {}
         for row in batch.appends:
             total = sums.setdefault(row.partition, [0, 0, 0])

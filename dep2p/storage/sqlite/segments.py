@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 import zstandard
 
 from dep2p.protocols.queues.records import MessageRow
+from dep2p.storage.compression import BodyCodec
 from dep2p.storage.sqlite.schema import DAMAGED_META
 
 SEQ_BITS: Final = 40
@@ -107,31 +108,28 @@ def _segment(partition: int, first: int, size: int, index: list[int], parts: lis
 
 
 class Bodies:
-    """Compresses bodies from a size on (0: none), and counts them."""
+    """Compresses bodies as their queue chooses; by default with zstd, from a size on (0: none)."""
 
     def __init__(self, compress_bytes_min: int) -> None:
         self._least = compress_bytes_min
-        self._compressor = zstandard.ZstdCompressor(level=1)
-        self._decompressor = zstandard.ZstdDecompressor()
-        self.compressed: int = 0
-        self.from_bytes: int = 0
-        self.to_bytes: int = 0
+        self.codec = BodyCodec()
         self.damaged: list[tuple[int, int]] = []
         """Partition and number of the damaged messages that `unpack` has yielded, until the store takes them."""
 
-    def pack(self, partition: int, messages: Sequence[MessageRow]) -> Iterator[Segment]:
+    def pack(self, partition: int, messages: Sequence[MessageRow], method: str | None = None) -> Iterator[Segment]:
         """Yield rows for new messages of a partition."""
+        least = self._least if method is None else int(method != "none")
         for start in range(0, len(messages), SEGMENT_ITEMS):
             rows = messages[start : start + SEGMENT_ITEMS]
-            whole = self._pack_plainly(partition, rows)
-            yield from segments_of(partition, self._keep(rows)) if whole is None else (whole,)
+            whole = self._pack_plainly(partition, rows, least)
+            yield from segments_of(partition, self._keep(rows, method or "zstd", least)) if whole is None else (whole,)
 
-    def _pack_plainly(self, partition: int, rows: Sequence[MessageRow]) -> Segment | None:
+    def _pack_plainly(self, partition: int, rows: Sequence[MessageRow], least: int) -> Segment | None:
         """Do as `segments_of`, column by column, when the messages are one segment without compression."""
         metas, bodies = [row.meta for row in rows], [row.body for row in rows]
         sizes = list(map(len, bodies))
         size = sum(sizes)
-        if rows[-1].seq - rows[0].seq >= len(rows) or size > _SEGMENT_BYTES or 0 < self._least <= max(sizes):
+        if rows[-1].seq - rows[0].seq >= len(rows) or size > _SEGMENT_BYTES or 0 < least <= max(sizes):
             return None
         index = [0] * (_FIELDS * len(rows))
         index[0::_FIELDS] = map(len, metas)
@@ -141,19 +139,14 @@ class Bodies:
         parts[0::2], parts[1::2] = metas, bodies
         return _segment(partition, rows[0].seq, size, index, parts)
 
-    def _keep(self, messages: Sequence[MessageRow]) -> Iterator[Kept]:
-        crc32, least = zlib.crc32, self._least
+    def _keep(self, messages: Sequence[MessageRow], method: str, least: int) -> Iterator[Kept]:
+        crc32 = zlib.crc32
         for row in messages:
             seq, meta, body = row.seq, row.meta, row.body
             size = kept_bytes = len(body)
             flags = 0
-            if least and size >= least:
-                smaller = self._compressor.compress(body)
-                if len(smaller) < size:
-                    self.compressed += 1
-                    self.from_bytes += size
-                    self.to_bytes += len(smaller)
-                    body, flags, kept_bytes = smaller, _COMPRESSED, len(smaller)
+            if least and size >= least and (smaller := self.codec.compress(body, method)):
+                body, flags, kept_bytes = smaller, _COMPRESSED, len(smaller)
             joined = meta + body
             yield seq, len(meta), kept_bytes, size, flags, crc32(joined), joined
 
@@ -190,12 +183,8 @@ class Bodies:
         return MessageRow(partition, seq, DAMAGED_META, b"")
 
     def _whole(self, partition: int, seq: int, meta: bytes, body: bytes, flags: int) -> MessageRow:
-        if flags & _COMPRESSED:
-            try:
-                body = self._decompressor.decompress(body, max_output_size=_BODY_BYTES_MAX)
-            except zstandard.ZstdError:
-                return self._damaged(partition, seq)
-        return MessageRow(partition, seq, meta, body)
+        whole = self.codec.restore(body, _BODY_BYTES_MAX) if flags & _COMPRESSED else body
+        return self._damaged(partition, seq) if whole is None else MessageRow(partition, seq, meta, whole)
 
 
 def index_of(row: Sequence[object]) -> tuple[int, ...] | None:

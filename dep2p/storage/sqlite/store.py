@@ -498,7 +498,7 @@ class SqliteStore:
         if batch.definitions:
             self._define(db, batch.definitions)
         if batch.appends:
-            self._append(db, batch.appends)
+            self._append(db, batch.appends, batch.compression)
         if batch.cursors:
             self._move(db, batch.cursors)
         for partition, gaps in batch.gaps.items():
@@ -553,13 +553,13 @@ class SqliteStore:
             "delete from definitions where key = ?", [(key,) for key, value in definitions.items() if value is None]
         )
 
-    def _append(self, db: sqlite3.Connection, appends: list[MessageRow]) -> None:
+    def _append(self, db: sqlite3.Connection, appends: list[MessageRow], methods: dict[int, str]) -> None:
         by_partition: dict[int, list[MessageRow]] = {}
         for partition, run in groupby(appends, attrgetter("partition")):
             by_partition.setdefault(partition, []).extend(run)
         segments: list[Segment] = []
         for partition, rows in by_partition.items():
-            made = list(self._bodies.pack(partition, rows))
+            made = list(self._bodies.pack(partition, rows, methods.get(partition)))
             size = sum([each.body_bytes for each in made])
             self._number(db, partition, rows[-1].seq, self._trimmed.get(partition, 0), len(rows), size)
             segments += made
@@ -684,9 +684,9 @@ class SqliteStore:
             commits=self._commits,
             fsyncs=self._fsyncs,
             rows_written=self._rows,
-            bodies_compressed=self._bodies.compressed,
-            compressed_from_bytes=self._bodies.from_bytes,
-            compressed_to_bytes=self._bodies.to_bytes,
+            bodies_compressed=self._bodies.codec.compressed,
+            compressed_from_bytes=self._bodies.codec.from_bytes,
+            compressed_to_bytes=self._bodies.codec.to_bytes,
         )
 
 

@@ -19,7 +19,7 @@ from dep2p.protocols.queues.flow.limits import (
 from dep2p.protocols.queues.flow.moves import NO_MOVES, NOT_MOVED, QueueMoves, ShardMove
 from dep2p.protocols.queues.flow.schedule import StoredSchedule
 from dep2p.protocols.queues.names import is_ephemeral
-from dep2p.protocols.queues.options import QueueOptions, options_as_dict, options_from
+from dep2p.protocols.queues.options import QueueOptions, options_as_dict, options_from, portable_options
 from dep2p.protocols.queues.ordering.placement import Served, ShardLocation, locations_from
 from dep2p.protocols.queues.ordering.route_table import RouteTable
 from dep2p.protocols.queues.queue import Queue
@@ -174,7 +174,8 @@ def queue_value(queue: Queue) -> dict[str, object]:
     """Return the stored form of a queue; the counterpart of `decode_queue`."""
     unknown = queue.unknown_fields or _ALL_KNOWN
     options = {
-        key: repr(value) if isinstance(value, float) else value for key, value in options_as_dict(queue.options).items()
+        key: repr(value) if isinstance(value, float) else value
+        for key, value in portable_options(queue.options).items()
     }
     channels = {
         name: [

@@ -523,6 +523,8 @@ class QueueRegistry:
                 appends += made
                 size += sum([len(row.body) for row in made])
             groups.append(len(made))
+            if (method := publish.queue.options.compression) != "auto":
+                batch.compression.update((row.partition, method) for row in made)
             publishes.append(publish)
             if publish.replaces is not None:
                 batch.dead_removed.append(publish.replaces)

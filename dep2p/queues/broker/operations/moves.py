@@ -203,7 +203,7 @@ class _ShardCopy:
         if not rows:
             return 0
         self._admit([self.progress.seq, *(row.seq for row in rows)], sum(len(row.body) for row in rows))
-        await self._write(partial(_append, rows))
+        await self._write(partial(_append, rows, compression=self.queue.options.compression))
         self.progress.seq = rows[-1].seq
         return max(0, part.end - rows[-1].seq)
 
@@ -283,6 +283,8 @@ class _ShardCopy:
         self.progress.is_sound = True
 
 
-def _append(rows: list[MessageRow], batch: StoreBatch) -> None:
+def _append(rows: list[MessageRow], batch: StoreBatch, compression: str = "auto") -> None:
     batch.appends += rows
+    if compression != "auto":
+        batch.compression[rows[0].partition] = compression
     batch.groups.append(len(rows))
