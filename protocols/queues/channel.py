@@ -302,7 +302,7 @@ class Channel:
         if message.only_channel and message.only_channel != self.id:
             self._done(position, seq)
             return False
-        if self.filter is not None and not self.filter.matches(message.attributes) and not message.only_channel:
+        if self.filter and not message.only_channel and not self.filter.matches(message.attributes, message.body):
             self.counts["filtered"] += 1
             self._done(position, seq)
             return False

@@ -1,27 +1,60 @@
 """Filters of channels: which messages a channel gets at all. A small language, checked when the channel is made.
 
-``tag in (a, b)``, ``tag = a``, ``header.NAME = "text"``, ``header.NAME != 7``, ``header.NAME ^= "prefix"``, joined by
-``and`` or by ``or`` (not both), each with ``not`` before it if wanted.
+A condition compares ``tag``, ``key``, ``header.NAME``, ``body`` or a field of a JSON body such as ``body.items.0.sku``
+with a value. Conditions are joined by ``not``, ``and`` and ``or``, which bind in this order, and by brackets.
 """
 
+import operator
 import re
-from typing import Final, Literal, NamedTuple
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Final, NamedTuple
 
-from dep2p.protocols.queues.message import tags_and_headers
+import msgspec
+
+from dep2p.encoding.shapes import is_list, is_map
+from dep2p.protocols.queues.message import filtered_attributes
+from dep2p.protocols.rights.sealing import is_sealed
 
 FILTER_BYTES_MAX: Final = 1_024
 _TERMS_MAX: Final = 32
-_TOKEN: Final = re.compile(
-    r"""\s*(?:(?P<text>"[^"]*")|(?P<op>!=|\^=|=|\(|\)|,)|(?P<word>[A-Za-z0-9_.\-]+))""", re.ASCII
-)
+_DEPTH_MAX: Final = 16
+_TOKEN: Final = re.compile(r"""\s*("[^"]*"|[!^*<>]?=|[<>(),]|[A-Za-z0-9_.\-]+)""", re.ASCII)
+_SUBJECT: Final = re.compile(r"tag|key|header\..+|body(\.[^.]+)*")
+_NUMBER: Final = re.compile(r"-?\d{1,300}(\.\d+)?([eE]-?\d+)?", re.ASCII)
+_ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
+_OPERATORS: Final = ("=", "!=", "^=", "*=", *_ORDERS)
+
+
+class _Value(NamedTuple):
+    text: str
+    number: float | None
+    """Of a number without quotes."""
 
 
 class _Term(NamedTuple):
-    negated: bool
-    header: str
-    """The name of a header; "" for tags."""
-    op: Literal["=", "!=", "^=", "in"]
-    values: tuple[str, ...]
+    subject: str
+    path: tuple[str, ...]
+    """The name of a header, or the steps to a field of the body."""
+    op: str
+    values: tuple[_Value, ...]
+
+
+class _Not(NamedTuple):
+    part: "_Node"
+
+
+class _Joined(NamedTuple):
+    is_or: bool
+    parts: "tuple[_Node, ...]"
+
+
+_Node = _Term | _Not | _Joined
 
 
 class Filter:
@@ -31,66 +64,90 @@ class Filter:
         if len(text.encode("utf-8", "surrogatepass")) > FILTER_BYTES_MAX:
             raise ValueError(f"a filter has at most {FILTER_BYTES_MAX} bytes")
         self.text = text
-        self._tokens = _tokens(text)
-        self._at = 0
-        self._terms = [self._term()]
-        self._is_and = True
-        joined = ""
-        while self._at < len(self._tokens):
-            word = self._take()
-            if word not in ("and", "or") or (joined and word != joined):
-                raise self._wrong(f"expected {joined or 'and, or'}, or the end")
-            joined = word
-            self._terms.append(self._term())
-            if len(self._terms) > _TERMS_MAX:
-                raise ValueError(f"a filter has at most {_TERMS_MAX} conditions")
-        self._is_and = joined != "or"
+        self._root = _Parser(text).whole()
 
-    def matches(self, attributes: bytes) -> bool:
-        """Whether a message with these attributes passes."""
-        tags, headers = tags_and_headers(attributes)
-        verdicts = (_holds(term, tags, headers) for term in self._terms)
-        return all(verdicts) if self._is_and else any(verdicts)
+    def matches(self, attributes: bytes, body: bytes = b"") -> bool:
+        """Whether a message passes. It does if that depends on a sealed body, which a broker cannot read: a message
+        that is filtered out is lost to the channel."""
+        return _verdict(self._root, _Subjects(attributes, body)) is not False
+
+
+class _Parser:
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._tokens = _tokens(text)
+        self._at = self._terms = 0
+
+    def whole(self) -> _Node:
+        node = self._any(0)
+        if self._at < len(self._tokens):
+            self._take()
+            raise self._wrong("expected and, or, or the end")
+        return node
+
+    def _any(self, depth: int) -> _Node:
+        return self._joined("or", lambda: self._joined("and", lambda: self._factor(depth)))
+
+    def _joined(self, word: str, part: Callable[[], _Node]) -> _Node:
+        parts = [part()]
+        while self._skip(word):
+            parts.append(part())
+        return parts[0] if len(parts) == 1 else _Joined(word == "or", tuple(parts))
+
+    def _factor(self, depth: int) -> _Node:
+        is_negated = False
+        while self._skip("not"):
+            is_negated = not is_negated
+        if self._skip("("):
+            if depth == _DEPTH_MAX:
+                raise ValueError(f"a filter has at most {_DEPTH_MAX} brackets inside each other")
+            node = self._any(depth + 1)
+            if self._take() != ")":
+                raise self._wrong("expected and, or, or )")
+        else:
+            node = self._term()
+        return _Not(node) if is_negated else node
 
     def _term(self) -> _Term:
-        negated = False
-        word = self._take()
-        while word == "not":
-            negated = not negated
-            word = self._take()
-        if word == "tag":
-            header = ""
-        elif word.startswith("header.") and len(word) > len("header."):
-            header = word[len("header.") :]
-        else:
-            raise self._wrong("expected tag or header.NAME")
+        self._terms += 1
+        if self._terms > _TERMS_MAX:
+            raise ValueError(f"a filter has at most {_TERMS_MAX} conditions")
+        if not _SUBJECT.fullmatch(word := self._take()):
+            raise self._wrong("expected tag, key, header.NAME, body or body.FIELD")
+        subject, *path = word.split(".", 1 if word.startswith("header.") else -1)
         op = self._take()
-        if op == "in":
-            if self._take() != "(":
-                raise self._wrong("expected ( after in")
-            values = [_value(self._take())]
-            while (mark := self._take()) == ",":
-                values.append(_value(self._take()))
-            if mark != ")":
-                raise self._wrong("expected , or )")
-            return _Term(negated, header, "in", tuple(values))
-        if op == "=":
-            return _Term(negated, header, "=", (_value(self._take()),))
-        if op == "!=":
-            return _Term(negated, header, "!=", (_value(self._take()),))
-        if op == "^=":
-            return _Term(negated, header, "^=", (_value(self._take()),))
-        raise self._wrong("expected =, !=, ^= or in")
+        if op in _OPERATORS:
+            return _Term(subject, tuple(path), op, (self._value(),))
+        if op != "in":
+            raise self._wrong(f"expected {', '.join(_OPERATORS)} or in")
+        if self._take() != "(":
+            raise self._wrong("expected ( after in")
+        values = [self._value()]
+        while (mark := self._take()) == ",":
+            values.append(self._value())
+        if mark != ")":
+            raise self._wrong("expected , or )")
+        return _Term(subject, tuple(path), "=", tuple(values))
+
+    def _value(self) -> _Value:
+        token = self._take()
+        if token in ("(", ")", ",", *_OPERATORS):
+            raise self._wrong("a value is missing")
+        return _Value(token[1:-1], None) if token.startswith('"') else _Value(token, _number(token))
+
+    def _skip(self, token: str) -> bool:
+        is_next = self._tokens[self._at : self._at + 1] == [token]
+        self._at += is_next
+        return is_next
 
     def _take(self) -> str:
         if self._at >= len(self._tokens):
-            raise ValueError(f"the filter {self.text!r} ends too early")
+            raise ValueError(f"the filter {self._text!r} ends too early")
         self._at += 1
         return self._tokens[self._at - 1]
 
     def _wrong(self, expected: str) -> ValueError:
-        found = self._tokens[self._at - 1] if self._at else ""
-        return ValueError(f"the filter {self.text!r} is wrong at {found!r}: {expected}")
+        return ValueError(f"the filter {self._text!r} is wrong at {self._tokens[self._at - 1]!r}: {expected}")
 
 
 def _tokens(text: str) -> list[str]:
@@ -100,29 +157,86 @@ def _tokens(text: str) -> list[str]:
         match = _TOKEN.match(text, at)
         if match is None:
             raise ValueError(f"the filter {text!r} is wrong at {text[at : at + 20].strip()!r}")
-        found.append(match.group("text") or match.group("op") or match.group("word"))
+        found.append(match[1])
         at = match.end()
     return found
 
 
-def _value(token: str) -> str:
-    if token in ("(", ")", ",", "=", "!=", "^="):
-        raise ValueError(f"a value is missing before {token!r}")
-    return token[1:-1] if token.startswith('"') else token
+class _Subjects:
+    """What conditions compare in one message. The body is decoded only if one of them needs it."""
+
+    def __init__(self, attributes: bytes, body: bytes) -> None:
+        self._key, self._tags, self._headers = filtered_attributes(attributes)
+        self._body = body
+
+    @cached_property
+    def _json(self) -> object:
+        try:
+            return msgspec.json.decode(self._body)
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            return None
+
+    def values(self, term: _Term) -> list[object] | None:
+        """Return the values of a condition's subject, of which one must fit; None if they cannot be read."""
+        if term.subject == "tag":
+            return list(self._tags)
+        if term.subject == "key":
+            return [self._key]
+        if term.subject == "header":
+            header = self._headers.get(term.path[0])
+            return [] if header is None else [header]
+        if is_sealed(self._body):
+            return None
+        if not term.path:
+            return [self._body.decode(errors="replace")]
+        value = self._json
+        for step in term.path:
+            if is_list(value) and step.isdecimal():
+                value = value[int(step)] if int(step) < len(value) else None
+            else:
+                value = value.get(step) if is_map(value) else None
+        return [each for each in (value if is_list(value) else [value]) if isinstance(each, str | int | float)]
 
 
-def _holds(term: _Term, tags: tuple[str, ...], headers: dict[str, object]) -> bool:
-    given = tags
-    if term.header:
-        value = headers.get(term.header)
-        given = () if value is None else (_text(value),)
+def _verdict(node: _Node, subjects: _Subjects) -> bool | None:
+    """Return None when it cannot be known."""
+    if isinstance(node, _Term):
+        given = subjects.values(node)
+        if given is None:
+            return None
+        return any(_fits(node, each, value) for each in given for value in node.values) != (node.op == "!=")
+    if isinstance(node, _Not):
+        verdict = _verdict(node.part, subjects)
+        return None if verdict is None else not verdict
+    result: bool | None = not node.is_or
+    for part in node.parts:
+        verdict = _verdict(part, subjects)
+        if verdict is node.is_or:
+            return verdict
+        if verdict is None:
+            result = None
+    return result
+
+
+def _fits(term: _Term, given: object, value: _Value) -> bool:
+    is_number = isinstance(given, int | float) and not isinstance(given, bool)
+    if compare := _ORDERS.get(term.op):
+        if value.number is None:
+            return isinstance(given, str) and compare(given, value.text)
+        number = given if is_number else _number(given) if isinstance(given, str) else None
+        return number is not None and compare(number, value.number)
     if term.op == "^=":
-        holds = any(each.startswith(term.values[0]) for each in given)
-    elif term.op == "!=":
-        holds = not any(each == term.values[0] for each in given)
-    else:
-        holds = any(each in term.values for each in given)
-    return holds != term.negated
+        return _text(given).startswith(value.text)
+    if term.op == "*=":
+        return value.text in _text(given)
+    if term.subject == "body" and is_number and value.number is not None:
+        return given == value.number  # JSON writes the same number as 10 or as 10.0
+    return _text(given) == value.text
+
+
+def _number(text: str) -> float | None:
+    found = _NUMBER.fullmatch(text)
+    return None if found is None else float(text) if found[1] or found[2] else int(text)
 
 
 def _text(value: object) -> str:

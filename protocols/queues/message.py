@@ -99,17 +99,17 @@ def is_damaged(message: QueuedMessage) -> bool:
     return message.expires_us == _LONG_AGO_US
 
 
-def tags_and_headers(attributes: bytes) -> tuple[tuple[str, ...], dict[str, object]]:
-    """Return the tags and headers that filters read; none when the attributes are no map."""
+def filtered_attributes(attributes: bytes) -> tuple[str, tuple[str, ...], dict[str, object]]:
+    """Return the key, tags and headers that filters read; none when the attributes are no map."""
     if not attributes:
-        return (), {}
+        return "", (), {}
     try:
         fields = decode_bounded(attributes, "a message's attributes", depth_max=4, entries_max=_ATTRIBUTE_ENTRIES_MAX)
     except ProtocolError:
-        return (), {}
+        return "", (), {}
     if not is_map(fields):
-        return (), {}
-    tags, headers = fields.get("t"), fields.get("h")
+        return "", (), {}
+    key, tags, headers = fields.get("k"), fields.get("t"), fields.get("h")
     found = [tag for tag in tags if isinstance(tag, str)] if is_list(tags) else []
     named = {k: v for k, v in headers.items() if isinstance(k, str)} if is_map(headers) else {}
-    return tuple(found), named
+    return key if isinstance(key, str) else "", tuple(found), named

@@ -96,6 +96,12 @@ def create(
             "--node", help="Where partitions are: a member, or self; again for more, in turn.", metavar="PEER"
         ),
     ] = None,
+    compression: Annotated[
+        str | None,
+        typer.Option(
+            "--compression", help="How the store compresses bodies: zstd, zlib, none or auto.", metavar="METHOD"
+        ),
+    ] = None,
     no_dead_letters: Annotated[
         bool, typer.Option("--no-dead-letters", help="Drop a message after its last attempt.")
     ] = False,
@@ -130,6 +136,8 @@ def create(
         options["retention_s"] = parse_seconds(retain, "--retain")
     if dedup_window is not None:
         options["dedup_window_s"] = parse_seconds(dedup_window, "--dedup-window")
+    if compression is not None:
+        options["compression"] = compression
     if partitions is not None:
         options["partitions"] = partitions
     if order is not None:
@@ -395,10 +403,15 @@ def export(
         try:
             with _sink(output) as sink:
                 async with queues.export(queue) as messages:
+                    last = None
                     async for message in messages:
-                        _write(run, sink, message)
+                        if last is not None:
+                            _write(run, sink, last, more=True)
+                        last = message
                         seen += 1
                         progress.add(1)
+                if last is not None:
+                    _write(run, sink, last, more=False)
         finally:
             progress.clear()
         return seen
@@ -429,13 +442,15 @@ def _sink(output: Path | None) -> Generator[BinaryIO | None]:
         partial.unlink(missing_ok=True)
 
 
-def _write(run: Invocation, sink: BinaryIO | None, message: "MessageInfo") -> None:
+def _write(run: Invocation, sink: BinaryIO | None, message: "MessageInfo", *, more: bool) -> None:
+    """``more`` lets `import` notice a cut. A closing line would be taken for a message by programs that read these."""
+    fields = message_fields(message, message.body) | {"more": more}
     if sink is None:
-        run.emit(message_fields(message, message.body))
+        run.emit(fields)
     else:
         from json import dumps
 
-        sink.write(dumps(message_fields(message, message.body), ensure_ascii=False).encode() + b"\n")
+        sink.write(dumps(fields, ensure_ascii=False).encode() + b"\n")
 
 
 def register(app: typer.Typer) -> None:

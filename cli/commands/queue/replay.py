@@ -4,11 +4,11 @@ import re
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack
 from datetime import datetime
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import IO, TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -173,6 +173,7 @@ def import_messages(
     ],
     unfinished: Annotated[bool, typer.Option("--unfinished", help="Leave out messages that were finished.")] = False,
     skip: Annotated[int, typer.Option("--skip", help="Leave out the first so many: go on after an error.", min=0)] = 0,
+    partial: Annotated[bool, typer.Option("--partial", help="Accept an export whose last lines are missing.")] = False,
     *,
     at: QueueTarget,
 ) -> None:
@@ -183,7 +184,7 @@ def import_messages(
 
     def wanted() -> "Iterator[MessageInfo]":
         nonlocal left_out
-        for message in _read(file):
+        for message in _read(file, partial=partial):
             if message.state == "damaged" or (unfinished and message.state == "finished"):
                 left_out += 1
             else:
@@ -208,22 +209,47 @@ def import_messages(
         run.say(f"imported {imported:,} messages into {printable(queue)}{rest}")
 
 
-def _read(file: Path) -> "Iterator[MessageInfo]":
+def _read(file: Path, *, partial: bool) -> "Iterator[MessageInfo]":
+    """Yield the messages of an export, once all of it has proved sound."""
+    from shutil import copyfileobj
+    from tempfile import TemporaryFile
+
+    try:
+        with ExitStack() as stack:
+            lines: IO[bytes] = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
+            if str(file) == "-" or not lines.seekable():
+                piped, lines = lines, stack.enter_context(TemporaryFile())
+                copyfileobj(piped, lines)
+                lines.seek(0)
+            is_cut = False
+            for _message, more in _parse(lines, file):
+                is_cut = more
+            if is_cut and not partial:
+                raise CliError(
+                    f"{file} is not a whole export: its last lines are missing. Nothing was imported",
+                    "D1001",
+                    tries=("export the queue again", "add --partial to import the lines that are there"),
+                )
+            lines.seek(0)
+            yield from (message for message, _more in _parse(lines, file))
+    except OSError as error:
+        raise CliError(f"cannot read {file}: {error.strerror or error}", "D6006") from None
+
+
+def _parse(lines: IO[bytes], file: Path) -> "Iterator[tuple[MessageInfo, bool]]":
+    """Yield each message, and whether its line says that more follow. Exports of dep2p 0.1 and 0.2 do not say."""
     from msgspec import json
 
     from dep2p.protocols.queues.admin import MessageInfo
     from dep2p.protocols.queues.wire.admin import parse_reply
 
-    try:
-        with nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as lines:
-            for number, line in enumerate(lines, 1):
-                try:
-                    if line.strip():
-                        yield parse_reply(MessageInfo, json.decode(line, type=dict[str, object]))
-                except (ValueError, RecursionError) as error:
-                    raise CliError(f"line {number} of {file} is no exported message: {error}", "D1001") from None
-    except OSError as error:
-        raise CliError(f"cannot read {file}: {error.strerror or error}", "D6006") from None
+    for number, line in enumerate(lines, 1):
+        try:
+            if line.strip():
+                fields = json.decode(line, type=dict[str, object])
+                yield parse_reply(MessageInfo, fields), fields.get("more") is True
+        except (ValueError, RecursionError) as error:
+            raise CliError(f"line {number} of {file} is no exported message: {error}", "D1001") from None
 
 
 def register_replay(queue: typer.Typer) -> None:

@@ -281,6 +281,17 @@ def stored_message(partition: int, message: QueuedMessage, channel: Channel | No
     )
 
 
+def due_us_in(channel: Channel, partition: int, message: QueuedMessage) -> int | None:
+    """Return when a message is due in a channel (0: it is not deferred), or None when the channel will not get it."""
+    position = channel.position(partition)
+    if position.is_done(message.seq) or message.only_channel not in (0, channel.id) or is_damaged(message):
+        return None
+    if channel.filter and not message.only_channel and not channel.filter.matches(message.attributes, message.body):
+        return None
+    state = position.states.get(message.seq)
+    return message.due_us if state is None else state.due_us
+
+
 def shown_messages(queue: Queue, log: PartitionLog, messages: list[QueuedMessage]) -> list[StoredMessage]:
     """Return messages with their state in the queue. Finished ones that no retention keeps are as good as gone."""
     shown: list[StoredMessage] = []
@@ -290,7 +301,10 @@ def shown_messages(queue: Queue, log: PartitionLog, messages: list[QueuedMessage
             if retains(queue.options):
                 shown.append(stored._replace(state=stored.state or "finished"))
         elif not log.is_gone(message.seq):
-            shown.append(stored)
+            # A reschedule or a requeue gives each channel a time of its own: the earliest counts.
+            times = [due_us_in(each, log.id, message) for each in queue.channels.values()]
+            due_us = min((each for each in times if each is not None), default=message.due_us)
+            shown.append(stored._replace(due_us=due_us))
     return shown
 
 

@@ -283,7 +283,7 @@ async def exchange(link: QueueLink, frame: Callable[[int], bytes], deadline_s: f
 def reply_of(request: AdminRequest[R], answer: LinkAnswer) -> R:
     """Decode the reply of an ANSWER to a request. Raises the refusal, ProtocolError."""
     if answer.error is not None:
-        raise explained_refusal(answer.error)
+        raise explained_refusal(answer.error, getattr(request, "filter", ""))
     if answer.type != wire.ANSWER:
         raise ProtocolError(f"a frame of type 0x{answer.type:02x} answers a request", ErrorCode.INVALID_REQUEST)
     return decode_answer(request, answer.payload)

@@ -25,6 +25,7 @@ from dep2p.errors import (
 from dep2p.limits import Limits
 from dep2p.protocols.queues.clients.liveness import LivenessTimer
 from dep2p.protocols.queues.wire import frames as wire
+from dep2p.protocols.queues.wire.admin import explained_refusal
 from dep2p.protocols.queues.wire.exclusive import WireLease
 from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, QueueCode, Settle, Settled
 from dep2p.protocols.timing.backoff import Backoff
@@ -275,7 +276,7 @@ class RemoteConsumer(Consumer):
             self._broker_route.refused(link, error)
         if error is not None:
             link.remove(req_id)
-            raise error
+            raise explained_refusal(error, str(self._options.get("f", "")))
         self._broker_route.failover_group.worked(link.peer)
 
     async def _send_results(self) -> None:

@@ -31,9 +31,12 @@ from dep2p.protocols.queues.admin import (
     ReceivedMessages,
     operation_of,
 )
+from dep2p.protocols.queues.filters import Filter
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 
-_UNKNOWN_NAME: Final = re.compile(r"no operation '\w+' on queues|\w+: there is no field '[\w.]+'", re.ASCII)
+_UNKNOWN_NAME: Final = re.compile(
+    r"no operation '\w+' on queues|\w+: there is no field '[\w.]+'|there is no option 'compression'", re.ASCII
+)
 _BY_OPERATION: Final = {operation_of(each): each for each in OPERATIONS}
 _REPLIES: Final[dict[type[AdminRequest[AdminReply]], type[AdminReply]]] = {
     each: get_args(vars(each)["__orig_bases__"][0])[0] for each in OPERATIONS
@@ -78,17 +81,32 @@ def decode_admin(payload: bytes) -> dict[str, object]:
     return fields
 
 
-def explained_refusal(error: Dep2pError) -> Dep2pError:
-    """Return a broker's refusal of a request, with the cause if the broker does not know an operation or a field.
+def explained_refusal(error: Dep2pError, filter_text: str = "") -> Dep2pError:
+    """Return a broker's refusal of a request, with the cause if the broker does not know an operation, a field, an
+    option or the request's filter.
 
     The sender has encoded a struct of its own release, so such a name is not misspelt: the broker is older.
     """
-    unknown = _UNKNOWN_NAME.match(str(error)) if isinstance(error, ProtocolError) else None
+    if not isinstance(error, ProtocolError):
+        return error
+    if str(error).startswith("the filter ") and _is_filter(filter_text):
+        return ProtocolError(
+            f"the node of the queue runs a dep2p that is too old for the filter {filter_text!r}: upgrade it"
+        )
+    unknown = _UNKNOWN_NAME.match(str(error))
     if unknown is None:
         return error
     return ProtocolError(
         f"the node of the queue runs a dep2p that is too old for this request ({unknown[0]}): upgrade it"
     )
+
+
+def _is_filter(text: str) -> bool:
+    try:
+        Filter(text)
+    except ValueError:
+        return False
+    return True
 
 
 # The fields of replies that have other names between nodes than in the API, and the requests whose replies have some.

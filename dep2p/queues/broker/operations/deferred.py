@@ -16,28 +16,17 @@ from dep2p.errors import (
 )
 from dep2p.protocols.queues.admin import ANSWER_BYTES, MessageCount
 from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.message import QueuedMessage, is_damaged
+from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.names import message_id, parse_message_id
 from dep2p.protocols.queues.operations.deferred import CancelDeferred, ListDeferred, RescheduleDeferred
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
-from dep2p.queues.broker.inspector import QueueInspector, StoredMessage, stored_message
+from dep2p.queues.broker.inspector import QueueInspector, StoredMessage, due_us_in, stored_message
 from dep2p.queues.broker.interfaces import EngineCore
 
 _PAGE_ITEMS: Final = 512
 _PAGES_MAX: Final = 64
 """Pages of the log that one request reads."""
-
-
-def due_us_in(channel: Channel, partition: int, message: QueuedMessage) -> int | None:
-    """Return when a message is due in a channel (0: it is not deferred), or None when the channel will not get it."""
-    position = channel.position(partition)
-    if position.is_done(message.seq) or message.only_channel not in (0, channel.id) or is_damaged(message):
-        return None
-    if channel.filter is not None and not message.only_channel and not channel.filter.matches(message.attributes):
-        return None
-    state = position.states.get(message.seq)
-    return message.due_us if state is None else state.due_us
 
 
 class DeferredMessages:
@@ -86,11 +75,12 @@ class DeferredMessages:
                 f"the queue {queue.name!r} has no channel that could keep a new time: start its consumer first, or "
                 "cancel the message and publish it anew"
             )
+        has_filter = any(each.filter for each in queue.channels.values())  # which may read the body
         found: list[tuple[PartitionLog, QueuedMessage]] = []
         for partition, seq in dict.fromkeys(map(self._point, request.ids)):
             if (log := queue.logs.get(partition)) is not None:
                 page = await self._inspector.page(log, seq, 1, 1)
-                found += [(log, replace(each, body=b"")) for each in page if each.seq == seq]
+                found += [(log, each if has_filter else replace(each, body=b"")) for each in page if each.seq == seq]
         queue.require_unfrozen()
         count = 0 if queue.is_deleted else sum([self._change(log, message, delay_s) for log, message in found])
         if not count:
