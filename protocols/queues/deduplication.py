@@ -6,6 +6,7 @@ from itertools import repeat
 from typing import Final, Protocol
 
 from dep2p.protocols.queues.aging.dedup_window import DedupWindow, IdChunk
+from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.records import MessageRow, Run
 from dep2p.protocols.wire.cbor import encode_canonical
@@ -23,6 +24,9 @@ class PublishedQueue(Protocol):
     name: str
     is_deleted: bool
     dedup_window: DedupWindow
+
+    @property
+    def options(self) -> QueueOptions: ...
 
     @property
     def logs(self) -> Mapping[int, PartitionLog]: ...

@@ -148,9 +148,7 @@ def test_an_owner_that_stopped_inside_a_transaction_is_cut_off(nodes: Nodes) -> 
     db = first._db
     assert db is not None
     db.execute("begin")
-    db.execute(
-        first._schema.qualify("update {s}.owner set batch = batch + 1")
-    )  # as a commit does: it holds the row
+    db.execute(first._schema.qualify("update {s}.owner set batch = batch + 1"))  # as a commit does: it holds the row
     _wait_until_free(b)
     second = _take(b)
     second.commit(_batch(2))

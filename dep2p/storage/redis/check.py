@@ -82,8 +82,9 @@ def _rights(db: Any, prefix: str) -> ServerFinding:
         denied = db.evalsha(db.script_load(_DENIED), 1, prefix + "lease", *_COMMANDS)
         db.eval("return 1", 0)
     except redis.ResponseError as error:
-        state = "fail" if isinstance(error, NoPermissionError) or "unknown command" in str(error) else "unknown"
-        return ServerFinding("rights", state, f"it refuses a script on the keys {prefix}* ({error})", todo)
+        is_denied = isinstance(error, NoPermissionError) or "unknown command" in str(error)
+        text = f"it refuses a script on the keys {prefix}* ({error})"
+        return ServerFinding("rights", "fail" if is_denied else "unknown", text, todo)
     if denied is None:
         return ServerFinding("rights", "unknown", "a Redis before 7.0 does not tell a user's rights", todo)
     if denied:

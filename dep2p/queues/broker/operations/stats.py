@@ -13,9 +13,8 @@ from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.operations.stats import ChannelStats, QueueStats, latency_of
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
-from dep2p.queues.broker.inspector import QueueInspector
+from dep2p.queues.broker.inspector import QueueInspector, due_us_in
 from dep2p.queues.broker.interfaces import EngineCore
-from dep2p.queues.broker.operations.deferred import due_us_in
 
 QUEUES_MAX: Final = 1_000
 """Queues that a scrape loads and measures."""
