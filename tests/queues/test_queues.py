@@ -296,7 +296,7 @@ async def test_a_channel_with_a_filter_gets_what_it_asked_for(autojump_clock: tr
             with pytest.raises(QueueExistsError, match="'tag = red': take another channel"):
                 async with there.consume("jobs", "reds", filter="tag = blue"):
                     pass
-        with pytest.raises(ProtocolError, match="wrong at 'tagged': expected tag or header"):
+        with pytest.raises(ProtocolError, match="wrong at 'tagged': expected tag, key, header"):
             async with there.consume("jobs", "new", filter="tagged = red"):
                 pass
         with pytest.raises(ValueError, match="ends too early"):

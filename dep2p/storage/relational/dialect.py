@@ -11,7 +11,7 @@ Values = Sequence[object] | Mapping[str, object]
 SqlRow = tuple[Any, ...]
 
 
-class SqlConnection(Protocol):
+class StoreConnection(Protocol):
     """A connection that commits each statement outside a transaction."""
 
     @property
@@ -24,8 +24,8 @@ class SqlConnection(Protocol):
         ...
 
 
-Db = TypeVar("Db", bound=SqlConnection)
-_Db_contra = TypeVar("_Db_contra", bound=SqlConnection, contravariant=True)
+Db = TypeVar("Db", bound=StoreConnection)
+_Db_contra = TypeVar("_Db_contra", bound=StoreConnection, contravariant=True)
 
 
 class SqlDialect(Protocol[_Db_contra]):
