@@ -20,7 +20,7 @@ from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.wire import Ack, Hello, decode_batch, decode_hello, encode_ack, split_ack
 from dep2p.protocols.messaging.incoming import Notification
-from dep2p.protocols.rights.sealing import MARK, MARK_BYTES, is_sealed
+from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES, is_sealed
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers
 from dep2p.protocols.wire.payload import PayloadReader, required_name

@@ -29,7 +29,7 @@ from dep2p.protocols.delivery.lost import LostMessage, LostMessages
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus
 from dep2p.protocols.fairness.shares import SHARE_OF_FREE
-from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
+from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
 from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
 from dep2p.storage.delivery_store import OutboxRow

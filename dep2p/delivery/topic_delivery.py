@@ -27,7 +27,7 @@ from dep2p.gossipsub.messages.message_id import realm_id as realm_message_id
 from dep2p.gossipsub.topic_types import Acknowledgement, TopicMessage
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.rights.right_set import RightKind, denial_text
-from dep2p.protocols.rights.sealing import is_sealed
+from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.protocols.wire.frame import HEADERS
 from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers, encode_headers
 from dep2p.pubsub.service import PubSub

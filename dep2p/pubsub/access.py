@@ -13,7 +13,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.loggers import RenamedLogger
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind, denial_text
-from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
+from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.realm.interface import RealmGate
 from dep2p.token_bucket import TokenBucket
 from dep2p.types import PeerId, peer_id_from_bytes

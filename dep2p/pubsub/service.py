@@ -72,7 +72,7 @@ from dep2p.identity import Identity
 from dep2p.limits import Limits
 from dep2p.loggers import RenamedLogger
 from dep2p.protocols.realm.statement import TopicGroup
-from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
+from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.pubsub.access import TopicAccess
 from dep2p.pubsub.network import PubSubNetwork, within_limits
 from dep2p.pubsub.patterns import PatternSubscriptions

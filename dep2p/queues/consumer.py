@@ -15,7 +15,7 @@ from dep2p.errors import NotInFlightError
 from dep2p.protocols.queues.attributes import Attributes, decode_attributes
 from dep2p.protocols.queues.names import message_id
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, Settled
-from dep2p.protocols.rights.sealing import MARK, MARK_BYTES
+from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.queues.sealing import QueueSealing
 from dep2p.queues.types import MessageDelivery
 from dep2p.types import Headers

@@ -23,7 +23,8 @@ from dep2p.protocols.queues.admin import (
 )
 from dep2p.protocols.queues.operations.schedules import ScheduleInfo, ScheduleList, SetSchedule
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, WireMessage
-from dep2p.protocols.rights.sealing import MARK, MARK_BYTES, Sealer, is_sealed
+from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES, is_sealed
+from dep2p.protocols.rights.sealing import Sealer
 from dep2p.queues.types import MessageDelivery
 from dep2p.token_bucket import TokenBucket
 

@@ -14,7 +14,7 @@ import msgspec
 
 from dep2p.encoding.shapes import is_list, is_map
 from dep2p.protocols.queues.message import filtered_attributes
-from dep2p.protocols.rights.sealing import is_sealed
+from dep2p.protocols.rights.seal_mark import is_sealed
 
 FILTER_BYTES_MAX: Final = 1_024
 _TERMS_MAX: Final = 32

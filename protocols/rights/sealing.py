@@ -11,11 +11,8 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from dep2p.errors import SealedContentError
 from dep2p.protocols.rights.right_set import RightKind, RightSet
 from dep2p.protocols.rights.roles import AUDIENCES, Role
+from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.types import Rng
-
-MARK: Final = b"\xd2SEAL\x9f\xc1\x01"
-"""The first bytes of a sealed payload. No UTF-8 text begins so. The last byte is the version."""
-MARK_BYTES: Final = len(MARK)
 
 _KEY_ID_AT: Final = MARK_BYTES + 1
 _SALT_AT: Final = _KEY_ID_AT + 16
@@ -99,11 +96,6 @@ class _SendingKey:
     cipher: ChaCha20Poly1305
     sealed_count: int = 0
     is_in_doubt: bool = False
-
-
-def is_sealed(payload: bytes) -> bool:
-    """Return whether a payload has the mark of a sealed one."""
-    return payload[:MARK_BYTES] == MARK
 
 
 class Sealer:

@@ -9,7 +9,7 @@ from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
 from dep2p.gossipsub.codecs.realm_batch import encode_batch
 from dep2p.identity import Identity
 from dep2p.limits import Limits
-from dep2p.protocols.rights.sealing import MARK
+from dep2p.protocols.rights.seal_mark import MARK
 from dep2p.protocols.wire.frame import FrameType, encode_frame
 from dep2p.pubsub.wire_formats import pubsub_protocol
 from dep2p.types import peer_id_bytes

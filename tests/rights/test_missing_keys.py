@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from dep2p import MemberTerms, Role, SealedContentError, SealedNames
-from dep2p.protocols.rights.sealing import MARK
+from dep2p.protocols.rights.seal_mark import MARK
 from dep2p.testing import open_nodes
 
 

@@ -27,7 +27,7 @@ from dep2p import (
 from dep2p.config.loader import load_config
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.protocols.rights.roles import Role
-from dep2p.protocols.rights.sealing import MARK
+from dep2p.protocols.rights.seal_mark import MARK
 from dep2p.testing import MemoryNetwork, open_nodes
 from dep2p.testing.memory import MemoryStream
 from tests.rights.certificates import bodies

@@ -7,7 +7,7 @@ from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.filters import Filter
 from dep2p.protocols.queues.options import QueueOptions, portable_options
 from dep2p.protocols.queues.wire.admin import explained_refusal
-from dep2p.protocols.rights.sealing import MARK
+from dep2p.protocols.rights.seal_mark import MARK
 
 ATTRIBUTES = encode_options(key="eu-7", tags=["red"], headers={"size": 9, "text": "10", "a.b": 1})
 BODY = b'{"total": 100.0, "id": 9007199254740993, "paid": true, "no": null, "items": [{"sku": "a1"}], "at": ["x", "y"]}'
