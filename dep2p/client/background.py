@@ -17,6 +17,15 @@ def runs_in_trio() -> bool:
     return trio is not None and bool(trio.lowlevel.in_trio_task())
 
 
+def loop_clock() -> Callable[[], float]:
+    """Return the clock of the caller's event loop. `anyio.current_time` looks it up again at each call."""
+    if runs_in_trio():
+        clock: Callable[[], float] = sys.modules["trio"].lowlevel.current_clock().current_time
+    else:
+        clock = sys.modules["asyncio"].get_running_loop().time
+    return clock
+
+
 @asynccontextmanager
 async def tasks() -> AsyncGenerator[anyio.abc.TaskGroup, None]:
     """Open a task group that raises an error of its block as it is, and cancels its tasks at the block's end."""

@@ -129,15 +129,17 @@ class Transport:
         link.tell(_encoded(op, link), is_last=is_last)
         return True
 
+    def has(self, feature: str) -> bool:
+        """Whether a link is open, to a daemon with this feature."""
+        core = None if self._link is None else self._link.core
+        return core is not None and core.error is None and core.welcome is not None and feature in core.welcome.features
+
     def tell_later(self, feature: str, payload: Callable[[], bytes]) -> bool:
         """Do as `tell`, with a small operation that can grow until the next write, which asks ``payload`` for it. Also
         returns False when the daemon lacks the ``feature``."""
-        link = self._link
-        if link is None or link.core.welcome is None or link.core.error is not None:
+        if self._link is None or not self.has(feature):
             return False
-        if feature not in link.core.welcome.features:
-            return False
-        link.tell_later(payload)
+        self._link.tell_later(payload)
         return True
 
     async def _exchange(self, op: Op, timeout_s: float) -> bytes:

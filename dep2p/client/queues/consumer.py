@@ -12,6 +12,7 @@ from msgspec import convert, msgpack
 from msgspec.json import decode, encode
 
 from dep2p.arguments import checks_arguments
+from dep2p.client.background import loop_clock
 from dep2p.client.models import FeedInterrupted
 from dep2p.client.reconnection.feeds import Feed
 from dep2p.client.transport import Transport
@@ -31,6 +32,7 @@ _RESULTS_MAX: Final = 512
 """Results in one call; further ones go into the next call."""
 _STOP_S: Final = 2.0
 """Seconds for the call that gives unread messages back; without its answer they may cost an attempt."""
+_NOTHING: Final = msgpack.Decoder(None).decode
 
 
 class _Round:
@@ -55,6 +57,7 @@ class Settling:
     ) -> None:
         """``has_more``: whether the program will take a further message that is here already."""
         self._has_more = has_more
+        self.time: Callable[[], float] = loop_clock()
         self._consumer = opened.consumer
         self._finished: list[str] = []
         """The ids for the next write of the link."""
@@ -78,7 +81,7 @@ class Settling:
     async def still_holds(self, timeout_s: float) -> bool:
         """Whether a message that was read just now is this consumer's. After a silence it asks the daemon: the program
         may have been stopped for longer than the message's time."""
-        if self._takes_receipts and anyio.current_time() - self._called_s >= grace_s(timeout_s):
+        if self._takes_receipts and self.time() - self._called_s >= grace_s(timeout_s):
             await self._report()
         return not (self._is_lost or self._is_stopped)
 
@@ -104,7 +107,11 @@ class Settling:
                 return  # the feed reports a daemon that is gone, and the next call has the receipt
 
     async def _call(self, current: _Round) -> SettledMessages:
-        read, began_s = self.read, anyio.current_time()
+        read, began_s = self.read, self.time()
+        if self._is_one_finish(current):  # an operation costs a fraction of a route
+            self._read_reported = read
+            await self._transport.perform(FinishOp(self._consumer, [current.results[0].id], read), _NOTHING)
+            return current.settled
         given = SettleMessages(
             results=tuple(current.results),
             durable=current.durable,
@@ -116,6 +123,10 @@ class Settling:
         self._called_s = max(self._called_s, began_s)
         self._is_stopped = self._is_stopped or settled.is_stopped
         return settled
+
+    def _is_one_finish(self, current: _Round) -> bool:
+        is_plain = len(current.results) == 1 and current.results[0].do == "finish" and not current.durable
+        return is_plain and self._takes_receipts and not self._is_stopping and self._transport.has("finish")
 
     def finish_now(self, message_id: str) -> bool:
         """Finish a message without waiting for the answer, while further messages wait for the program. Returns False,
@@ -188,6 +199,11 @@ class Settling:
 class ResultTaker(Protocol):
     """Takes the results of messages."""
 
+    @property
+    def time(self) -> Callable[[], float]:
+        """The event loop's clock."""
+        ...
+
     def finish_now(self, message_id: str) -> bool:
         """Finish a message without waiting. Returns False, with nothing done, when `settle` must do it."""
         ...
@@ -209,7 +225,7 @@ class ClientQueueMessage(Generic[BodyT]):
         """The body, as the producer published it; decoded for a reader that has named a type."""
         self._headers: Headers = decode_headers(message.headers) if message.headers else {}
         self._scopes: list[anyio.CancelScope] = []
-        self.deadline_s: float = anyio.current_time() + message.timeout_s
+        self.deadline_s: float = settling.time() + message.timeout_s
         """The time, on the event loop's clock (``anyio.current_time()``), at which it goes to another consumer."""
         self._sure_until_s = self.deadline_s - message.timeout_s / 2
         """Until then the message is still this consumer's when a result arrives."""
@@ -293,7 +309,7 @@ class ClientQueueMessage(Generic[BodyT]):
         together, within a millisecond or at the program's next wait. If the queue has taken the message away unnoticed
         (a seek, a lost broker), the log gets the refusal. In an exclusive channel it always waits.
         """
-        is_sure = not (durable or self._has_result) and anyio.current_time() < self._sure_until_s
+        is_sure = not (durable or self._has_result) and self._settling.time() < self._sure_until_s
         self._has_result = True
         if not (is_sure and self._settling.finish_now(self.id)):
             await self._settling.settle(MessageResult(id=self.id, do="finish"), durable=durable)
@@ -370,7 +386,7 @@ class ClientMessages:
                 delivered = await self._next_message()
                 self._settling.read += 1
                 self._next = ClientQueueMessage(self._settling, self._opened, delivered)
-            is_held = await self._settling.still_holds(self._next.deadline_s - anyio.current_time())
+            is_held = await self._settling.still_holds(self._next.deadline_s - self._settling.time())
             message = self._take_next()
             if is_held and message is not None:
                 if self._left:

@@ -79,6 +79,9 @@ PushHandler = Callable[[Any], Awaitable[None]]
 class _SettledByConsumer:
     """Stands where a message's results go: the consumer reports them, not the handler."""
 
+    def __init__(self) -> None:
+        self.time: Callable[[], float] = anyio.current_time
+
     def finish_now(self, message_id: str) -> bool:
         del message_id
         return False
