@@ -29,11 +29,11 @@ def loop_clock() -> Callable[[], float]:
 @asynccontextmanager
 async def tasks() -> AsyncGenerator[anyio.abc.TaskGroup, None]:
     """Open a task group that raises an error of its block as it is, and cancels its tasks at the block's end."""
-    error: Exception | None = None
+    error: BaseException | None = None
     async with anyio.create_task_group() as group:
         try:
             yield group
-        except Exception as raised:
+        except (Exception, KeyboardInterrupt, SystemExit) as raised:
             error = raised
         group.cancel_scope.cancel()
     if error is not None:
