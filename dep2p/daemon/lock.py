@@ -53,6 +53,7 @@ def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None,
 
     Raises :class:`Problem` D3002 with the holder's process id, D3004 when the file cannot be written.
     """
+    own = os.getpid()
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
@@ -67,9 +68,7 @@ def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None,
             raise Problem("D3002", f"{who} with pid {pid} runs on {path.parent}") from None
         try:
             os.ftruncate(descriptor, 0)
-            os.pwrite(
-                descriptor, (f"{os.getpid()} {_EMBEDDED}\n" if is_embedded else f"{os.getpid()}\n").encode("ascii"), 0
-            )
+            os.pwrite(descriptor, (f"{own} {_EMBEDDED}\n" if is_embedded else f"{own}\n").encode("ascii"), 0)
         except OSError as error:
             # The process id only helps a reader: a daemon has to start on a full disk, to drain its queues.
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -78,4 +77,6 @@ def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None,
         # The file stays: removing it would let two daemons hold locks on two files of one name.
         os.ftruncate(descriptor, 0)
     finally:
+        if os.getpid() == own:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # else a forked child's copy of the descriptor would keep the lock
         os.close(descriptor)

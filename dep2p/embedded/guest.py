@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import math
 import os
-import signal
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from dataclasses import dataclass
@@ -19,6 +18,8 @@ import anyio
 import outcome
 import sniffio
 import trio
+
+from dep2p.embedded.interrupts import InterruptGuard
 
 _STEPS_MAX: Final = 8
 """Steps of trio's scheduler after which asyncio runs its own tasks and looks for I/O."""
@@ -67,14 +68,14 @@ class Guest:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._afterwards: list[Callable[[], None]] = []
-        with _sigint_handler_kept():
-            trio.lowlevel.start_guest_run(
-                self._stop.wait,
-                run_sync_soon_threadsafe=self.loop.call_soon_threadsafe,
-                run_sync_soon_not_threadsafe=self._on_tick,
-                done_callback=self._on_end,
-                host_uses_signal_set_wakeup_fd=True,
-            )
+        self._interrupts = InterruptGuard(self.loop)  # first: trio replaces only Python's default handler
+        trio.lowlevel.start_guest_run(
+            self._stop.wait,
+            run_sync_soon_threadsafe=self.loop.call_soon_threadsafe,
+            run_sync_soon_not_threadsafe=self._on_tick,
+            done_callback=self._on_end,
+            host_uses_signal_set_wakeup_fd=True,
+        )
 
     def _on_tick(self, tick: Callable[[], object]) -> None:
         if not self._is_taken:
@@ -105,7 +106,7 @@ class Guest:
         except StopIteration:
             self._on_end(self._scheduler.result())
             return
-        except BaseException as error:  # a second Ctrl-C may hit trio's scheduler, which does not survive it
+        except BaseException as error:  # an exception of a signal handler, which trio's scheduler does not survive
             self.run_soon()
             if self._scheduler.steps.gi_frame is None:  # type: ignore[attr-defined]
                 self._on_end(outcome.Error(error))
@@ -154,19 +155,11 @@ class Guest:
         if self._timer is not None:
             self._timer.cancel()
         self._scheduler, self.is_ending, _thread.guest = None, True, None
+        self._interrupts.remove()
         self.ended.set()
         if isinstance(result, outcome.Error):
             for on_break in self.users:
                 on_break(result.error.__cause__ or result.error)
-
-
-@contextlib.contextmanager
-def _sigint_handler_kept() -> Generator[None]:
-    """Undo it when trio takes Ctrl-C from the program, as it does where Python's default handler is set."""
-    handler = signal.getsignal(signal.SIGINT)
-    yield
-    if signal.getsignal(signal.SIGINT) is not handler:
-        signal.signal(signal.SIGINT, handler)
 
 
 @contextlib.asynccontextmanager

@@ -3,6 +3,7 @@ through `NodeTask.stop`."""
 
 import contextlib
 import inspect
+import os
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from pathlib import Path
@@ -12,7 +13,8 @@ import anyio
 import trio
 
 from dep2p.concurrency.exception_groups import unwrap_single
-from dep2p.config.loader import NO_DATA_DIR, Config, NodeConfig
+from dep2p.config.dashboard import DashboardConfig
+from dep2p.config.loader import NO_DATA_DIR, Config, ControlConfig, NodeConfig
 from dep2p.control_api.errors import error_from_problem
 from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import Control
@@ -39,9 +41,7 @@ class NodeTask:
     def __init__(self, realm: Realm | None, options: Mapping[str, Any], on_failure: Callable[[], None]) -> None:
         """``options``: of `Node.open`. Raises TypeError."""
         self._options = dict(options)
-        realms = self._options.pop("realms", ())
-        check_arguments(realm, realms, **{name: options.get(name, ()) for name in _ADDRESS_LISTS})
-        self._realms = [*([] if realm is None else [realm]), *realms]
+        self._realms = [*([] if realm is None else [realm]), *self._options.pop("realms", ())]
         self._config = _config(self._options.pop("data_dir", None), self._options.pop("limits", None), options)
         self._on_failure = on_failure
         self._scope = trio.CancelScope()
@@ -61,6 +61,7 @@ class NodeTask:
         """Start the node, and serve until it is stopped. An error goes to `error`."""
         try:
             with unwrap_single(), self._scope, contextlib.ExitStack() as stack:
+                check_arguments(None, self._realms)  # before the directory is made
                 if self._config.kept_in is not None:
                     prepare_data_dir(self._config.data_dir)
                     stack.enter_context(hold_lock(self._config.lock_file, is_embedded=True))
@@ -99,10 +100,10 @@ class NodeTask:
         """Note that the node runs no more. Idempotent."""
         if not self.ended.is_set():
             self._serving, self.error = None, error
-            if error is not None:
-                self._on_failure()
             for event in (self.started, self.drained, self.ended):
                 event.set()
+            if error is not None:
+                self._on_failure()
 
     def connect(self, pipe: Pipe) -> None:
         """Serve a link. Raises OSError when the node has stopped."""
@@ -141,4 +142,6 @@ def _config(data_dir: Path | str | None, limits: Limits | None, options: Mapping
     network |= {name: tuple(network[name]) for name in _ADDRESS_LISTS}
     directory = NO_DATA_DIR if data_dir is None else Path(data_dir).absolute()
     origins = {f"node.{name}": "argument" for name in ("data_dir", *_NETWORK) if name in options}
-    return Config(node=NodeConfig(data_dir=directory, **network), limits=limits or Limits(), origins=origins)
+    node, dashboard = NodeConfig(data_dir=directory, **network), DashboardConfig(enabled=False)
+    control = ControlConfig(socket=os.devnull)  # it has none, so the directory's path may have any length
+    return Config(node=node, control=control, limits=limits or Limits(), dashboard=dashboard, origins=origins)

@@ -40,11 +40,15 @@ async def embedded_client(
         if node is not None:
             node.end(error)
 
+    def run_trio() -> None:
+        if guest is not None:
+            guest.run()
+
     async with AsyncExitStack() as stack:
         if not runs_in_trio():
             guest = await stack.enter_async_context(trio_as_guest(on_break))
         node = NodeTask(realm, of_node, block.cancel)
-        connect, run_trio = node.connect, (lambda: None) if guest is None else guest.run
+        connect = node.connect
 
         def make_link(_opening: bytes, timeout_s: float) -> LinkShell:
             return TaskLink(connect, timeout_s) if guest is None else GuestLink(connect, guest, timeout_s)
@@ -67,5 +71,5 @@ async def embedded_client(
             node.stop()
             run_trio()
             await despite_cancellation(node.ended)
-    if node.error is not None:
-        raise node.error
+            if node.error is not None:
+                raise node.error  # also in place of the error of a call that the node has left unanswered

@@ -191,8 +191,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D3002",
         "another daemon uses this data directory",
-        "One data directory belongs to one daemon at a time; the one with the process id in the message "
-        "holds the lock.",
+        "One data directory belongs to one daemon or embedded node at a time; the one with the process id in the "
+        "message holds the lock.",
         "Use that daemon, stop it with `dep2p shutdown` or its process id, or give this one another --data-dir.",
         409,
         EXIT_REFUSED,

@@ -10,8 +10,8 @@ from dep2p.types import PeerId, parse_peer_id, with_base58_peers
 
 def check_arguments(realm: object, realms: Iterable[object], **addrs: object) -> None:
     """Raises ``RuntimeError`` outside trio, ``TypeError`` for a realm that is none or addresses that are no list."""
-    if not trio.lowlevel.in_trio_run():
-        raise RuntimeError("a Node runs in trio: trio.run(main). From asyncio, use dep2p.client.Client with a daemon.")
+    if not trio.lowlevel.in_trio_task():
+        raise RuntimeError("a Node runs in trio: trio.run(main). From asyncio, use dep2p.client.Client.embedded().")
     for each in [*([] if realm is None else [realm]), *realms]:
         if not isinstance(each, Realm):
             raise TypeError(f"a realm must be a dep2p.Realm, not {type(each).__name__}; several go into realms=[…]")

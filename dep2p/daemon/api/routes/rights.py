@@ -23,6 +23,8 @@ from dep2p.protocols.rights.right_set import RightSet
 async def create_token(control: Control, request: HttpRequest) -> ASGIApp:
     """Issue a token, and show its secret this once."""
     call = await read_call(request, control.bounds, CreateToken)
+    if control.config.kept_in is None:
+        raise Problem("D4043", "this node has no data directory in which to keep a token")
     try:
         rights = RightSet.parse(call.rights)
     except ValueError as error:
