@@ -238,7 +238,7 @@ class ControlLink:
         if number in self._calls:
             raise ProtocolError(f"call {number} is open already")
         try:
-            op = _DECODE(payload)
+            op: Op = _DECODE(payload)
         except (msgspec.ValidationError, UnicodeError) as error:
             self._refuse(number, Problem("D1005", f"a call: {str(error)[:200]}"))
             return
