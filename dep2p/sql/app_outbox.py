@@ -23,9 +23,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, Unpack, cast
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct, convert
 
+from dep2p.checksums import row_sum
 from dep2p.deprecated.hooks import has_old_keywords
 from dep2p.encoding.bodies import Payload, encode_with_options
 from dep2p.errors import (
@@ -71,13 +73,15 @@ _FORMAT_COLUMNS: Final = (
 """Tables from before these columns are otherwise the same, and stay as they are: a relay need not own its tables."""
 _SQLITE: Final = (
     "create table if not exists {t} (id integer primary key autoincrement, queue text not null, "
-    "attributes blob not null, body blob not null, batch integer, error text, destination text not null default '')",
+    "attributes blob not null, body blob not null, batch integer, error text, destination text not null default '', "
+    "checksum bigint)",
     "create table if not exists {t}_relay (one integer primary key check (one = 1), publisher blob not null, "
     f"next integer not null, owner blob not null, {_FORMAT_COLUMNS})",
 )
 _POSTGRES: Final = (
     "create table if not exists {t} (id bigint generated always as identity primary key, queue text not null, "
-    "attributes bytea not null, body bytea not null, batch bigint, error text, destination text not null default '')",
+    "attributes bytea not null, body bytea not null, batch bigint, error text, destination text not null default '', "
+    "checksum bigint)",
     "create table if not exists {t}_relay (one integer primary key check (one = 1), publisher bytea not null, "
     f"next bigint not null, owner bytea not null, {_FORMAT_COLUMNS})",
 )
@@ -89,12 +93,27 @@ class _Dialect(NamedTuple):
     """The placeholder of a parameter in a statement."""
     lock: str
     """Ends the statement that reads the relay's row: no other transaction changes the row until this one ends."""
+    add_checksum: str
+    """Adds the column to an earlier table. A role that does not own the table goes on without checksums."""
 
 
+_ADD_CHECKSUM: Final = "alter table {t} add column checksum bigint"
 _DIALECTS: Final = {
-    "sqlite3": _Dialect(_SQLITE, "?", ""),
-    "psycopg": _Dialect(_POSTGRES, "%s", " for update"),
+    "sqlite3": _Dialect(_SQLITE, "?", "", _ADD_CHECKSUM),
+    "psycopg": _Dialect(
+        _POSTGRES,
+        "%s",
+        " for update",
+        f"do $$ begin {_ADD_CHECKSUM}; exception when insufficient_privilege or duplicate_column then null; end $$",
+    ),
 }
+
+
+_DAMAGED: Final = (
+    "its checksum is wrong: the row is damaged or was edited. To publish it, set checksum and error to null"
+)
+_tables_with_checksum: Final[WeakKeyDictionary[object, dict[str, bool]]] = WeakKeyDictionary()
+"""By connection to PostgreSQL, where asking costs a round trip and a failed insert would end the app's transaction."""
 
 
 class SqlCursor(Protocol):
@@ -131,6 +150,9 @@ def create_outbox(connection: SqlConnection, *, table: str = DEFAULT_TABLE) -> N
     connection.execute(messages)
     if "destination" not in _columns(connection, table):
         connection.execute(f"alter table {table} add column destination text not null default ''")
+    if "checksum" not in _columns(connection, table):
+        connection.execute(dialect.add_checksum.format(t=table))
+        _tables_with_checksum.clear()
 
 
 def _columns(connection: SqlConnection, table: str) -> list[object]:
@@ -174,11 +196,34 @@ def publish_in(
         attributes = encode_options(**options)
     except MessageTooLargeError as error:
         raise ValueError(f"the attributes do not fit: {error}") from None
-    mark = dialect.mark
-    connection.execute(
-        f"insert into {_checked(table)} (queue, attributes, body) values ({mark}, {mark}, {mark})",
-        (queue, attributes, body),
-    )
+    table, row = _checked(table), (queue, attributes, body)
+    checksum = _checksum(queue, attributes, bytes(body))
+    marks = ", ".join([dialect.mark] * len(row))
+    if _may_have_checksum(connection, table):
+        try:
+            connection.execute(
+                f"insert into {table} (queue, attributes, body, checksum) values ({marks}, {dialect.mark})",
+                (*row, checksum),
+            )
+            return
+        except sqlite3.OperationalError as error:
+            if "no column named checksum" not in str(error):
+                raise
+    connection.execute(f"insert into {table} (queue, attributes, body) values ({marks})", row)
+
+
+def _checksum(queue: object, attributes: object, body: object) -> int:
+    return row_sum((), queue.encode() if isinstance(queue, str) else None, attributes, body)
+
+
+def _may_have_checksum(connection: SqlConnection, table: str) -> bool:
+    """SQLite is not asked: a read before the first write of a transaction could make that write fail as busy."""
+    if isinstance(connection, sqlite3.Connection):
+        return True
+    known = _tables_with_checksum.setdefault(connection, {})
+    if table not in known:
+        known[table] = "checksum" in _columns(connection, table)
+    return known[table]
 
 
 def _dialect(connection: SqlConnection) -> _Dialect:
@@ -233,6 +278,8 @@ class OutboxDatabase:
         self._close: Callable[[], None] = _nothing
         self._mark = "?"
         self._lock = ""
+        self._checksum = "null"
+        """The column of checksums, if the table has it."""
         self._written: _Numbering | None = None
         """The numbering as this relay last wrote it."""
 
@@ -255,11 +302,13 @@ class OutboxDatabase:
             file = sqlite3.connect(
                 self._address, isolation_level=None, check_same_thread=False, timeout=_BUSY_TIMEOUT_S
             )
+            file.text_factory = lambda text: text.decode(errors="replace")  # a damaged one fails its checksum
             self._db, self._transaction, self._close = file, lambda: _Transaction(file), file.close
         dialect = _dialect(self._db)
         self._mark, self._lock = dialect.mark, dialect.lock
         with self._step():
             create_outbox(self._db, table=self._table)
+            self._checksum = "checksum" if "checksum" in _columns(self._db, self._table) else "null"
             self._run(
                 f"insert into {self._table}_relay (one, publisher, next, owner) values (1, ?, 1, ?) "
                 f"on conflict (one) do {'nothing' if self._has_claimed else 'update set owner = excluded.owner'}",
@@ -348,19 +397,29 @@ class OutboxDatabase:
     def _unfinished(self, publisher: bytes) -> RelayBatch | None:
         """Return the batch that was taken, and perhaps published, before a crash: it goes again, under the same
         number."""
-        found = self._run(
-            f"select id, queue, attributes, body, batch, destination from {self._table} where batch = "
-            f"(select min(batch) from {self._table}) order by id"
-        ).fetchall()
+        found = self._sound_rows(
+            "id, queue, attributes, body, batch, destination",
+            f"batch = (select min(batch) from {self._table}) order by id",
+        )
         rows = convert(found, list[tuple[int, str, bytes, bytes, int, str]])
         return _batch([_Row(*row[:4]) for row in rows], publisher, rows[0][4], rows[0][5]) if rows else None
 
+    def _sound_rows(self, columns: str, condition: str) -> list[tuple[object, ...]]:
+        """Select rows whose columns begin as a `_Row`. A damaged one is not published, and stays with an error."""
+        while True:
+            found = self._run(f"select {columns}, {self._checksum} from {self._table} where {condition}").fetchall()
+            rows = cast("Sequence[tuple[object, ...]]", found)
+            damaged = [row[0] for row in rows if row[-1] is not None and row[-1] != _checksum(*row[1:4])]
+            if not damaged:
+                return [row[:-1] for row in rows]
+            for each in damaged:
+                self._run(f"update {self._table} set batch = null, error = ? where id = ?", _DAMAGED, each)
+                logger.error("message %s of the outbox %r is not published: %s", each, self._table, _DAMAGED)
+
     def _new(self, stored: _Numbering) -> RelayBatch | None:
-        found = self._run(
-            f"select id, queue, attributes, body from {self._table} where batch is null and error is null "
-            "order by id limit ?",
-            _BATCH_ITEMS,
-        ).fetchall()
+        found = self._sound_rows(
+            "id, queue, attributes, body", f"batch is null and error is null order by id limit {_BATCH_ITEMS}"
+        )
         rows = [_Row(*row) for row in convert(found, list[tuple[int, str, bytes, bytes]])]
         if not rows:
             return None

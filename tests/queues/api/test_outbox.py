@@ -169,6 +169,37 @@ async def test_a_refused_message_stays_with_its_error_and_the_others_go_on(app: 
             assert await _bodies(broker.queues, "nothing") == [5]
 
 
+@pytest.mark.parametrize("is_numbered", [False, True])
+@pytest.mark.parametrize(
+    "harm", ["body = x'39'", "body = '2'", "attributes = x''", "queue = cast(x'ea6f6273' as text)"]
+)
+async def test_a_damaged_row_is_not_published_and_the_others_are(app: App, harm: str, is_numbered: bool) -> None:
+    app.order(1, 2, 3)
+    if is_numbered:
+        database = OutboxDatabase(app.path, "dep2p_outbox")
+        database.open()
+        database.step(None)
+        database.close()
+    app.db.executescript(f"update dep2p_outbox set {harm} where id = 2")
+    async with queue_sides(1) as (broker,):
+        await broker.queues.create("jobs")
+        async with broker.queues.relay(app.path, poll_s=0.01) as relay:
+            with trio.fail_after(30):
+                await relay.flush()
+        assert await _bodies(broker.queues) == [1, 3]
+    assert app.db.execute("select id from dep2p_outbox where error like '%checksum is wrong%'").fetchall() == [(2,)]
+
+
+def test_an_app_publishes_into_a_table_without_checksums(tmp_path: Path) -> None:
+    db = sqlite3.connect(tmp_path / "app.db")
+    db.execute("create table dep2p_outbox (id integer primary key, queue, attributes, body, batch, error, destination)")
+    publish_in(db, "jobs", b"1")
+    create_outbox(db)
+    publish_in(db, "jobs", b"2")
+    assert db.execute("select checksum is null from dep2p_outbox order by id").fetchall() == [(1,), (0,)]
+    db.close()
+
+
 async def test_only_one_relay_at_a_time_publishes(app: App) -> None:
     async with queue_sides(1) as (broker,):
         await broker.queues.create("jobs")
