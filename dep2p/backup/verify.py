@@ -55,7 +55,11 @@ def _realm(path: Path) -> tuple[bool, str]:
 def _list_of(stored: formats.StoredFormat) -> _Check:
     def check(path: Path) -> tuple[bool, str]:
         kind = list[dict[str, object]] | dict[str, object]
-        document: list[object] | dict[str, object] = msgspec.json.decode(checked_text(path.read_bytes()), type=kind)
+        try:
+            content = checked_text(path.read_bytes())
+            document: list[object] | dict[str, object] = msgspec.json.decode(content, type=kind)
+        except RecursionError:
+            raise ValueError("it is nested too deeply") from None
         if isinstance(document, dict):
             check_version(document, path, stored)
         return _has_line(path), ""
@@ -118,7 +122,7 @@ def _verdict(name: str, path: Path, check: _Check) -> StoredFileState:
         has_checksum, detail = check(path)
     except PermissionError:
         raise
-    except (Dep2pError, ValueError, OSError, RecursionError, *SQLITE_ERRORS) as error:
+    except (Dep2pError, ValueError, OSError, *SQLITE_ERRORS) as error:
         return StoredFileState(name, "damaged", str(error).replace(str(path), name))
     return StoredFileState(name, "ok" if has_checksum else "no checksum", detail)
 

@@ -21,6 +21,7 @@ import sqlite3
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, Unpack, cast
 from weakref import WeakKeyDictionary
@@ -156,7 +157,9 @@ def create_outbox(connection: SqlConnection, *, table: str = DEFAULT_TABLE) -> N
 
 
 def _columns(connection: SqlConnection, table: str) -> list[object]:
-    return [column[0] for column in connection.execute(f"select * from {table} limit 0").description or ()]
+    # PostgreSQL refuses a prepared `select *` once the table has another column.
+    options = {} if isinstance(connection, sqlite3.Connection) else {"prepare": False}
+    return [column[0] for column in connection.execute(f"select * from {table} limit 0", **options).description or ()]
 
 
 def _check_format(connection: SqlConnection, table: str) -> None:
@@ -302,7 +305,7 @@ class OutboxDatabase:
             file = sqlite3.connect(
                 self._address, isolation_level=None, check_same_thread=False, timeout=_BUSY_TIMEOUT_S
             )
-            file.text_factory = lambda text: text.decode(errors="replace")  # a damaged one fails its checksum
+            file.text_factory = partial(str, encoding="utf-8", errors="replace")  # a damaged text fails its checksum
             self._db, self._transaction, self._close = file, lambda: _Transaction(file), file.close
         dialect = _dialect(self._db)
         self._mark, self._lock = dialect.mark, dialect.lock

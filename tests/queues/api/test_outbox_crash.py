@@ -1,5 +1,6 @@
 """The outbox under kill -9, and on PostgreSQL: every committed row is one message, no other is."""
 
+import contextlib
 import os
 import random
 import signal
@@ -17,7 +18,7 @@ from dep2p.queues.access import Access, Rights
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.service.realm_queues import LocalQueues
-from dep2p.sql.app_outbox import create_outbox, publish_in
+from dep2p.sql.app_outbox import OutboxDatabase, create_outbox, publish_in
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.queues.nodes import exported
 from tests.services import servers
@@ -171,3 +172,25 @@ def test_a_transaction_of_postgresql_that_is_rolled_back_publishes_nothing(postg
         return found
 
     assert trio.run(run) == [2]
+
+
+def test_an_earlier_table_in_postgresql_gets_checksums_from_its_owner_and_works_for_others(postgres: str) -> None:
+    import psycopg
+
+    with psycopg.connect(postgres, autocommit=True) as db:
+        for _ in range(6):  # psycopg prepares a statement that it has run so often
+            create_outbox(db, table="earlier")
+        db.execute("alter table earlier drop checksum; create role app")
+        db.execute("grant all on schema public to app; grant all on earlier, earlier_relay to app; set role app")
+        with db.transaction():
+            create_outbox(db, table="earlier")
+            publish_in(db, "jobs", b"1", table="earlier")
+        db.execute("reset role")
+        create_outbox(db, table="earlier")
+        for body in (b"2", b"3"):
+            publish_in(db, "jobs", body, table="earlier")
+        db.execute("update earlier set body = '9' where id = 2")
+    with contextlib.closing(OutboxDatabase(postgres, "earlier")) as database:
+        database.open()
+        assert [message.body for message in database.step(None).messages] == [b"1", b"3"]
+        assert database.waiting == (2, 1)
