@@ -28,6 +28,16 @@ def test_no_module_of_the_client_loads_one_that_its_wheel_lacks():
         assert not lacking, name
 
 
+@pytest.mark.real
+def test_an_embedded_node_says_what_to_install(tmp_path):
+    for name, path in source_tree.client_files().items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(path.read_bytes())
+    code = "import asyncio, dep2p.client; asyncio.run(dep2p.client.Client.embedded().__aenter__())"
+    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True)
+    assert "install the package dep2p" in done.stderr.splitlines()[-1], done.stderr
+
+
 def test_each_dependency_of_the_client_has_the_range_of_the_node():
     project = source_tree.tomllib.loads(source_tree.client_project())["project"]
     for each in (project["dependencies"], *project["optional-dependencies"].values()):
