@@ -8,10 +8,9 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+from dep2p.control_api.lock_file import EMBEDDED_MARK
 from dep2p.daemon.problems import Problem
 
-_EMBEDDED = "embedded"
-"""The word behind the process id in the lock of an embedded node."""
 _OURS = ("daemon.lock", "node.key", "config.toml", "realms", "members", "peers.sqlite", "control.token", "control.key")
 
 
@@ -64,11 +63,11 @@ def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None,
         except BlockingIOError:
             holder = os.pread(descriptor, 64, 0).decode("ascii", "replace").split()
             pid = holder[0] if holder else "unknown"
-            who = "a program's embedded node" if _EMBEDDED in holder else "a daemon"
+            who = "a program's embedded node" if EMBEDDED_MARK in holder else "a daemon"
             raise Problem("D3002", f"{who} with pid {pid} runs on {path.parent}") from None
         try:
             os.ftruncate(descriptor, 0)
-            os.pwrite(descriptor, (f"{own} {_EMBEDDED}\n" if is_embedded else f"{own}\n").encode("ascii"), 0)
+            os.pwrite(descriptor, (f"{own} {EMBEDDED_MARK}\n" if is_embedded else f"{own}\n").encode("ascii"), 0)
         except OSError as error:
             # The process id only helps a reader: a daemon has to start on a full disk, to drain its queues.
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):

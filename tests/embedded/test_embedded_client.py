@@ -123,6 +123,16 @@ def test_a_directory_keeps_queues_and_joined_realms_and_has_one_holder(run, tmp_
 
 
 @pytest.mark.real
+def test_a_client_of_the_directory_learns_that_an_embedded_node_has_it(tmp_path):
+    async def main():
+        async with in_memory(data_dir=tmp_path), Client.open(tmp_path / "control.sock") as other:
+            with pytest.raises(DaemonUnreachableError, match="has an embedded node there"):
+                await other.status()
+
+    trio.run(main)
+
+
+@pytest.mark.real
 def test_errors_of_the_start_come_out_as_they_are(run, tmp_path):
     async def fails(kind, text, realm=REALM, **options):
         with pytest.raises(kind, match=text):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from dep2p.concurrency.exception_groups import first_error
 from dep2p.control_api.errors import DaemonUnreachableError
+from dep2p.control_api.lock_file import EMBEDDED_MARK
 from dep2p.operating_system import IS_WINDOWS
 from dep2p.protocols.control_link.caller import LinkLostError
 
@@ -52,12 +53,17 @@ def _silence(socket: Path | None) -> tuple[str, str]:
     )
 
 
-def _lock_pid(socket: Path | None) -> int | None:
-    if socket is None:
-        return None
+def _lock_words(socket: Path | None) -> list[str]:
     try:
-        return int((socket.parent / "daemon.lock").read_text("ascii").split()[0])
-    except (OSError, ValueError, IndexError):
+        return [] if socket is None else (socket.parent / "daemon.lock").read_text("ascii").split()
+    except (OSError, ValueError):
+        return []
+
+
+def _lock_pid(socket: Path | None) -> int | None:
+    try:
+        return int(_lock_words(socket)[0])
+    except (ValueError, IndexError):
         return None
 
 
@@ -73,6 +79,8 @@ def _lock_holder(socket: Path | None) -> str:
         return f" (the lock names pid {pid}, of another user)"
     if _process_state(pid) == "Z":
         return f" (stale lock of pid {pid}, which has ended)"
+    if EMBEDDED_MARK in _lock_words(socket):
+        return f" (the program with pid {pid} has an embedded node there, which takes no commands)"
     return f" (the lock names pid {pid}, which runs: it may still be starting or stopping)"
 
 
