@@ -115,6 +115,14 @@ def test_a_deleted_store_is_reported_and_an_emptied_one_refused(kind, tmp_path: 
     assert (bodies, loss.cause) == ([], "the file was deleted or moved away")
 
 
+def test_a_table_definition_that_is_damaged_and_still_parses_is_refused(tmp_path: Path) -> None:
+    path = killed(Queues, tmp_path)
+    reopened(Queues, path)
+    path.write_bytes(path.read_bytes().replace(b"segments(id integer primary", b"segments(id integer qrimary"))
+    with pytest.raises(StoreError, match="definition of a table"):
+        reopened(Queues, path)
+
+
 def harmed(content: bytes, rng: Random, count: int):
     """Yield the content with one bit flipped where it is not zeros, or cut."""
     used = [at for at, byte in enumerate(content) if byte]

@@ -74,7 +74,7 @@ def open_backup(path: Path) -> sqlite3.Connection:
         try:
             db = stack.enter_context(contextlib.closing(connect_unchanged(path)))
             version = checked_version(db, path, QUEUES_SQLITE)
-            fault = damage_of_pages(db, is_thorough=True)
+            fault = damage_of_pages(db, is_thorough=True) or _damage_of_schema(db, version)
         except SQLITE_ERRORS as error:
             raise explain(path, error) from error
         if fault:
@@ -146,6 +146,8 @@ def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
             raise damaged(path, "it has no queues' tables: it was emptied, or is another program's")
         if path.stat().st_size <= _QUICK_CHECK_BYTES_MAX and (fault := damage_of_pages(db)):  # before any write
             raise damaged(path, fault)
+        if fault := _damage_of_schema(db, version):
+            raise damaged(path, fault)
         if is_synced and (fault := damage_of_log(path)):
             raise damaged(path, fault)
         if version < SCHEMA_VERSION:
@@ -158,6 +160,25 @@ def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
             db.execute("rollback")
         raise
     db.execute("commit")
+
+
+def _columns(db: sqlite3.Connection) -> set[tuple[object, ...]]:
+    query = "select t.name, c.name, lower(c.type), c.pk from sqlite_master t, pragma_table_info(t.name) c"
+    return set(db.execute(f"{query} where t.type = 'table' and t.name != 'format'"))
+
+
+@functools.cache
+def _expected_columns() -> set[tuple[object, ...]]:
+    with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
+        _migrate(db, 0)
+        return _columns(db)
+
+
+def _damage_of_schema(db: sqlite3.Connection, version: int) -> str | None:
+    """A damaged definition of a table may still parse. Without its ``integer primary key``, no message is found."""
+    if version == SCHEMA_VERSION and not _expected_columns() <= _columns(db):
+        return "the definition of a table is not as it was written"
+    return None
 
 
 def _migrate(db: sqlite3.Connection, version: int) -> None:
