@@ -199,6 +199,8 @@ if TYPE_CHECKING:  # the list of public names, which `lazy_names` reads too
     from dep2p.sessions.service import Session as Session
     from dep2p.sql.app_outbox import create_outbox as create_outbox
     from dep2p.sql.app_outbox import publish_in as publish_in
+    from dep2p.sql.async_outbox import create_outbox_async as create_outbox_async
+    from dep2p.sql.async_outbox import publish_in_async as publish_in_async
     from dep2p.tracing.settings import TraceSettings as TraceSettings
     from dep2p.types import PeerId as PeerId
     from dep2p.types import RealmId as RealmId

@@ -47,6 +47,7 @@ PAGES: Final[Mapping[str, tuple[str, str, tuple[str, ...]]]] = {
             "queues",
             "queue_clients",
             "sql.app_outbox",
+            "sql.async_outbox",
             "node.queues_api",
             "client.queue_consumer",
             "client.queues",

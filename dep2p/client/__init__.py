@@ -190,6 +190,8 @@ if TYPE_CHECKING:  # the list of public names, which `lazy_names` reads too
     from dep2p.protocols.timing.backoff import Backoff as Backoff
     from dep2p.sql.app_outbox import create_outbox as create_outbox
     from dep2p.sql.app_outbox import publish_in as publish_in
+    from dep2p.sql.async_outbox import create_outbox_async as create_outbox_async
+    from dep2p.sql.async_outbox import publish_in_async as publish_in_async
 
 
 if not TYPE_CHECKING:  # else checkers would accept any name at all

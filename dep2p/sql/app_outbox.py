@@ -144,7 +144,15 @@ def create_outbox(connection: SqlConnection, *, table: str = DEFAULT_TABLE) -> N
     ``connection``: of `sqlite3` or `psycopg`. Raises ``ValueError`` (another kind of connection, the table's name),
     StoreError (the tables are of a later release), and what the database raises.
     """
-    dialect = _dialect(connection)
+    _create_tables(connection, _dialect(connection), table)
+
+
+def create_tables_as(driver: str, connection: SqlConnection, table: str) -> None:
+    """As `create_outbox`, through any connection to the database of ``driver``, "sqlite3" or "psycopg"."""
+    _create_tables(connection, _DIALECTS[driver], table)
+
+
+def _create_tables(connection: SqlConnection, dialect: _Dialect, table: str) -> None:
     messages, relay = (statement.format(t=_checked(table)) for statement in dialect.tables)
     connection.execute(relay)
     _check_format(connection, table)
@@ -192,15 +200,8 @@ def publish_in(
 
     Raises ``ValueError`` (a name, options, another kind of connection), and what the database raises.
     """
-    check_name(queue)
-    body = encode_with_options(body, options)
+    *row, checksum = outbox_row(table, queue, body, options)
     dialect = _dialect(connection)
-    try:
-        attributes = encode_options(**options)
-    except MessageTooLargeError as error:
-        raise ValueError(f"the attributes do not fit: {error}") from None
-    table, row = _checked(table), (queue, attributes, body)
-    checksum = _checksum(queue, attributes, bytes(body))
     marks = ", ".join([dialect.mark] * len(row))
     if _may_have_checksum(connection, table):
         try:
@@ -213,6 +214,18 @@ def publish_in(
             if "no column named checksum" not in str(error):
                 raise
     connection.execute(f"insert into {table} (queue, attributes, body) values ({marks})", row)
+
+
+def outbox_row(table: str, queue: str, body: Payload, options: MessageOptions) -> tuple[str, bytes, bytes, int]:
+    """Check the arguments of a publish; return its queue, attributes, body and checksum. Raises ``ValueError``."""
+    _checked(table)
+    check_name(queue)
+    encoded = bytes(encode_with_options(body, options))
+    try:
+        attributes = encode_options(**options)
+    except MessageTooLargeError as error:
+        raise ValueError(f"the attributes do not fit: {error}") from None
+    return queue, attributes, encoded, _checksum(queue, attributes, encoded)
 
 
 def _checksum(queue: object, attributes: object, body: object) -> int:
@@ -231,8 +244,8 @@ def _may_have_checksum(connection: SqlConnection, table: str) -> bool:
 
 def _dialect(connection: SqlConnection) -> _Dialect:
     module = type(connection).__module__.partition(".")[0]
-    if inspect.iscoroutinefunction(getattr(connection, "execute", None)):
-        raise ValueError("an asynchronous connection: give one of sqlite3.connect or psycopg.connect")
+    if module in ("aiosqlite", "asyncpg") or inspect.iscoroutinefunction(getattr(connection, "execute", None)):
+        raise ValueError("an asynchronous connection: await publish_in_async or create_outbox_async")
     for each in type(connection).__mro__:
         found = _DIALECTS.get(each.__module__.partition(".")[0])
         if found is not None:
