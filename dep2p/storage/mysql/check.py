@@ -61,7 +61,7 @@ def _rights(db: MysqlConnection, schema: MysqlSchema) -> ServerFinding:
         if not schema.version(db):
             db.change("prepare dep2p_check from %s", (f"create table {schema.prefix}owner(id int)",))
             db.change("deallocate prepare dep2p_check")
-            return ServerFinding("rights", "ok", "the user may create the tables")
+            return ServerFinding("rights", "ok", "the user may keep the queues")
         for name, columns in TABLES.items():
             column = columns.partition(" ")[0]
             schema.rows(db, f"explain insert into {{s}}.{name} select * from {{s}}.{name} where false")
