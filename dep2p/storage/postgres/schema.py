@@ -130,6 +130,9 @@ class Schema:
 
     def change_each(self, db: Db, query: LiteralString, rows: Sequence[Values]) -> None:
         """Run a statement for each row, in one round trip."""
+        if len(rows) == 1:  # without the cost of a pipeline
+            self.change(db, query, rows[0])
+            return
         with db.cursor() as cursor:
             cursor.executemany(self.qualify(query), rows)
 
