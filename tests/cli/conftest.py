@@ -162,8 +162,10 @@ _STATUS: dict[str, Any] = {
     "subscriptions": {},
     "in_flight": 0,
     "network": json.loads(msgspec.json.encode(NetworkSummary())),
-    "queues": fields_of(StoreOwnershipSummary(shared=False, role="owner", store="memory")) | {"nodes": []},
+    "queues": fields_of(StoreOwnershipSummary(shared=False, role="owner", store="memory"))
+    | {"nodes": [], "checks": []},
     "nsq": None,
+    "losses": [],
     "messaging": {},
     "pubsub": {},
     "public_pubsub": [],
