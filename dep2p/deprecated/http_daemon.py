@@ -180,7 +180,10 @@ class _Bridge:
         path = path.format_map({key: quote(fields.pop(key), safe="") for key in [*fields] if f"{{{key}}}" in path})
         route = RouteOp("POST", path + _query(name, fields), json.dumps(_old_fields(name, fields)).encode())
         with self._answer(0, call, route) as answer:
-            reply = json.loads(answer.read())
+            try:
+                reply = json.loads(answer.read())
+            except RecursionError:
+                raise ValueError("the answer is nested too deeply") from None
         if answer.status >= 400:
             raise _RefusedError(reply)
         return reply_of(reply)
