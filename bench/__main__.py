@@ -86,9 +86,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("name", metavar="NAME", choices=[*BENCHES, "all", "list", "gate"], help=", ".join(BENCHES))
     parser.add_argument("base", metavar="BASE", nargs="?", help="gate: the commit that this tree must not lose against")
-    parser.add_argument(
-        "--quick", action="store_true", help="a shorter run, within 25 seconds for each benchmark or attack"
-    )
+    parser.add_argument("--quick", action="store_true", help="a shorter run: 25 seconds for most benchmarks or attacks")
     parser.add_argument("--json", action="store_true", help="one object on the last line of the output")
     parser.add_argument("--store", choices=STORES, help="crash: only this store; else each that is installed")
     parser.add_argument("--rounds", type=int, metavar="N", help="crash: how often to kill, 100 by default")

@@ -36,8 +36,11 @@ class NodeNetwork:
 
         ``timeout_s`` is for each member, to connect and again for its answer; members are asked eight at a time. What
         fails is in the report. A large message is sent to each, so on a path that drops full packets the connection to
-        that member may end, and is opened again. Raises NotInRealmError for a realm that this node is not in.
+        that member may end, and is opened again. Raises NotInRealmError for a realm that this node is not in,
+        ``ValueError`` for a negative time.
         """
         from dep2p.node.network_check import NetworkCheck
 
+        if timeout_s < 0:
+            raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
         return await NetworkCheck(self.host, self.joined_realms(realm), timeout_s).run()

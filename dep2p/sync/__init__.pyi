@@ -44,6 +44,7 @@ from dep2p.protocols.sessions.wire import Push
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.realm.credentials import Realm, RealmChoice
 from dep2p.sql.app_outbox import SqlConnection, create_outbox, publish_in
+from dep2p.sql.async_outbox import create_outbox_async, publish_in_async
 from dep2p.sync.waits import timeout
 from dep2p.types import AnswerOutcome, Headers, PeerId, RealmId
 from pathlib import Path
@@ -82,7 +83,7 @@ __all__ = ['AccessDeniedError', 'AcknowledgementOptions', 'AlreadyRespondedError
     'StoreFullError', 'StoreLockedError', 'StoreUnknownError', 'StreamClosedError', 'Timing', 'TokenSummary',
     'TooManyTopicsError', 'TopicAnswer', 'TopicMessage', 'TopicNotFoundError', 'TopicPeers', 'TopicSummary',
     'TraceError', 'TraceOptions', 'TraceRunningError', 'TraceState', 'WireError', 'code_of', 'create_outbox',
-    'decode_body', 'encode_body', 'publish_in', 'timeout']
+    'create_outbox_async', 'decode_body', 'encode_body', 'publish_in', 'publish_in_async', 'timeout']
 
 class MemberClientApi:
     def fields(self, *, realm: RealmChoice=None) -> Mapping[str, str]: ...

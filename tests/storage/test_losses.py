@@ -48,7 +48,7 @@ class Outbox:
         return [row.body for row in self.store.load("r").rows]
 
 
-FLIPS = int(os.environ.get("DEP2P_FLIPS", "40"))
+FLIPS = int(os.environ.get("DEP2P_TEST_FLIPS", "40"))
 either_store = pytest.mark.parametrize("kind", [Queues, Outbox])
 BODIES = [b"pay %d" % number for number in range(1, 9)]
 

@@ -19,8 +19,8 @@ async def test_a_misspelt_option_of_a_publish_is_refused(autojump_clock: trio.te
         with pytest.raises(TypeError, match="delay"):
             await broker.queues.publish("jobs", b"x", delay=1.0)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
         async with queue.producer() as producer:
-            with pytest.raises(TypeError, match="order_key"):
-                await producer.publish(b"x", order_key="a")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+            with pytest.raises(TypeError, match="orderkey"):
+                await producer.publish(b"x", orderkey="a")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
         assert (await queue.info()).messages == 0
 
 
