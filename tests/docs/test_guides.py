@@ -1,4 +1,4 @@
-"""The programs in the guides for authors of apps run as they are, and print what their comments say."""
+"""The programs in the README and the guides for authors of apps run as they are, and print what their comments say."""
 
 import contextlib
 import functools
@@ -15,13 +15,13 @@ import trio.testing
 
 from tests.docs.programs import daemon_in_a_realm, wanted_lines
 
-HOWTO = Path(__file__).resolve().parents[2] / "docs/howto"
+ROOT = Path(__file__).resolve().parents[2]
+HOWTO = ROOT / "docs/howto"
+GUIDES = ("ten-lines", "embedding", "testing-an-app", "blocking-programs", "typed-payloads")
 PROGRAMS = {
-    f"{page}-{number}": block
-    for page in ("ten-lines", "embedding", "testing-an-app", "blocking-programs", "typed-payloads")
-    for number, block in enumerate(
-        re.findall(r"```python\n(.*?)```", (HOWTO / f"{page}.md").read_text("utf-8"), re.DOTALL), 1
-    )
+    f"{page.stem}-{number}": block
+    for page in (ROOT / "README.md", *(HOWTO / f"{name}.md" for name in GUIDES))
+    for number, block in enumerate(re.findall(r"```python\n(.*?)```", page.read_text("utf-8"), re.DOTALL), 1)
 }
 IN_MEMORY = [name for name, block in PROGRAMS.items() if "open_nodes" in block]
 REAL = [name for name in PROGRAMS if name not in IN_MEMORY]
@@ -39,7 +39,7 @@ def test_each_pattern_is_there_with_a_node_and_with_a_client() -> None:
     page = (HOWTO / "ten-lines.md").read_text("utf-8")
     for pattern in ("Request", "Notify", "Publish", "Stream", "Queue", "Session"):
         section = page.partition(f"\n## {pattern}\n")[2].partition("\n## ")[0]
-        node, client = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+        client, node = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
         assert "trio.run(main)" in node and "asyncio.run(main())" in client
 
 
