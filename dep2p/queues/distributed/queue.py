@@ -32,7 +32,7 @@ from dep2p.protocols.timing.backoff import Backoff
 from dep2p.queues.consumer import Consumer
 from dep2p.queues.distributed.consumer import DistributedConsumer, ShardAccess
 from dep2p.queues.distributed.interfaces import MemberQueues
-from dep2p.queues.distributed.shard_client import away
+from dep2p.queues.distributed.shard_client import away, lost
 from dep2p.queues.distributed.simple_consumer import DistributedSimpleConsumer
 from dep2p.queues.remote.abandoned_receives import Receivings, Start
 from dep2p.queues.types import UNREACHABLE_ERRORS, SubscribeOptions
@@ -237,6 +237,10 @@ class DistributedQueue:
                     return
                 self._away_until[location.node] = trio.current_time() + _AWAY_S
                 continue
+            except QueueNotFoundError:
+                text = f"the partition {partition} of the queue {self.name!r}: {lost(self.name, partition)}"
+                publish_round.errors.append(QueueNotFoundError(text))
+                return
             except (Dep2pError, ValueError) as error:
                 publish_round.errors.append(error)
                 return

@@ -68,6 +68,8 @@ async def test_a_lost_shard_is_replaced_and_its_consumer_goes_on(autojump_clock,
             assert controller.service.distributed_values()["to_repair"] == 1
             with pytest.raises(QueueNotFoundError, match="dep2p queue replace"):
                 await queues.move("jobs", partition, spare.peer)
+            with pytest.raises(QueueNotFoundError, match="dep2p queue replace"):
+                await queues.publish("jobs", b"refused", key=key)
         await queues.replace("jobs", partition, spare.peer if is_gone else lost.peer, force=is_gone)
         assert await spare.at(controller).publish("jobs", b"2", key=key) > before
         await seen.until(2)
