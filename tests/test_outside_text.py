@@ -96,6 +96,8 @@ _MAY_WRITE = {
 _NAMES_FROM_OUTSIDE = {"name", "topic", "key", "reason", "text", "agent", "queue", "channel", "label", "tag", "title"}
 _MAY_LOG = {
     ("dep2p/host/connections/peerstore.py", "name"): "of a file that this node named",
+    ("dep2p/realm/records_file.py", "name"): "of a file that this node named",
+    ("dep2p/storage/sqlite/versions.py", "name"): "of a file that this node named",
     ("dep2p/host/connections/swarm.py", "reason"): "our own sentence",
     ("dep2p/host/discovery/interface.py", "name"): "of a class of ours",
     ("dep2p/host/supervisor.py", "name"): "of a part of ours",
@@ -198,6 +200,11 @@ _PATHS_CHECKED = {
     "self._directory / offer.name": "the same",
     "directory / f'.dep2p-{key}.part'": "hex digits of a digest",
     "tables / f'{name}.parquet'": "a table of the report",
+    **dict.fromkeys(
+        ("folder / name", "path / name", "data_dir / name", "config.data_dir / name"),
+        "a backup: the name is fixed, is from a listing of that directory, or has passed is_state",
+    ),
+    **dict.fromkeys(("folder / entry.name", "aside / entry.name", "data_dir / entry.name"), "an entry of a listing"),
     "staged / name": "one of the four fixed files of a report",
     "cache_dir / f'spark-{key}.jsa'": "hex digits of a digest",
 }

@@ -32,6 +32,7 @@ from dep2p.daemon.systemd import notify
 from dep2p.error_codes import ERRORS
 from dep2p.errors import Dep2pError
 from dep2p.host.libp2p_import import import_libp2p
+from dep2p.outside_text import one_line
 
 if TYPE_CHECKING:
     from dep2p.daemon.http.remote import RemoteControl
@@ -65,7 +66,7 @@ def _run_locked(config: Config) -> int:
         raise Problem("D1003", f"[log] file: cannot open {config.log.file}: {error.strerror or error}") from None
     try:
         for text in config.warnings:
-            _logger.warning("%s", text)
+            _logger.warning("%s", one_line(text))
         _raise_open_files()
         daemon = _Daemon(config, sink)
         try:

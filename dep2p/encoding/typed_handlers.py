@@ -210,7 +210,7 @@ def _report_unresolved(function: Any, annotation: object, error: Exception) -> N
         f"evaluated ({error}): import or define its types before the handler, and not under TYPE_CHECKING"
     )
     if named is None:
-        _logger.warning("%s; until then the handler gets the whole message, with a body of bytes", text)
+        _logger.warning("%s; until then the handler gets the whole message, with a body of bytes", one_line(text))
     elif named[1] and "[bytes]" not in str(annotation):
         raise WrongTypeError(text) from None
 

@@ -5,6 +5,7 @@ Stores count and return bodies as they were published. A compressed body names i
 
 import zlib
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import zstandard
@@ -36,9 +37,15 @@ class BodyCodec:
     """Compresses and restores bodies, for one thread at a time, and counts what it saves."""
 
     def __init__(self) -> None:
-        self._compressor = zstandard.ZstdCompressor(level=1)
-        self._decompressor = zstandard.ZstdDecompressor()
         self.compressed = self.from_bytes = self.to_bytes = 0
+
+    @cached_property
+    def _compressor(self) -> zstandard.ZstdCompressor:
+        return zstandard.ZstdCompressor(level=1)
+
+    @cached_property
+    def _decompressor(self) -> zstandard.ZstdDecompressor:
+        return zstandard.ZstdDecompressor()
 
     def compress(self, body: bytes, method: str | None) -> bytes | None:
         """Return the compressed body; None if the method is none, or saves nothing."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from dep2p.control_api.losses import DataLoss
 from dep2p.errors import StoreError
 from dep2p.formats import LOSSES
+from dep2p.outside_text import one_line
 from dep2p.private_file import replace_private_file
 from dep2p.stored_json import JsonListFile
 
@@ -24,7 +25,7 @@ OnLoss = Callable[[DataLoss], None]
 
 def log_loss(loss: DataLoss) -> None:
     """Write a loss to the log: the `OnLoss` of a store that belongs to no node."""
-    logger.error("%s", loss.text)
+    logger.error("%s", one_line(loss.text))
 
 
 def _key(loss: DataLoss) -> str:
@@ -55,7 +56,7 @@ class LossRecord:
             self.add(DataLoss(place=str(self._file.path), what="records of losses", cause="the file cannot be read"))
         else:
             for loss in self.unacknowledged:
-                logger.warning("not acknowledged yet (`dep2p losses`): %s", loss.text)
+                logger.warning("not acknowledged yet (`dep2p losses`): %s", one_line(loss.text))
 
     def add(self, loss: DataLoss) -> None:
         """Log a loss and keep it. Blocks. When the disk fails, it is kept until the node stops."""
@@ -81,5 +82,5 @@ class LossRecord:
                     raise StoreError(f"cannot delete {self._file.path}: {error.strerror}. Check the disk") from None
             losses, self.unacknowledged = self.unacknowledged, ()
         for loss in losses:
-            logger.info("acknowledged: %s", loss.text)
+            logger.info("acknowledged: %s", one_line(loss.text))
         return losses

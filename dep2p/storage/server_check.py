@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from dep2p.errors import StoreError
+from dep2p.outside_text import one_line
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 
@@ -42,7 +43,7 @@ class ServerFindings:
         """Keep the findings, and log each new one that is not ``ok``."""
         for each in findings:
             if each.state != "ok" and each not in self.latest:
-                logger.warning("the server of the queues in %s: %s. %s", self._location, each.text, each.todo)
+                logger.warning("the server of the queues in %s: %s. %s", self._location, one_line(each.text), each.todo)
         self.latest = tuple(findings)
 
 

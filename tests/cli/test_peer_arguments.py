@@ -24,6 +24,8 @@ EXTRA: Final = {
     "queue deferred reschedule --peer": ["--delay", "5"],
     "queue expand --node": ["--realm", "team"],
     "queue empty --peer": ["--all-channels", "--yes"],
+    "queue replace PEER": ["--yes"],
+    "queue replace --peer": ["--yes"],
     "queue rm --peer": ["--yes"],
     "queue rm-channel --peer": ["--yes"],
 }

@@ -186,6 +186,8 @@ def test_finishes_wait_for_the_daemon_only_where_that_decides_something(run, ser
         queue = await client.queues.create("jobs")
         for number in range(50):
             await queue.publish(b"x", key=f"k{number}")
+        waits, perform = [], client._transport.perform
+        client._transport.perform = lambda op, *rest: waits.append(op) or perform(op, *rest)
         async with queue.consume("w", max_in_flight=50, count=50, exclusive=exclusive) as messages:
             async for message in messages:
                 await message.finish()
@@ -193,9 +195,7 @@ def test_finishes_wait_for_the_daemon_only_where_that_decides_something(run, ser
                     with pytest.raises(NotInFlightError):
                         await message.finish()
             assert await client.queues.peek("jobs", "w") == []
-        assert served.control.counts["queue_results"] == 51 and len(waits) >= 1
-        assert (len(waits) > 50) == exclusive
+        assert served.control.counts["queue_results"] == 51
+        assert (len(waits) == 51) == exclusive and waits
 
-    waits, settle = [], served.control.queue_consumers.settle
-    served.control.queue_consumers.settle = lambda *call: waits.append(call) or settle(*call)
     run(body)

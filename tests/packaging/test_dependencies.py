@@ -36,7 +36,8 @@ def imported():
     return {
         frozenset(map(canonicalize_name, providers.get(name, [name]))): path
         for name, path in found.items()
-        if name != "dep2p" and name not in sys.stdlib_module_names
+        if name not in ("dep2p", "typing_extensions")  # type checkers bring the latter, and nothing else reads it
+        and name not in sys.stdlib_module_names
     }
 
 

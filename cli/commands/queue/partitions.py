@@ -122,8 +122,9 @@ def replace(
     ask(run, f"give up the messages and dead letters in partition {partition} of {printable(queue)}?", yes=yes)
 
     async def body(client: "Client") -> "QueueRoute":
+        queues = await at.queues(client)
         (target,) = await nodes_of(run, client, [node])
-        return await (await at.queues(client)).replace(queue, partition, target, force=force)
+        return await queues.replace(queue, partition, target, force=force)
 
     replaced = next(each for each in run.with_calls(body).partitions if each.partition == partition)
     if run.json:

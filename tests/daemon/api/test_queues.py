@@ -153,7 +153,7 @@ def test_filters(queues: Served) -> None:
     other = queues.http.post(CONSUME, params={"filter": "tag = red"})
     assert other.json()["code"] == "D5204" and "take another channel" in other.json()["detail"]
     malformed = queues.http.post(CONSUME, params={"filter": "tagged = b"})
-    assert malformed.json()["code"] == "D1005" and "expected tag or header.NAME" in malformed.json()["detail"]
+    assert malformed.json()["code"] == "D1005" and "expected tag, key, header.NAME" in malformed.json()["detail"]
 
 
 def test_bytes_behind_a_closing_call_are_no_error(queues: Served) -> None:
