@@ -163,7 +163,8 @@ class MemberCore:
             if not hold.open:
                 self.effects.append(Beat())
         if hold.state is MemberState.WANTED:
-            if epoch > self._over.get(partition, 0):
+            # Leases come in order, so a lower epoch is no late one: the broker's store was restored or replaced.
+            if epoch not in (0, self._over.get(partition)):
                 hold.state, hold.epoch, hold.since = MemberState.HELD, epoch, now
                 if hold.wanted_at is not None:
                     self.taken_s.append(now - hold.wanted_at)

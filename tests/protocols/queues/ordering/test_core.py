@@ -211,6 +211,16 @@ def test_a_lock_in_the_first_lease_is_of_an_earlier_consumer_and_is_taken_anew()
     assert core.epoch_of(1, 0.2) == 4
 
 
+def test_a_lower_epoch_of_a_restored_broker_is_taken() -> None:
+    core = _joined()
+    core.on_lease(_lease(core.beat(0.0).beat, {1: 86_400}), 0.1)
+    core.link_lost()
+    core.on_lease(_lease(core.beat(1.0).beat, {1: 86_400}), 1.1)
+    assert core.epoch_of(1, 1.1) == 0
+    core.on_lease(_lease(0, {1: 2}), 1.2)
+    assert core.epoch_of(1, 1.2) == 2
+
+
 def test_a_lease_counts_from_when_the_heartbeat_was_sent() -> None:
     core = MemberCore()
     beat = core.beat(100.0)
