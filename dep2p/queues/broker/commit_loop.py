@@ -28,6 +28,8 @@ logger: logging.Logger = logging.getLogger("dep2p.queues")
 T = TypeVar("T")
 _RETRY_S: Final = 0.5
 """The pause after a store has failed to read."""
+_STILL_DUE_S: Final = 0.005
+"""A delayed message stays due until the commit that is under way has ended. The timer rests so long meanwhile."""
 _SWEEP_S: Final = 1.0
 _LOOK_AT_DEADLINES_S: Final = 0.02
 
@@ -191,8 +193,11 @@ class CommitLoop:
     # Time
 
     async def _keep_time(self) -> None:
+        now: float | None = None
         while True:
             deadline = self.registry.next_deadline()
+            if deadline is not None and now is not None and deadline <= now:
+                deadline = now + _STILL_DUE_S
             if self.registry.aging:
                 deadline = min(float("inf") if deadline is None else deadline, self._sweep_s)
             with trio.CancelScope(deadline=float("inf") if deadline is None else deadline) as self._timer:

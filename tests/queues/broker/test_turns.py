@@ -219,3 +219,23 @@ class HangingStore(SqliteStore):
             self._token.run_sync_soon(lambda: self.entered.set())
             assert self.may_go_on.wait(60)
         super().commit(batch)
+
+
+async def test_the_timer_rests_while_a_due_message_waits_for_a_commit(mock_clock, tmp_path, monkeypatch):
+    store = HangingStore(tmp_path / "queues.sqlite")
+    async with running_engine(store) as engine, trio.open_nursery() as nursery:
+        await engine.create_queue("", "jobs")
+        consumer = await engine.subscribe("", "jobs", "c", SubscribeOptions())
+        await engine.publish("", "jobs", [NewMessage(b"later", delay_s=5)])
+        store.hangs(trio.lowlevel.current_trio_token())
+        nursery.start_soon(engine.publish, "", "jobs", [NewMessage(b"much later", delay_s=500)])
+        await store.entered.wait()
+        looks = []
+        on_deadline = engine.registry.on_deadline
+        monkeypatch.setattr(engine.registry, "on_deadline", lambda *times: looks.append(on_deadline(*times)))
+        mock_clock.jump(10)
+        for _ in range(100):
+            await trio.lowlevel.checkpoint()
+        store.may_go_on.set()
+        assert len(looks) == 1
+        assert [each.body for each in await consumer.receive()] == [b"later"]
