@@ -19,6 +19,7 @@ from bench.harness.compare import FULL, QUICK, TINY, Run
 from bench.harness.environment import describe
 from bench.harness.processes import WorkerError
 from bench.harness.report import Report, Result
+from bench.history.daemons import history
 from bench.hostile.benchmark import SCENARIOS, hostile
 from bench.messaging.delivery import delivery
 from bench.messaging.dialing import dial
@@ -70,6 +71,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "ordered": (ordered, "1 KiB with keys over a connection, 4 partitions: in order, against shared; handing over"),
     "queue-scale": (queue_scale, "a backlog of a million messages, and 10,000 idle queues"),
     "crash": (crash, "kill -9 of a process with queues, many times: nothing acknowledged is lost, no id given twice"),
+    "history": (history, "three daemons for ten minutes of restores, kills, flipped bits and clock steps"),
     "session": (session, "100 B pushed in order through a session and taken, against plain notifies"),
     "simulator": (simulator, "simulated events a second of one core, against a bare heapq loop with flooding nodes"),
     "trace": (trace, "what a trace costs: CPU and bytes an event, against libp2p's JSON; pub/sub with it and without"),

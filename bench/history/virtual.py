@@ -1,0 +1,263 @@
+"""The driver in virtual time: whole nodes with their control API and their files, on the network in memory.
+
+Threads, clocks and randomness are replaced for the length of a run, so that a seed gives the same history each time.
+"""
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Generator
+from contextvars import ContextVar, copy_context
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+from unittest.mock import patch
+
+import outcome
+import trio
+import trio.testing
+
+from bench.history.checker import Event, History
+from bench.history.program import LEASE_S, Program
+from bench.history.scenario import Scenario
+from dep2p import Dep2pError, Identity, PeerId
+from dep2p.backup.verify import verify_files
+from dep2p.client import Client
+from dep2p.client.reconnection.outages import DaemonWatch, reconnect_bounds
+from dep2p.client.transport import Transport
+from dep2p.control_api.losses import DataLosses
+from dep2p.embedded.links import TaskLink
+from dep2p.embedded.node_task import NodeTask
+from dep2p.embedded.pipe import Pipe
+from dep2p.realm.membership import MembershipOptions
+from dep2p.storage.writer_thread import WriterThread
+from dep2p.testing import MemoryHost, MemoryNetwork
+
+_WALL_S: Final = 1_800_000_000.0
+_COMMIT_S: Final = 0.002
+_MEMORY_DISK: Final = "/dev/shm"
+_machine: Final[ContextVar[int | None]] = ContextVar("machine", default=None)
+"""The node whose wall clock the running code reads."""
+
+
+class _Network(MemoryNetwork):
+    def __init__(self) -> None:
+        super().__init__()
+        self._machines: dict[PeerId, int] = {}
+
+    def boot(self, node: int, identity: Identity) -> MemoryHost:
+        """Make a host at the address that this node always has."""
+        self._machines[identity.peer_id] = node
+        host = self._hosts[identity.peer_id] = MemoryHost(self, identity, 4_000 + node)
+        return host
+
+    def post(self, sender: PeerId, receiver: PeerId, deliver: Callable[[], None], size_bytes: int = 0) -> None:
+        def at_receiver() -> None:
+            _machine.set(self._machines[receiver])
+            deliver()
+
+        super().post(sender, receiver, at_receiver, size_bytes)
+
+
+class _Process:
+    """A node or a program, as the links of the control API see it."""
+
+    def __init__(self) -> None:
+        self.is_alive = True
+        self.pipes: list[Pipe] = []
+        self.scope = trio.CancelScope()
+        self.ended = trio.Event()
+
+    def cut(self) -> None:
+        """End its links at once, so that nothing that it does while it is cancelled has an effect."""
+        self.is_alive = False
+        for pipe in self.pipes:
+            pipe.close()
+
+
+class VirtualDriver:
+    """A `Driver` in one thread. A kill keeps the files as they are at that moment."""
+
+    def __init__(self, root: Path, nursery: trio.Nursery, offsets_s: dict[int | None, float]) -> None:
+        self.root = root
+        self.events: list[Event] = []
+        self._nursery = nursery
+        self._offsets_s = offsets_s
+        self._network = _Network()
+        self._nodes: dict[int, tuple[NodeTask, MemoryHost, _Process]] = {}
+        self._programs: dict[int, _Process] = {}
+        self._stopped: set[int] = set()
+        """Only the files of a node that was once stopped can be damaged. Checking them takes a third of a run."""
+
+    async def start_node(self, node: int) -> str:
+        directory = self.root / str(node)
+        try:
+            identity = Identity.load(directory / "node.key")
+        except Dep2pError as error:
+            return str(error)
+        host = self._network.boot(node, identity)
+        task = NodeTask(None, {"data_dir": directory, "identity": identity, "host": host}, lambda: None)
+
+        async def run() -> None:
+            _machine.set(node)
+            await task.run()
+
+        self._nursery.start_soon(run)
+        await task.started.wait()
+        if task.error is None:
+            self._nodes[node] = task, host, _Process()
+            return ""
+        host.kill()
+        if not isinstance(task.error, Dep2pError):
+            raise task.error
+        return str(task.error)
+
+    async def stop_node(self, node: int, *, kill: bool) -> None:
+        task, host, process = self._nodes[node]
+        directory, frozen = self.root / str(node), self.root / "frozen"
+        if task.error is not None:
+            raise task.error
+        if kill:
+            shutil.copytree(directory, frozen)
+            host.kill()
+            process.cut()
+        else:
+            task.drain()
+            await task.drained.wait()
+        task.stop()
+        await task.ended.wait()
+        del self._nodes[node]
+        self._stopped.add(node)
+        if kill:
+            shutil.rmtree(directory)
+            frozen.rename(directory)
+        else:
+            host.kill()
+
+    async def start_program(self, node: int, peers: list[str]) -> None:
+        process = self._programs[node] = _Process()
+
+        def note(event: Event) -> None:
+            if process.is_alive:
+                self.events.append(event)
+
+        async def run() -> None:
+            _machine.set(node)
+            with process.scope:
+                async with Client.over(self._transport(node, process)) as client:
+                    await Program(client, self.root, node, peers, note).run()
+            process.ended.set()
+
+        self._nursery.start_soon(run)
+        await trio.lowlevel.checkpoint()
+
+    async def kill_program(self, node: int) -> None:
+        process = self._programs.pop(node)
+        process.cut()
+        process.scope.cancel()
+        await process.ended.wait()
+
+    def set_clock(self, node: int, offset_s: float) -> None:
+        self._offsets_s[node] = offset_s
+
+    async def back_up(self, node: int, folder: Path) -> bool:
+        shutil.copytree(self.root / str(node), folder)
+        return node not in self._stopped or all(each.state != "damaged" for each in verify_files(folder))
+
+    async def restore(self, node: int, folder: Path) -> None:
+        shutil.rmtree(self.root / str(node))
+        shutil.copytree(folder, self.root / str(node))
+
+    async def acknowledge_losses(self, node: int) -> None:
+        async with Client.over(transport := self._transport(node, _Process())):
+            await transport.ask("DELETE", "/v1/losses", DataLosses)
+
+    def client(self, node: int) -> contextlib.AbstractAsyncContextManager[Client]:
+        return Client.over(self._transport(node, _Process()))
+
+    def _transport(self, node: int, process: _Process) -> Transport:
+        def connect(pipe: Pipe) -> None:
+            if not (process.is_alive and node in self._nodes and self._nodes[node][2].is_alive):
+                raise ConnectionRefusedError("the node does not run")
+            task, _host, server = self._nodes[node]
+            task.connect(pipe)
+            process.pipes.append(pipe)
+            server.pipes.append(pipe)
+
+        bounds = reconnect_bounds()
+        transport = Transport(None, "embedded:0", None, None, bounds, lambda _, timeout_s: TaskLink(connect, timeout_s))
+        transport.watch = DaemonWatch(f"node {node}", bounds)
+        return transport
+
+
+def _run_inline(work: Callable[[], object], deliver: Callable[[Any], None], name: str | None = None) -> None:
+    del name
+    deliver(outcome.capture(work))
+
+
+async def _commit_inline(_self: object, work: Callable[[], None], meanwhile: Callable[[], None] | None = None) -> None:
+    if meanwhile is not None:
+        meanwhile()
+    await trio.sleep(_COMMIT_S / 2)
+    work()
+    await trio.sleep(_COMMIT_S / 2)
+
+
+@contextlib.contextmanager
+def _simulated(seed: int, clock: trio.abc.Clock, offsets_s: dict[int | None, float]) -> Generator[None, None, None]:
+    spawn, rng = trio.lowlevel.spawn_system_task, Random(f"bytes {seed}")
+
+    def wall_s() -> float:
+        return _WALL_S + clock.current_time() + offsets_s.get(_machine.get(), 0.0)
+
+    def spawn_on_this_machine(*arguments: Any, **options: Any) -> trio.lowlevel.Task:
+        return spawn(*arguments, **{"context": copy_context(), **options})
+
+    def wall_ns() -> int:
+        return int(wall_s() * 1e9)
+
+    def any_clock_s(_which: int) -> float:
+        return clock.current_time()
+
+    replacements: dict[str, object] = {
+        "time.time": wall_s,
+        "time.time_ns": wall_ns,
+        "time.monotonic": clock.current_time,
+        "time.perf_counter": clock.current_time,
+        "time.clock_gettime": any_clock_s,
+        "dep2p.node.node.MembershipOptions": partial(MembershipOptions, wall_clock_s=wall_s),
+        "os.urandom": rng.randbytes,
+        "random._urandom": rng.randbytes,
+        "trio._core._run._r": Random(seed),
+        "trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING": True,
+        "trio._threads.start_thread_soon": _run_inline,
+        "trio.lowlevel.spawn_system_task": spawn_on_this_machine,
+    }
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(patch.object(WriterThread, "run", _commit_inline))
+        for name, replacement in replacements.items():
+            stack.enter_context(patch(name, replacement))
+        yield
+
+
+def run_seed(seed: int, faults: int, *, lease_s: float = LEASE_S) -> History:
+    """Return the history of one seed. No other thread may use trio or the clocks meanwhile."""
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    offsets_s: dict[int | None, float] = {}
+
+    async def run(root: Path) -> History:
+        async with trio.open_nursery() as nursery:
+            scenario = Scenario(VirtualDriver(root, nursery, offsets_s), seed, lease_s=lease_s)
+            try:
+                await scenario.run(faults=faults)
+            except Exception as error:
+                error.add_note(f"the faults: {[fault.text for fault in scenario.history.faults]}")
+                raise
+            nursery.cancel_scope.cancel()
+        return scenario.history
+
+    parent = _MEMORY_DISK if os.access(_MEMORY_DISK, os.W_OK) else None
+    with tempfile.TemporaryDirectory(prefix="dep2p-history-", dir=parent) as root, _simulated(seed, clock, offsets_s):
+        return trio.run(run, Path(root), clock=clock)
