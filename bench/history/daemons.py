@@ -141,5 +141,5 @@ async def history(run: Run) -> list[Result]:
     if verdict.violations:
         raise WorkerError("\n".join([f"{dict(verdict.counts)}; the logs are in {root}", *verdict.violations]))
     shutil.rmtree(root)
-    pause, allowed = Sample(verdict.longest_pause_s), Sample(PAUSE_MAX_S)
-    return [Result("history/longest-pause", "s", "the limit", [pause], [allowed], verdict.counts)]
+    pause, allowed = Sample(verdict.longest_pause_s * 1e3), Sample(PAUSE_MAX_S * 1e3)
+    return [Result("history/longest-pause", "ms", "the limit", [pause], [allowed], verdict.counts)]
