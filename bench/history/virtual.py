@@ -1,6 +1,7 @@
 """The driver in virtual time: whole nodes with their control API and their files, on the network in memory.
 
-Threads, clocks and randomness are replaced for the length of a run, so that a seed gives the same history each time.
+Threads, clocks and randomness are replaced for the length of a run, so that a seed gives the same faults each time.
+The times of single messages can still differ between two runs.
 """
 
 import contextlib
