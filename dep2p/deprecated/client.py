@@ -97,9 +97,9 @@ def _request_id(request: IncomingRequest) -> str:
     return f"{id(request):x}{int(request.deadline_s * 1e6):x}"
 
 
-published_id = property(_published_id)
-deadline_ms = property(_deadline_ms)
-request_id = property(_request_id)
+published_id: property = property(_published_id)
+deadline_ms: property = property(_deadline_ms)
+request_id: property = property(_request_id)
 
 
 # The outbox

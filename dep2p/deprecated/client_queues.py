@@ -20,6 +20,7 @@ from dep2p.client import (
 )
 from dep2p.control_api.queues import IN_FLIGHT_MAX
 from dep2p.deprecated.results import as_json
+from dep2p.types import Headers
 
 
 def _at(queues: ClientQueues, *, realm: str | None = None, peer: str | None = None) -> ClientQueues:
@@ -36,17 +37,17 @@ class QueueDelivery:
     """A message of `queue_consume`."""
 
     def __init__(self, message: ClientQueueMessage, held: dict[str, "QueueDelivery"]) -> None:
-        self.id = message.id
-        self.queue = message.queue
-        self.channel = message.channel
-        self.data = message.body
-        self.attempts = message.attempts
-        self.published_s = message.published_s
-        self.timeout_s = message.deadline_s - anyio.current_time()
-        self.key = message.key
-        self.tags = message.tags
-        self.priority = message.priority
-        self.headers = message.headers
+        self.id: str = message.id
+        self.queue: str = message.queue
+        self.channel: str = message.channel
+        self.data: bytes = message.body
+        self.attempts: int = message.attempts
+        self.published_s: float = message.published_s
+        self.timeout_s: float = message.deadline_s - anyio.current_time()
+        self.key: str = message.key
+        self.tags: tuple[str, ...] = message.tags
+        self.priority: int = message.priority
+        self.headers: Headers = message.headers
         self._message = message
         self._held = held
 

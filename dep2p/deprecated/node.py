@@ -100,4 +100,4 @@ def _messaging(delivery: "ReliableDelivery") -> object:
     return watch.__self__
 
 
-messaging = property(_messaging)
+messaging: property = property(_messaging)

@@ -37,7 +37,9 @@ class BodyCodec:
     """Compresses and restores bodies, for one thread at a time, and counts what it saves."""
 
     def __init__(self) -> None:
-        self.compressed = self.from_bytes = self.to_bytes = 0
+        self.compressed: int = 0
+        self.from_bytes: int = 0
+        self.to_bytes: int = 0
 
     @cached_property
     def _compressor(self) -> zstandard.ZstdCompressor:

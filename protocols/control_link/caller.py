@@ -61,10 +61,10 @@ class Exchange(Waiting):
     )
 
     def __init__(self, payload: bytes, deadline: float) -> None:
-        self.waiter = None
-        self.payload = payload
+        self.waiter: object | None = None
+        self.payload: bytes = payload
         self.size: int = len(payload)
-        self.deadline = deadline
+        self.deadline: float = deadline
         self.id: int = 0
         """0 until the call is sent."""
         self.heard: int = 0

@@ -19,7 +19,7 @@ class LeaseKey:
     def __init__(self, prefix: str, location: str, lease: StoreLease) -> None:
         self.name: str = prefix + "lease"
         self.place: str = f"{location} (prefix {prefix})"
-        self.term = 0
+        self.term: int = 0
         """The epoch of this holder; 0 before `take`."""
         self._prefix = prefix
         self._lease = lease

@@ -87,7 +87,7 @@ class RedisStore:
         self._db: Any = client_of(address_of_each_host(url)[0])
         self.location: str = without_password(url)
         """The place of the store, human-readable, without its password."""
-        self.findings = ServerFindings(self.location)
+        self.findings: ServerFindings = ServerFindings(self.location)
 
     # Life
 

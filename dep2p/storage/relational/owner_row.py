@@ -16,7 +16,7 @@ class OwnerRow(Generic[Db]):
     """One holder's writes to the row. They raise the driver's error when another session keeps it for a second."""
 
     def __init__(self, sql: SqlDialect[Db], lease: StoreLease, *, is_synced: bool) -> None:
-        self.term = 0
+        self.term: int = 0
         """The epoch of this holder; 0 before `begin_term`."""
         self._sql = sql
         self._lease = lease

@@ -70,7 +70,7 @@ class SqlStore(ABC, Generic[Db]):
         self.on_wait = no_wait
         self.location: str = location
         """The place of the store, human-readable, without its password."""
-        self.findings = ServerFindings(self.location)
+        self.findings: ServerFindings = ServerFindings(self.location)
 
     # The kind of server
 

@@ -27,7 +27,7 @@ class QueueTables(Generic[Db]):
 
     def __init__(self, sql: SqlDialect[Db]) -> None:
         self._sql = sql
-        self.codec = BodyCodec()
+        self.codec: BodyCodec = BodyCodec()
 
     # Reading
 

@@ -112,7 +112,7 @@ class Bodies:
 
     def __init__(self, compress_bytes_min: int) -> None:
         self._least = compress_bytes_min
-        self.codec = BodyCodec()
+        self.codec: BodyCodec = BodyCodec()
         self.damaged: list[tuple[int, int]] = []
         """Partition and number of the damaged messages that `unpack` has yielded, until the store takes them."""
 

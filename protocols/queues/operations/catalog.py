@@ -28,7 +28,7 @@ class Right(Enum):
     ADMINISTER = "administer"
 
 
-RIGHT_KINDS: Final = {
+RIGHT_KINDS: Final[Mapping[Right, tuple[RightKind, ...]]] = {
     Right.PUBLISH: (RightKind.QUEUE_PUBLISH,),
     Right.CONSUME: (RightKind.QUEUE_CONSUME,),
     Right.CREATE: (RightKind.QUEUE_ADMINISTER,),

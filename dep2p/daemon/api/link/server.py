@@ -76,12 +76,14 @@ class _Call:
 
     def __init__(self, link: "ControlLink", number: int, op: Op, size: int) -> None:
         self._link = link
-        self.number = number
-        self.op = op
-        self.size = size
-        self.route = RouteCall(self, op, link.window_bytes, link.stall_timeout_s) if type(op) is RouteOp else None
+        self.number: int = number
+        self.op: Op = op
+        self.size: int = size
+        self.route: RouteCall | None = (
+            RouteCall(self, op, link.window_bytes, link.stall_timeout_s) if type(op) is RouteOp else None
+        )
         self.scope: trio.CancelScope | None = None
-        self.is_cancelled = False
+        self.is_cancelled: bool = False
 
     async def run(self) -> None:
         if not self.is_cancelled:
