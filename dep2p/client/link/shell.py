@@ -25,6 +25,9 @@ event loop while the daemon restarted."""
 CLOSE_TIMEOUT_S: Final = 1.0
 WAITING_BYTES_MAX: Final = 1_048_576
 """Unwritten bytes from which on new calls queue."""
+_FRAMES_MAX: Final = 24
+"""Frames from which on a write does not wait for more. The daemon then works on them while the program makes the next
+ones; with one write for all, each process of the path would wait for the one before."""
 _DELAY_MAX_S: Final = 0.001
 """A frame waits for others only when the last write is more recent than this."""
 
@@ -150,7 +153,7 @@ class LinkShell(ABC):
         exchange = core.start(payload, now + timeout_s)
         if exchange.deadline < self._timer_at:
             self._watch(exchange.deadline)
-        if core.awaited == 1 and core.last_frames <= 1:
+        if (core.awaited == 1 and core.last_frames <= 1) or len(core.output) >= _FRAMES_MAX:
             self.write_now()
         elif not self._will_write:
             self._will_write = True
@@ -160,7 +163,7 @@ class LinkShell(ABC):
     def tell(self, payload: bytes, *, is_last: bool = False) -> None:
         """Make a call that wants no answer. ``is_last``: no other one follows at once."""
         self.core.tell(payload)
-        if is_last or self.time() - self._written_s > _DELAY_MAX_S:
+        if is_last or len(self.core.output) >= _FRAMES_MAX or self.time() - self._written_s > _DELAY_MAX_S:
             self.write_now()
         elif not self._will_write:
             self._will_write = True
