@@ -53,6 +53,8 @@ INFO_RATE_PER_S: Final = 20.0
 TRIES_MAX: Final = 16
 """Members that one request tries in a round: those that claim what they do not have cost no more."""
 _TRIED_SHOWN_MAX: Final = 8
+_TRY_MIN_S: Final = 0.01
+"""Time that a further round needs at least; it needs twice the last round trip, if that is more."""
 _OFFER_PAUSES: Final = Backoff(first_s=0.01, max_s=0.25)
 """Pauses of a request that waits for its service. Offers change by records, rights and this node's own handlers."""
 
@@ -353,6 +355,8 @@ class _AnyRequest:
         self._in_round: dict[PeerId, None] = {}
         self._rounds = 0
         self._pauses = 0
+        self._last_round_at = self._deadline
+        """A later round would be cut by the deadline: a request that did not run would end as one that may have."""
 
     async def run(self) -> AnyAnswer:
         services, call = self._services, self._call
@@ -365,9 +369,12 @@ class _AnyRequest:
             if not left or len(self._in_round) >= TRIES_MAX:
                 await self._wait_for_round()
                 continue
+            began = trio.current_time()
             result = await services.try_one(call, left, self._try_timeout_s(len(left)))
             if isinstance(result, AnyAnswer):
                 return result
+            if result.failure == "absent":  # an answer, so its time is a round trip
+                self._last_round_at = self._deadline - max(_TRY_MIN_S, 2 * (trio.current_time() - began))
             self._failed.append(result)
             self._in_round[result.peer] = None
             if not call.idempotent and result.failure not in _SURELY_NOT_RUN:
@@ -385,7 +392,7 @@ class _AnyRequest:
         self._pauses += 1
         pause_s = self._services.offer_pause_s(self._pauses)
         await trio.sleep_until(min(self._deadline, trio.current_time() + (pause_s or 0.0)))
-        if pause_s is None or trio.current_time() >= self._deadline:
+        if pause_s is None or trio.current_time() >= self._last_round_at:
             raise self._error() if self._failed else self._services.not_offered(self._call)
         self._in_round.clear()
 
@@ -395,7 +402,7 @@ class _AnyRequest:
             return await self._wait_for_offer()
         self._rounds += 1
         delay_s = self._services.retry_delay_s(_retriable(last), self._rounds)
-        if delay_s is None or trio.current_time() + delay_s >= self._deadline:
+        if delay_s is None or trio.current_time() + delay_s >= self._last_round_at:
             raise self._error()
         self._in_round.clear()
         await trio.sleep(delay_s)

@@ -132,6 +132,15 @@ async def test_a_member_that_has_not_what_it_claims_costs_one_try(autojump_clock
             await a.request_any("resize", b"", timeout_s=5)
 
 
+async def test_no_try_begins_so_late_that_the_timeout_hides_that_nothing_ran(autojump_clock: Clock) -> None:
+    async with realm_of(2) as (a, b):
+        b.membership().set_services([OFFER])
+        await known(a, 1)
+        for step in range(300):
+            with pytest.raises(ServiceUnavailableError, match="no handler"):
+                await a.request_any("resize", b"", timeout_s=0.02 + step / 10_000)
+
+
 async def test_a_member_that_never_answers_costs_one_idempotent_request_half_its_time(
     autojump_clock: Clock,
 ) -> None:
