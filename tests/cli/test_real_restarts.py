@@ -210,7 +210,8 @@ async def _consuming(client: Client, seen: Seen) -> None:
         except NotInFlightError:
             seen.late += 1
 
-    async with client.queues.consume("jobs", "program", max_in_flight=8) as messages:
+    # Other tests have made channels, and the first job may be published before this one is there.
+    async with client.queues.consume("jobs", "program", max_in_flight=8, from_start=True) as messages:
         async for message in messages:
             seen.jobs.append(message.body)
             await finish_one(message)
