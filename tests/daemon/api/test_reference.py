@@ -11,6 +11,8 @@ import pytest
 from dep2p.config.loader import load_config
 from dep2p.config.reference import reference_markdown
 from dep2p.daemon.api.app import all_routes
+from dep2p.daemon.api.metrics.catalog import CATALOG
+from dep2p.daemon.api.metrics.reference import reference_markdown as metrics_markdown
 from dep2p.daemon.api.reference import reference_markdown as routes_markdown
 from dep2p.deprecated.routes import ROUTES as OLD_ROUTES
 from dep2p.error_codes import ERRORS, error_info, find
@@ -39,6 +41,7 @@ def test_every_metric_is_documented_and_every_documented_one_is_there(served: Se
     there = {name: kind for name, kind in re.findall(r"^# TYPE (dep2p_\w+) (\w+)$", text, re.M)}
     assert set(re.findall(r"dep2p_\w+", (ROOT / "packaging/prometheus/queues.rules.yml").read_text())) <= set(there)
     page = (ROOT / "docs/reference/metrics.md").read_text()
+    assert page == metrics_markdown(), "python -m dep2p.daemon.api.metrics.reference > docs/reference/metrics.md"
     rows = re.findall(r"^\| `(dep2p_\w+)` \| (\w+) \| ([^|]*)\|", page, re.M)
     assert {name: kind for name, kind, _ in rows} == there
     for name, _, labels in rows:
@@ -48,6 +51,8 @@ def test_every_metric_is_documented_and_every_documented_one_is_there(served: Se
         for sample in samples:
             assert sorted(re.findall(r'(\w+)="', sample)) == sorted(documented)
         assert re.fullmatch(r"dep2p_[a-z_]+?(_total)?", name)
+    events = set(re.findall(r'^dep2p_queues_turns_total\{event="(\w+)"', text, re.M))
+    assert events and events == set(re.findall(r"`(\w+)`", CATALOG["dep2p_queues_turns_total"].meaning))
 
 
 def test_labels_cannot_be_invented_by_clients(served: Served) -> None:

@@ -3,59 +3,40 @@
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import Metric
 
+from dep2p.daemon.api.metrics.catalog import counter, gauge, histogram
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.flow.meter import BOUNDS_US, STEPS
 from dep2p.queues.broker.engine import QueueEngine
 
 _CHANNELS_MAX: Final = 500
 """Channels with metrics of their own: each has some 30 series, and a scrape runs on the event loop."""
-_LABELS: Final = ("realm", "queue", "channel")
 _BUCKETS: Final = range(2 * STEPS, 28 * STEPS, 2 * STEPS)
 """The meter's buckets at which those of the histogram end: 1 ms, 4 ms, 16 ms, up to 4.7 hours."""
-_GAUGES: Final = {
-    "ready": "Messages that wait for a consumer.",
-    "deferred": "Messages that wait for their time.",
-    "in_flight": "Messages that consumers hold.",
-    "lag": "Messages that the channel has not finished.",
-    "dead_letters": "Dead letters that are kept.",
-    "oldest_seconds": "For how long the oldest message that is ready or in flight has been due.",
-    "consumers": "Connected consumers.",
-    "paused": "1 while the channel or its queue is paused.",
-}
-_COUNTS: Final = {
-    "delivered": "Deliveries.",
-    "redelivered": "Second and later attempts among them.",
-    "finished": "Messages finished.",
-    "requeued": "Messages that a consumer gave back for another try.",
-    "timed_out": "Messages that were not settled in time.",
-    "dead": "Messages that became dead letters.",
-}
+_GAUGES: Final = ("ready", "deferred", "in_flight", "lag", "dead_letters", "oldest_seconds", "consumers", "paused")
+_COUNTS: Final = ("delivered", "redelivered", "finished", "requeued", "timed_out", "dead")
 
 
 def channel_metrics(engine: QueueEngine, realm_names: Mapping[str, str]) -> Iterator[Metric]:
     """Yield the families of one scrape. A controller has no messages: the nodes of its shards report them."""
     queues = [each for each in engine.registry.queues.values() if each.is_loaded and not each.locations]
     channels = [channel for queue in queues if queue.move.is_here for channel in queue.channels.values()]
-    gauges = [GaugeMetricFamily(f"dep2p_channel_{name}", text, labels=_LABELS) for name, text in _GAUGES.items()]
-    counts = [CounterMetricFamily(f"dep2p_channel_{name}", text, labels=_LABELS) for name, text in _COUNTS.items()]
-    latency = HistogramMetricFamily(
-        "dep2p_channel_latency_seconds", "From when a message was due until it was finished.", labels=_LABELS
-    )
+    gauges = [gauge(f"dep2p_channel_{name}") for name in _GAUGES]
+    counts = [counter(f"dep2p_channel_{name}_total") for name in _COUNTS]
+    latency = histogram("dep2p_channel_latency_seconds")
     for channel in channels[:_CHANNELS_MAX]:
         queue, stats = channel.queue, engine.figures.of(channel)
         labels = (realm_names.get(queue.namespace, queue.namespace), queue.name, channel.name)
         messages = (stats.ready, stats.deferred, stats.in_flight, stats.lag, stats.dead)
         values = (*messages, stats.oldest_s, len(channel.consumers), channel.is_paused or queue.is_paused)
-        for gauge, value in zip(gauges, values, strict=True):
-            gauge.add_metric(labels, float(value))
-        for counter, name in zip(counts, _COUNTS, strict=True):
-            counter.add_metric(labels, channel.counts[name])
+        for family, value in zip(gauges, values, strict=True):
+            family.add_metric(labels, float(value))
+        for total, name in zip(counts, _COUNTS, strict=True):
+            total.add_metric(labels, channel.counts[name])
         latency.add_metric(labels, _buckets(channel), channel.meter.sum_us / 1e6)
     yield from (*gauges, *counts, latency)
-    left_out = max(0, len(channels) - _CHANNELS_MAX)
-    yield GaugeMetricFamily("dep2p_channels_left_out", "Channels without metrics: there are too many.", left_out)
+    yield gauge("dep2p_channels_left_out", max(0, len(channels) - _CHANNELS_MAX))
     yield from _schedules(engine, realm_names)
 
 
@@ -66,10 +47,7 @@ def _buckets(channel: Channel) -> list[tuple[str, float]]:
 
 
 def _schedules(engine: QueueEngine, realm_names: Mapping[str, str]) -> Iterator[Metric]:
-    runs = CounterMetricFamily("dep2p_queue_schedule_runs", "Runs of schedules.", labels=("realm", "queue", "result"))
-    late = GaugeMetricFamily(
-        "dep2p_queue_schedule_late_seconds", "For how long a run has been due.", labels=("realm", "queue")
-    )
+    runs, late = counter("dep2p_queue_schedule_runs_total"), gauge("dep2p_queue_schedule_late_seconds")
     now_s = engine.wall_us() / 1e6
     for queue in [each for each in engine.registry.queues.values() if each.schedules][:_CHANNELS_MAX]:
         labels = (realm_names.get(queue.namespace, queue.namespace), queue.name)

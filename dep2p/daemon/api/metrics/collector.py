@@ -1,18 +1,16 @@
-"""Prometheus metrics, made from the node's counters at each scrape: nothing is counted twice, or without a reader.
-
-docs/reference/metrics.md documents each family; a test compares.
-"""
+"""Prometheus metrics. They are read from the node's own counters at each scrape, so they cost nothing in between."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 import dep2p
 from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.metrics.catalog import counter, gauge
 from dep2p.daemon.api.metrics.nsq import nsq_metrics
 from dep2p.daemon.api.metrics.queues import queue_metrics
 from dep2p.errors import NotInRealmError
@@ -78,29 +76,29 @@ class _NodeCollector(Collector):
         yield from self._api()
 
     def _process(self) -> Iterator[Metric]:
-        info = GaugeMetricFamily("dep2p_build_info", "Always 1; the label has the version.", labels=["version"])
+        info = gauge("dep2p_build_info")
         info.add_metric([dep2p.__version__], 1)
         yield info
         uptime = self._control.node.stats().get("uptime_s", 0.0)
-        yield _gauge("dep2p_uptime_seconds", "Since the node started.", float(str(uptime)))
+        yield gauge("dep2p_uptime_seconds", float(str(uptime)))
         running = self._control.lifecycle.state == "running"
-        yield _gauge("dep2p_ready", "1 while the daemon takes work, 0 while it drains.", float(running))
+        yield gauge("dep2p_ready", float(running))
 
     def _network(self) -> Iterator[Metric]:
         connections = self._control.node.host.connections()
-        family = GaugeMetricFamily("dep2p_connections", "Open connections to peers.", labels=["direction"])
+        family = gauge("dep2p_connections")
         for direction in ("inbound", "outbound"):
             family.add_metric([direction], sum(1 for each in connections if each.direction == direction))
         yield family
-        yield _gauge("dep2p_peers", "Connected peers.", len(dict.fromkeys(each.peer for each in connections)))
+        yield gauge("dep2p_peers", len(dict.fromkeys(each.peer for each in connections)))
         direct = {each.peer for each in connections if each.circuit is None}
-        paths = GaugeMetricFamily("dep2p_peer_paths", "Connected peers by their best path.", labels=["path"])
+        paths = gauge("dep2p_peer_paths")
         paths.add_metric(["direct"], len(direct))
         paths.add_metric(["relayed"], len({each.peer for each in connections} - direct))
         yield paths
 
     def _outbox(self) -> Iterator[Metric]:
-        family = GaugeMetricFamily("dep2p_outbox_messages", "Reliable messages by state.", labels=["realm", "state"])
+        family = gauge("dep2p_outbox_messages")
         for realm in self._control.node.realms():
             waiting = failed = 0
             with suppress(NotInRealmError):  # one realm's error must not fail the scrape
@@ -112,43 +110,29 @@ class _NodeCollector(Collector):
 
     def _realms(self) -> Iterator[Metric]:
         realms = self._control.node.realms()
-        yield _gauge("dep2p_realms", "Joined realms.", len(realms))
-        family = GaugeMetricFamily("dep2p_realm_members", "Members known, by state.", labels=["realm", "state"])
+        yield gauge("dep2p_realms", len(realms))
+        family = gauge("dep2p_realm_members")
         for realm in realms:
             family.add_metric([realm.name, "up"], realm.members_up)
             family.add_metric([realm.name, "other"], realm.members_known - realm.members_up)
         yield family
-        family = GaugeMetricFamily(
-            "dep2p_realm_certificate_expiry_timestamp_seconds",
-            "Unix time at which this node's certificate ends unless an admin renews it; 0 if the node has none.",
-            labels=["realm"],
-        )
+        family = gauge("dep2p_realm_certificate_expiry_timestamp_seconds")
         for realm in realms:
             family.add_metric([realm.name], self._control.node.membership(realm.realm_id).certificate_end_s)
         yield family
 
     def _topics(self) -> Iterator[Metric]:
         topics = self._control.node.topics()
-        yield _gauge("dep2p_topics", "Joined topics.", len(topics))
-        families = {
-            "peers": "Neighbours that are subscribed.",
-            "mesh": "Neighbours with which every message of the topic is exchanged.",
-            "subscriptions": "Open subscriptions on this node.",
-            "buffered_items": "Messages that wait for their readers.",
-        }
-        for name, help_text in families.items():
-            family = GaugeMetricFamily(f"dep2p_topic_{name}", help_text, labels=["realm", "topic"])
+        yield gauge("dep2p_topics", len(topics))
+        for name in ("peers", "mesh", "subscriptions", "buffered_items"):
+            family = gauge(f"dep2p_topic_{name}")
             for topic in topics:
                 family.add_metric([topic.realm or "", topic.topic], getattr(topic, name))
             yield family
 
     def _counted(self) -> Iterator[Metric]:
-        family = CounterMetricFamily(
-            "dep2p_node_events",
-            "Counts of the node: messages, bytes, drops and refusals, each with its reason.",
-            labels=["part", "event"],
-        )
-        values = GaugeMetricFamily("dep2p_node_values", "Values of the node at this moment.", labels=["part", "name"])
+        family = counter("dep2p_node_events_total")
+        values = gauge("dep2p_node_values")
         for name, count in sorted(self._control.node.counters().items()):
             part = next((part for part in _PARTS if name.startswith(f"{part}_")), "node")
             (values if name in _VALUES else family).add_metric([part, name.removeprefix(f"{part}_")], count)
@@ -157,41 +141,23 @@ class _NodeCollector(Collector):
 
     def _api(self) -> Iterator[Metric]:
         control = self._control
-        requests = CounterMetricFamily(
-            "dep2p_control_requests", "Answers of the control API.", labels=["method", "route", "status"]
-        )
+        requests = counter("dep2p_control_requests_total")
         for (method, route, status), count in sorted(control.requests.items()):
             requests.add_metric([method, route, str(status)], count)
         yield requests
-        counted = CounterMetricFamily(
-            "dep2p_control_events", "Drops and refusals of the control API, and events reported.", labels=["event"]
-        )
+        counted = counter("dep2p_control_events_total")
         for event, count in sorted(control.counts.items()):
             counted.add_metric([event], count)
         yield counted
-        yield _gauge("dep2p_control_connections", "Open control connections.", control.connections())
-        refused = CounterMetricFamily("dep2p_control_refused", "Control connections refused: too many were open.")
-        refused.add_metric([], control.refused())
-        yield refused
-        yield _gauge("dep2p_control_streams", "Streams that control clients drive.", len(control.streams))
-        yield _gauge("dep2p_control_in_flight", "Control calls and streams in progress.", control.lifecycle.in_flight)
-        yield _gauge(
-            "dep2p_control_notifies_unconfirmed",
-            "Reliable messages that programs have received and not confirmed.",
-            control.notifies.unconfirmed_count,
-        )
-        yield _gauge("dep2p_control_replies_pending", "Requests that wait for a client.", control.replies.pending_count)
-        subscriptions = GaugeMetricFamily("dep2p_control_subscriptions", "Open subscriptions.", labels=["kind"])
+        yield gauge("dep2p_control_connections", control.connections())
+        yield counter("dep2p_control_refused_total", control.refused())
+        yield gauge("dep2p_control_streams", len(control.streams))
+        yield gauge("dep2p_control_in_flight", control.lifecycle.in_flight)
+        yield gauge("dep2p_control_notifies_unconfirmed", control.notifies.unconfirmed_count)
+        yield gauge("dep2p_control_replies_pending", control.replies.pending_count)
+        subscriptions = gauge("dep2p_control_subscriptions")
         open_now = control.subscriptions.by_kind()
         for kind in ("events", "notifies", "replies", "streams", "topics", "deliveries", "sessions", "queues"):
             subscriptions.add_metric([kind], open_now.get(kind, 0))
         yield subscriptions
-        dropped = CounterMetricFamily("dep2p_log_lines_dropped", "Log lines lost: full disk, or too many at once.")
-        dropped.add_metric([], control.log_lines_dropped())
-        yield dropped
-
-
-def _gauge(name: str, help_text: str, value: float) -> GaugeMetricFamily:
-    family = GaugeMetricFamily(name, help_text)
-    family.add_metric([], value)
-    return family
+        yield counter("dep2p_log_lines_dropped_total", control.log_lines_dropped())
