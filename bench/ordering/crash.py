@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness.order_log import Order, OrderLog
-from bench.harness.roles import RoleProcess, free_port
+from bench.harness.roles import RoleProcess
+from bench.harness.servers import free_port
 from bench.ordering.failover import run as run_failovers
 from bench.ordering.options import ROLES, OrderRun
 

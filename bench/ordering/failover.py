@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from bench.harness.order_log import Order, OrderLog
 from bench.harness.replicated import ServerPair
-from bench.harness.roles import RoleProcess, free_port
-from bench.harness.servers import Server, postgres
+from bench.harness.roles import RoleProcess
+from bench.harness.servers import Server, free_port, postgres
 from bench.ordering.options import ROLES, OrderRun
 
 _CHECK_S: Final = 0.1
