@@ -14,9 +14,9 @@ def life_s(monkeypatch):
 
 @pytest.fixture
 def disk_takes_virtual_time(monkeypatch):
-    """The virtual clock would run on while a real thread writes."""
+    """Each write takes 50 ms of virtual time, so other tasks run during it."""
 
-    async def run_sync(function, *arguments):
+    async def run_sync(function, *arguments, **_options):
         await trio.sleep(0.05)
         return function(*arguments)
 

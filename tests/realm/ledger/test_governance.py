@@ -1,6 +1,5 @@
 """Removal, rotation, invites and the authority, between memberships on the memory network."""
 
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,19 +19,9 @@ from dep2p.realm.credentials import Realm
 from dep2p.realm.ledger import service
 from tests.realm.realm_nodes import TEAM, Node, Nodes, realm_nodes, until, wall_clock_s
 
+pytestmark = pytest.mark.usefixtures("disk_takes_virtual_time")
 AUTHORITY = Identity(bytes([9]) * 32)
 ADMIN = MemberTerms(role=Role.ADMIN)
-
-
-@pytest.fixture(autouse=True)
-def disk_takes_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The virtual clock would run on while a real thread writes."""
-
-    async def run_sync(function: Callable[..., object], *arguments: object, **_options: object) -> object:
-        await trio.sleep(0.05)
-        return function(*arguments)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
 def talks(a: Node, b: Node) -> bool:
