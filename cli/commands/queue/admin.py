@@ -62,7 +62,10 @@ def create(
     run: Invocation,
     queue: QueueArgument,
     max_attempts: Annotated[
-        int | None, typer.Option("--max-attempts", help="Deliveries before it is a dead letter; 0: no limit.", min=0)
+        int | None,
+        typer.Option(
+            "--max-attempts", help="Deliveries before a message becomes a dead letter; 0 for no limit.", min=0
+        ),
     ] = None,
     msg_timeout: Annotated[
         str | None,
@@ -71,33 +74,38 @@ def create(
         ),
     ] = None,
     ttl: Annotated[
-        str | None, typer.Option("--ttl", help="Older messages are dropped, like 12h or 7d.", metavar="TIME")
+        str | None, typer.Option("--ttl", help="Drop messages older than this, like 12h or 7d.", metavar="TIME")
     ] = None,
     max_messages: Annotated[
-        int | None, typer.Option("--max-messages", help="Messages that it may hold; then publishers wait.", min=1)
+        int | None,
+        typer.Option(
+            "--max-messages", help="Maximum number of messages; publishers wait while the queue is full.", min=1
+        ),
     ] = None,
     max_bytes: Annotated[
-        str | None, typer.Option("--max-bytes", help="Bytes that it may hold, like 500M.", metavar="SIZE")
+        str | None, typer.Option("--max-bytes", help="Maximum total size of the messages, like 500M.", metavar="SIZE")
     ] = None,
     retain: Annotated[
         str | None,
-        typer.Option("--retain", help="Keep finished messages for this time; see `queue retain`.", metavar="TIME"),
+        typer.Option("--retain", help="Keep finished messages for this long; see `queue retain`.", metavar="TIME"),
     ] = None,
     capture: Annotated[
         str | None,
         typer.Option(
             "--capture",
             help="Store the messages of this topic or pattern of the realm, for `subscribe --last`, `--since` and "
-            "`--durable`. They stay for 7 days, or as --retain says.",
+            "`--durable`. They are kept for 7 days, unless --retain is given.",
             metavar="TOPIC",
         ),
     ] = None,
     last_only: Annotated[
-        bool, typer.Option("--last-only", help="With --capture: keep only the last message of each topic, for ever.")
+        bool, typer.Option("--last-only", help="With --capture: keep only the last message of each topic, forever.")
     ] = False,
     dedup_window: Annotated[
         str | None,
-        typer.Option("--dedup-window", help="Remember the ids of `put --id` for this time (2m).", metavar="TIME"),
+        typer.Option(
+            "--dedup-window", help="Remember the ids of `put --id` for this long (default: 2m).", metavar="TIME"
+        ),
     ] = None,
     partitions: Annotated[
         int | None, typer.Option("--partitions", help="Number of partitions, for messages with keys.", min=1)
@@ -106,14 +114,17 @@ def create(
         str | None,
         typer.Option(
             "--order",
-            help="The order of a key after a failure: strict (it waits) or best_effort (it goes on).",
+            help="Ordering after a message fails: strict (later messages with its key wait) or best_effort (they "
+            "continue).",
             metavar="ORDER",
         ),
     ] = None,
     node: Annotated[
         list[str] | None,
         typer.Option(
-            "--node", help="Where partitions are: a member, or self; repeat it to spread them in turn.", metavar="PEER"
+            "--node",
+            help="A member to host partitions, or self; repeat it to assign partitions round-robin.",
+            metavar="PEER",
         ),
     ] = None,
     compression: Annotated[
@@ -123,24 +134,31 @@ def create(
         ),
     ] = None,
     no_dead_letters: Annotated[
-        bool, typer.Option("--no-dead-letters", help="Drop a message after its last attempt.")
+        bool,
+        typer.Option(
+            "--no-dead-letters", help="Drop a message after its last attempt instead of keeping it as a dead letter."
+        ),
     ] = False,
     publish: Annotated[
         str | None,
         typer.Option(
-            "--publish", help="The peers that may publish: members, owner, or peers with commas.", metavar="WHO"
+            "--publish", help="The peers that may publish: members, owner, or a comma-separated list.", metavar="WHO"
         ),
     ] = None,
     consume: Annotated[
-        str | None, typer.Option("--consume", help="The peers that may consume, in the same way.", metavar="WHO")
+        str | None,
+        typer.Option("--consume", help="The peers that may consume; same values as --publish.", metavar="WHO"),
     ] = None,
     administer: Annotated[
-        str | None, typer.Option("--administer", help="The peers that may administer, in the same way.", metavar="WHO")
+        str | None,
+        typer.Option(
+            "--administer", help="The peers that may administer the queue; same values as --publish.", metavar="WHO"
+        ),
     ] = None,
     *,
     at: QueueTarget,
 ) -> None:
-    """Make a queue. One that exists with the same options is left as it is."""
+    """Create a queue. An existing queue with the same options is left unchanged."""
     options: dict[str, OptionValue] = {}
     if max_attempts is not None:
         options["max_attempts"] = max_attempts
@@ -187,7 +205,7 @@ def create(
     if run.json:
         run.emit(reply_fields(found))
     else:
-        run.say(f"the queue {printable(queue)} is there")
+        run.say(f"the queue {printable(queue)} is ready")
 
 
 def _capture_options(capture: str | None, last_only: bool) -> "dict[str, OptionValue]":
@@ -211,7 +229,7 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
         run.emit({"queues": [reply_fields(each) for each in queues], **elsewhere})
         return
     if not queues and not others:
-        run.say("no queues here; `dep2p queue create NAME` makes one")
+        run.say("no queues here; `dep2p queue create NAME` creates one")
     if queues:
         rows = [
             [
@@ -241,7 +259,9 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
 def _warn_of_missing_partitions(run: Invocation, queue: "QueueSummary") -> None:
     if queue.away:
         partitions = ", ".join(map(str, queue.away))
-        run.warn(f"the numbers of {printable(queue.name)} lack the partitions {partitions}: see `dep2p queue route`")
+        run.warn(
+            f"the counts for {printable(queue.name)} do not include partitions {partitions}: see `dep2p queue route`"
+        )
 
 
 @with_target
@@ -264,7 +284,7 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     )
     _warn_of_missing_partitions(run, found)
     if not found.channels:
-        run.say("no channel yet: the first one gets all messages; `dep2p queue consume QUEUE CHANNEL` makes one")
+        run.say("no channels yet: the first one gets all messages; `dep2p queue consume QUEUE CHANNEL` creates one")
         return
     names = ("ready", "in_flight", "deferred", "dead", "consumers", "finished", "requeued", "timed_out")
     rows = [
@@ -296,11 +316,11 @@ def peek(
     run: Invocation,
     queue: QueueArgument,
     channel: ChannelOption = None,
-    count: Annotated[int, typer.Option("--count", "-n", help="How many.", min=1, max=1_000)] = 10,
+    count: Annotated[int, typer.Option("--count", "-n", help="Number of messages to show.", min=1, max=1_000)] = 10,
     *,
     at: QueueTarget,
 ) -> None:
-    """Show the oldest messages without taking them."""
+    """Show the oldest messages without consuming them."""
 
     async def body(client: "Client") -> "list[MessageInfo]":
         return await (await at.queues(client)).peek(queue, channel, count=count)
@@ -317,7 +337,7 @@ def pause(
     *,
     at: QueueTarget,
 ) -> None:
-    """Deliver nothing until `resume`, also over restarts. Publishing continues, and nothing is lost."""
+    """Pause delivery until `resume`, even across restarts. Publishing continues, and nothing is lost."""
     require_one(channel, all_channels)
 
     async def body(client: "Client") -> None:
@@ -375,9 +395,9 @@ def empty(
     *,
     at: QueueTarget,
 ) -> None:
-    """Drop every message that waits, in one channel or in all."""
+    """Drop all waiting messages from one channel or from all channels."""
     require_one(channel, all_channels)
-    ask(run, f"drop all messages that wait in {_named(queue, channel)}?", yes=yes)
+    ask(run, f"drop all waiting messages in {_named(queue, channel)}?", yes=yes)
 
     async def body(client: "Client") -> int:
         queues = await at.queues_to_delete_from(client)
@@ -404,14 +424,14 @@ def remove(
     *,
     at: QueueTarget,
 ) -> None:
-    """Delete a queue with all that is in it."""
+    """Delete a queue and everything in it."""
     ask(run, f"delete {_named(queue, None)} with all messages and dead letters?", yes=yes)
 
     async def body(client: "Client") -> "list[PendingDeletion]":
         return await (await at.queues_to_delete_from(client)).delete(queue, force=force)
 
     for each in run.with_calls(body):
-        run.warn(f"the part {printable(each.shard)} at {each.node} is deleted when that node is back")
+        run.warn(f"the shard {printable(each.shard)} at {each.node} will be deleted when that node is back")
     _done(run, queue, None, "deleted")
 
 
@@ -419,7 +439,7 @@ def remove(
 def remove_channel(
     run: Invocation, queue: QueueArgument, channel: ChannelArgument, yes: YesOption = False, *, at: QueueTarget
 ) -> None:
-    """Delete a channel of a queue with its dead letters."""
+    """Delete a channel and its dead letters."""
     ask(run, f"delete {_named(queue, channel)} with its dead letters?", yes=yes)
 
     async def body(client: "Client") -> None:
@@ -434,7 +454,8 @@ def export(
     run: Invocation,
     queue: QueueArgument,
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", help="Write into this new file.", metavar="FILE")
+        Path | None,
+        typer.Option("--output", "-o", help="Write to this file, which must not exist yet.", metavar="FILE"),
     ] = None,
     *,
     at: QueueTarget,
@@ -480,7 +501,7 @@ def _sink(output: Path | None) -> Generator[BinaryIO | None]:
     try:
         if output.exists():
             raise CliError(
-                f"{output} already exists, and export never overwrites a file", "D6006", tries=("name another file",)
+                f"{output} already exists, and export never overwrites a file", "D6006", tries=("choose another name",)
             )
         with partial.open("xb") as opened:
             yield opened
@@ -509,23 +530,24 @@ def register(app: typer.Typer) -> None:
         queue,
         "create",
         examples=[
-            ("dep2p queue create jobs", "for the programs of this machine"),
+            ("dep2p queue create jobs", "for programs on this machine"),
             ("dep2p queue create jobs --realm team", "members of the realm may publish and consume, too"),
             ("dep2p queue create jobs --realm team --consume owner", "members publish; only this node consumes"),
-            ("dep2p queue create orders --partitions 4 --order strict", "messages of a key in order, whatever fails"),
+            ("dep2p queue create orders --partitions 4 --order strict", "keeps each key in order, even after failures"),
             (
                 "dep2p queue create orders --realm team --partitions 4 --node f3Qa --node a8Tz",
                 "two partitions on each of two members",
             ),
             ("dep2p queue create mail --max-attempts 5 --msg-timeout 2m --ttl 7d", ""),
         ],
-        notes="A queue keeps its messages on the disk of one node. Without --realm only programs of that machine reach "
-        "it. What the options mean, and who may do what, is in docs/howto/queues.md.",
+        notes="A queue stores its messages on one node, unless --node spreads its partitions over several. Without "
+        "--realm, only programs on that machine can use it. See docs/howto/queues.md for the options and the access "
+        "rules.",
     )(create)
-    command(queue, "ls", examples=[("dep2p queue ls", ""), ("dep2p queue ls --realm team --peer f3Qa", "a member's")])(
-        list_queues
-    )
-    command(queue, "info", examples=[("dep2p queue info jobs", "with a line per channel")])(info)
+    command(
+        queue, "ls", examples=[("dep2p queue ls", ""), ("dep2p queue ls --realm team --peer f3Qa", "a member's queues")]
+    )(list_queues)
+    command(queue, "info", examples=[("dep2p queue info jobs", "one line per channel")])(info)
     command(
         queue,
         "put",
@@ -533,14 +555,15 @@ def register(app: typer.Typer) -> None:
         examples=[
             ("dep2p queue put jobs 'resize a.jpg' 'resize b.jpg'", "two messages"),
             ("dep2p queue put jobs --lines < jobs.txt", "each line is a message"),
-            ("dep2p queue put jobs 'job {{n}}' --count 1000", "a thousand"),
+            ("dep2p queue put jobs 'job {{n}}' --count 1000", "a thousand messages"),
             ("dep2p queue put jobs report --delay 10m --tag night --priority 5", ""),
-            ("dep2p queue put bills 'bill 17' --id order-17", "safe to repeat: the queue takes it once"),
-            ("dep2p queue put jobs hello --realm team --peer f3Qa", "into a queue that a member keeps"),
+            ("dep2p queue put bills 'bill 17' --id order-17", "safe to repeat: the queue stores it only once"),
+            ("dep2p queue put jobs hello --realm team --peer f3Qa", "into a queue that a member hosts"),
         ],
-        notes="When the command succeeds, the messages are on disk and survive a crash of the daemon. When the "
-        "queue is full, it says so and waits for room, at most --timeout (D5205). A daemon that is away at the start "
-        "is an error; after the first messages, each further one is stored once over a restart.",
+        notes="When the command succeeds, the messages are on disk and survive a crash of the daemon. When the queue "
+        "is full, it says so and waits for room, up to --timeout (D5205). The command fails if the daemon is down at "
+        "the start. If the daemon restarts after the first messages, the command continues, and each message is "
+        "stored only once.",
     )(with_defer_option(put))
     command(
         queue,
@@ -560,23 +583,25 @@ def register(app: typer.Typer) -> None:
             ),
         ],
         notes="Each channel gets every message of the queue; the consumers of one channel share its messages. A new "
-        "channel starts with the messages from now on (--from-start: with all that are there); the first channel of a "
-        "queue always gets all. --exec runs the command once for each message, with the body on its standard input "
-        "and DEP2P_MESSAGE_ID, DEP2P_QUEUE, DEP2P_CHANNEL, DEP2P_ATTEMPTS, DEP2P_KEY, DEP2P_TAGS, DEP2P_PRIORITY, "
-        "DEP2P_PUBLISHED, DEP2P_HEADERS (JSON) and DEP2P_DEADLINE (Unix seconds) in its environment. SIGTERM or Ctrl-C "
-        "lets commands finish for --drain-timeout; then they are ended, and their messages are released without "
-        "counting an attempt. Commands end with the consumer, even after kill -9. A message's timeout is extended "
-        "while its command runs. When it fails, the message comes "
-        "back after --requeue-delay, and after the queue's max_attempts becomes a dead letter. When this command or "
-        "the daemon dies, messages that were not finished are delivered again. With --fifo, any number of these "
-        "commands keep the messages of each key in order: every partition of the queue belongs to one of them at a "
-        "time. In a queue of strict order a message that failed comes before the next one of its key.",
+        "channel gets only new messages, unless --from-start is given; the first channel of a queue always gets all "
+        "stored messages. --exec runs the command once for each message, with the body on its standard input and "
+        "DEP2P_MESSAGE_ID, DEP2P_QUEUE, DEP2P_CHANNEL, DEP2P_ATTEMPTS, DEP2P_KEY, DEP2P_TAGS, DEP2P_PRIORITY, "
+        "DEP2P_PUBLISHED, DEP2P_HEADERS (JSON) and DEP2P_DEADLINE (Unix seconds) in its environment. SIGTERM or "
+        "Ctrl-C lets commands finish for --drain-timeout; then they are killed, and their messages are released "
+        "without counting an attempt. Commands stop with the consumer, even after kill -9. A message's timeout is "
+        "extended while its command runs. If the command fails, the message is redelivered after --requeue-delay; "
+        "after the queue's max_attempts it becomes a dead letter. When this command or the daemon dies, messages "
+        "that were not finished are delivered again. With --fifo, the messages of each key stay in order however "
+        "many consumers run: each partition belongs to one consumer at a time. In a queue with strict order, a "
+        "failed message is redelivered before the next one with its key.",
     )(consume)
     register_receive(queue)
     register_order(queue)
     register_limits(queue)
     register_schedules(queue)
-    command(queue, "peek", examples=[("dep2p queue peek jobs --channel workers", "what it has not done yet")])(peek)
+    command(
+        queue, "peek", examples=[("dep2p queue peek jobs --channel workers", "what the channel has not finished yet")]
+    )(peek)
     command(
         queue,
         "pause",
@@ -591,13 +616,13 @@ def register(app: typer.Typer) -> None:
         queue,
         "empty",
         examples=[
-            ("dep2p queue empty jobs workers", "of one channel; messages in flight go, too"),
+            ("dep2p queue empty jobs workers", "one channel, including its messages in flight"),
             ("dep2p queue empty jobs --all-channels --yes", "the whole queue"),
         ],
     )(with_channel_option(empty))
     command(queue, "rm", examples=[("dep2p queue rm jobs --yes", "")])(with_channel_removal(remove, remove_channel))
-    command(queue, "rm-channel", examples=[("dep2p queue rm-channel jobs audit", "the queue stays")])(remove_channel)
-    command(queue, "export", examples=[("dep2p queue export jobs -o jobs.ndjson", "the queue stays as it is")])(export)
+    command(queue, "rm-channel", examples=[("dep2p queue rm-channel jobs audit", "keeps the queue")])(remove_channel)
+    command(queue, "export", examples=[("dep2p queue export jobs -o jobs.ndjson", "does not change the queue")])(export)
     register_replay(queue)
     register_backup(queue)
     register_dead_letters(queue)

@@ -16,8 +16,11 @@ if TYPE_CHECKING:
     from dep2p.control_api.queues import BackupSummary
 
 
-def backup(run: Invocation, file: Annotated[Path, typer.Argument(help="A new file.", metavar="FILE")]) -> None:
-    """Copy all queues of the daemon into a file while they work, and check the copy."""
+def backup(
+    run: Invocation,
+    file: Annotated[Path, typer.Argument(help="The file to write; it must not exist yet.", metavar="FILE")],
+) -> None:
+    """Back up all of the daemon's queues to a file while they are in use, and verify the backup."""
     from dep2p.errors import Dep2pError
 
     async def body(client: "Client") -> "BackupSummary":
@@ -33,11 +36,11 @@ def backup(run: Invocation, file: Annotated[Path, typer.Argument(help="A new fil
 
 def restore(
     run: Invocation,
-    file: Annotated[Path, typer.Argument(help="A file of `queue backup`.", metavar="FILE")],
+    file: Annotated[Path, typer.Argument(help="A file written by `queue backup`.", metavar="FILE")],
     check: Annotated[bool, typer.Option("--check", help="Only check the file.")] = False,
     yes: YesOption = False,
 ) -> None:
-    """Check a backup, and make it the queues of this data directory. The daemon must be stopped."""
+    """Verify a backup and restore its queues into this data directory. The daemon must be stopped."""
     from dep2p.storage.sqlite import backup as backups
 
     try:
@@ -46,7 +49,7 @@ def restore(
             return
         path = _store_path(run)
         if path.exists():
-            ask(run, f"replace all queues in {printable(str(path))} by the backup?", yes=yes)
+            ask(run, f"replace all queues in {printable(str(path))} with the backup?", yes=yes)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         summary, aside = backups.restore(file, path)
     except OSError as error:
@@ -80,8 +83,8 @@ def register_backup(queue: typer.Typer) -> None:
         queue,
         "backup",
         examples=[("dep2p queue backup monday.sqlite", "")],
-        notes="The daemon needs room for one more copy beside its store while it sends the backup. Queues in "
-        "PostgreSQL or Redis are saved by that server's own tools.",
+        notes="The daemon needs room for one more copy beside its store while it sends the backup. For queues in "
+        "PostgreSQL, MySQL or Redis, use that server's own backup tools.",
     )(backup)
     command(
         queue,
@@ -90,6 +93,6 @@ def register_backup(queue: typer.Typer) -> None:
             ("dep2p queue restore monday.sqlite --check", "changes nothing"),
             ("dep2p queue restore monday.sqlite", ""),
         ],
-        notes="Messages that were finished since the backup are delivered again, and ids assigned since then are "
-        "reused.",
+        notes="Messages that were finished since the backup are delivered again. New messages get fresh ids, within "
+        "the limits in docs/design/queues.md.",
     )(restore)

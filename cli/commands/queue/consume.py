@@ -33,20 +33,24 @@ def consume(
     run: Invocation,
     queue: QueueArgument,
     channel: ChannelArgument,
-    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many.", min=1)] = None,
+    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many messages.", min=1)] = None,
     execute: Annotated[
         str | None,
-        typer.Option("--exec", "-x", help="Run this for each message, with its body as standard input.", metavar="CMD"),
+        typer.Option(
+            "--exec", "-x", help="Run this command for each message, with the body on standard input.", metavar="CMD"
+        ),
     ] = None,
-    jobs: Annotated[int, typer.Option("--jobs", "-j", help="Commands that run at once.", min=1, max=1_000)] = 1,
+    jobs: Annotated[
+        int, typer.Option("--jobs", "-j", help="Number of commands to run concurrently.", min=1, max=1_000)
+    ] = 1,
     requeue_delay: Annotated[
-        str, typer.Option("--requeue-delay", help="A failed message comes back after this.", metavar="TIME")
+        str, typer.Option("--requeue-delay", help="Delay before a failed message is redelivered.", metavar="TIME")
     ] = "1",
     reject_status: Annotated[
         int | None,
         typer.Option(
             "--reject-status",
-            help="With this exit status a message becomes a dead letter at once.",
+            help="The exit status that makes a message a dead letter immediately.",
             metavar="N",
             min=1,
             max=255,
@@ -54,7 +58,9 @@ def consume(
     ] = None,
     timeout: Annotated[
         str | None,
-        typer.Option("--timeout", help="A command that runs longer is ended, and has failed.", metavar="TIME"),
+        typer.Option(
+            "--timeout", help="Kill a command that runs longer than this, and count it as failed.", metavar="TIME"
+        ),
     ] = None,
     drain_timeout: Annotated[
         str,
@@ -66,24 +72,29 @@ def consume(
         int | None, typer.Option("--max-in-flight", help="Messages to prefetch.", min=1, max=10_000)
     ] = None,
     from_start: Annotated[
-        bool, typer.Option("--from-start", help="A new channel gets the messages that are there already, too.")
+        bool,
+        typer.Option("--from-start", help="If the channel is new, also deliver the messages that are already stored."),
     ] = False,
     filter_text: Annotated[
         str,
         typer.Option(
-            "--filter", help="A new channel gets only these: 'tag in (a, b) and header.size != 3'.", metavar="FILTER"
+            "--filter",
+            help="If the channel is new, deliver only matching messages, like 'tag in (a, b) and header.size != 3'.",
+            metavar="FILTER",
         ),
     ] = "",
     fifo: Annotated[
         bool,
-        typer.Option("--fifo", help="Messages of one key in order, one at a time; the channel is made exclusive."),
+        typer.Option(
+            "--fifo", help="Deliver each key's messages in order, one at a time; makes the channel exclusive."
+        ),
     ] = False,
-    raw: Annotated[bool, typer.Option("--raw", help="Write the messages' bytes and nothing else.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Write only the raw message bytes.")] = False,
     nul: Annotated[bool, typer.Option("-0", "--null", help="End each message with a NUL byte.")] = False,
     *,
     at: QueueTarget,
 ) -> int:
-    """Take messages from a channel: print each and finish it, or run a command that decides."""
+    """Consume messages from a channel: print and finish each one, or run a command for each."""
     if raw and nul:
         raise CliError("--raw and -0 cannot be combined", "D1001")
     command = None if execute is None else _split(execute)
@@ -114,7 +125,7 @@ def consume(
         async with queues.consume(
             queue, channel, max_in_flight=ahead, from_start=from_start, count=count, filter=filter_text, exclusive=fifo
         ) as messages:
-            run.say(f"waiting for messages of {printable(queue)}, channel {printable(channel)}; Ctrl-C ends")
+            run.say(f"waiting for messages from {printable(queue)}, channel {printable(channel)}; press Ctrl-C to stop")
             if plan is not None:
                 return await CommandWorker(run, plan, messages, results).work()
             await _print_all(run, messages, results, raw=raw, nul=nul)

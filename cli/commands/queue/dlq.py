@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from dep2p.client import Client
     from dep2p.protocols.queues.admin import DeadLetterInfo
 
-IdsArgument = Annotated[list[int] | None, typer.Argument(help="Ids as `dlq ls` prints them.", metavar="[ID]...", min=1)]
-AllOption = Annotated[bool, typer.Option("--all", help="All of the channel.")]
+IdsArgument = Annotated[list[int] | None, typer.Argument(help="Ids as printed by `dlq ls`.", metavar="[ID]...", min=1)]
+AllOption = Annotated[bool, typer.Option("--all", help="All dead letters of the channel.")]
 
 
 @with_target
@@ -32,7 +32,7 @@ def list_dead(
     run: Invocation,
     queue: QueueArgument,
     channel: ChannelArgument,
-    count: Annotated[int, typer.Option("--count", "-n", help="How many at most.", min=1, max=1_000)] = 100,
+    count: Annotated[int, typer.Option("--count", "-n", help="Maximum number to list.", min=1, max=1_000)] = 100,
     after: Annotated[int, typer.Option("--after", help="Start after this id.", min=0)] = 0,
     *,
     at: QueueTarget,
@@ -73,7 +73,7 @@ def show_dead(
     queue: QueueArgument,
     channel: ChannelArgument,
     dead_id: Annotated[int, typer.Argument(help="The id that `dlq ls` prints.", metavar="ID", min=1)],
-    raw: Annotated[bool, typer.Option("--raw", help="Write the body's bytes and nothing else.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Write only the raw body.")] = False,
     *,
     at: QueueTarget,
 ) -> None:
@@ -119,7 +119,7 @@ def replay(
     *,
     at: QueueTarget,
 ) -> None:
-    """Give dead letters to the channel again, with fresh attempts."""
+    """Return dead letters to the channel, with their attempt counts reset."""
     _require_chosen(ids, everything)
 
     async def body(client: "Client") -> int:
@@ -168,7 +168,9 @@ def _report(run: Invocation, queue: str, channel: str, count: int, what: str) ->
 def register_dead_letters(queue: typer.Typer) -> None:
     """Add ``queue dlq``."""
     dlq = group(queue, "dlq", "Dead letters: messages whose last attempt has failed.")
-    command(dlq, "ls", examples=[("dep2p queue dlq ls jobs workers", "with the last reason of each")])(list_dead)
+    command(dlq, "ls", examples=[("dep2p queue dlq ls jobs workers", "with the last failure reason of each")])(
+        list_dead
+    )
     command(
         dlq,
         "show",
@@ -179,7 +181,7 @@ def register_dead_letters(queue: typer.Typer) -> None:
         "replay",
         examples=[
             ("dep2p queue dlq replay jobs workers 3 4", ""),
-            ("dep2p queue dlq replay jobs workers --all", "when the cause is fixed"),
+            ("dep2p queue dlq replay jobs workers --all", "once the cause is fixed"),
         ],
     )(replay)
-    command(dlq, "rm", examples=[("dep2p queue dlq rm jobs workers --all", "for good")])(remove)
+    command(dlq, "rm", examples=[("dep2p queue dlq rm jobs workers --all", "permanently")])(remove)

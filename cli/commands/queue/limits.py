@@ -27,7 +27,7 @@ def stats(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     if run.json:
         run.emit({"channels": [reply_fields(each) for each in channels]})
     elif not channels:
-        run.say("no channel yet")
+        run.say("no channels yet")
     else:
         rows = [
             [
@@ -50,15 +50,16 @@ def limit(
     run: Invocation,
     queue: QueueArgument,
     rate: Annotated[
-        float | None, typer.Option("--rate", help="Messages a second of all publishers; 0: no limit.", min=0)
+        float | None,
+        typer.Option("--rate", help="Messages per second from all publishers together; 0 for no limit.", min=0),
     ] = None,
     member_rate: Annotated[
-        float | None, typer.Option("--member-rate", help="Messages a second of each member; 0: no limit.", min=0)
+        float | None, typer.Option("--member-rate", help="Messages per second from each member; 0 for no limit.", min=0)
     ] = None,
     *,
     at: QueueTarget,
 ) -> None:
-    """Show or change how fast a queue takes messages."""
+    """Show or change how fast a queue accepts messages."""
 
     async def body(client: "Client") -> "QueueLimits":
         from msgspec.structs import replace
@@ -83,21 +84,26 @@ def limit_channel(
     queue: QueueArgument,
     channel: ChannelArgument,
     max_attempts: Annotated[
-        int | None, typer.Option("--max-attempts", help="Deliveries before it is a dead letter; 0: no limit.", min=0)
+        int | None,
+        typer.Option(
+            "--max-attempts", help="Deliveries before a message becomes a dead letter; 0 for no limit.", min=0
+        ),
     ] = None,
     msg_timeout: Annotated[
         str | None, typer.Option("--msg-timeout", help="The message timeout for new consumers.", metavar="TIME")
     ] = None,
     backoff: Annotated[
         str | None,
-        typer.Option("--backoff", help="Waits after the first failure, the second, and so on.", metavar="TIME[,TIME…]"),
+        typer.Option(
+            "--backoff", help="Delays after the first failure, the second, and so on.", metavar="TIME[,TIME…]"
+        ),
     ] = None,
-    rate: Annotated[float | None, typer.Option("--rate", help="Deliveries a second; 0: no limit.", min=0)] = None,
+    rate: Annotated[float | None, typer.Option("--rate", help="Deliveries per second; 0 for no limit.", min=0)] = None,
     reset: Annotated[bool, typer.Option("--reset", help="Remove the limits that are not given here.")] = False,
     *,
     at: QueueTarget,
 ) -> None:
-    """Show or change the attempts, the time, the back-off and the rate of one channel."""
+    """Show or change a channel's maximum attempts, timeout, back-off and delivery rate."""
     given = _given(
         max_attempts=max_attempts,
         msg_timeout_s=None if msg_timeout is None else parse_seconds(msg_timeout, "--msg-timeout"),
@@ -123,7 +129,7 @@ def limit_channel(
     if run.json:
         run.emit(reply_fields(found))
         return
-    inherited = " (as the queue)"
+    inherited = " (from the queue)"
     attempts = options.max_attempts if found.max_attempts is None else found.max_attempts
     timeout_s = found.msg_timeout_s or options.msg_timeout_s
     run.print(
@@ -148,14 +154,14 @@ def register_limits(queue: typer.Typer) -> None:
         queue,
         "stats",
         examples=[("dep2p queue stats jobs", "")],
-        notes="OLDEST is the time for which a message has been due. P50 and P99 are the times from there to the "
-        "finish, over ten minutes. The figures of a queue on several nodes cover all its partitions.",
+        notes="OLDEST is how long the oldest message has been due. P50 and P99 are the times from due to finished "
+        "over the last ten minutes. The figures of a distributed queue cover all its partitions.",
     )(stats)
     command(
         queue,
         "limit",
         examples=[("dep2p queue limit jobs --realm team --rate 1000 --member-rate 100", "")],
-        notes="Above a rate publishers wait. In a queue on several nodes a rate holds for each partition.",
+        notes="Publishers that exceed a rate wait. In a distributed queue, a rate applies to each partition.",
     )(limit)
     command(
         queue,

@@ -29,7 +29,10 @@ if TYPE_CHECKING:
     from dep2p.protocols.queues.admin import MessageInfo
     from dep2p.protocols.queues.hosts import HostedQueue
 
-PriorityOption = Annotated[int, typer.Option("--priority", help="Higher is delivered first.", min=0, max=PRIORITY_MAX)]
+PriorityOption = Annotated[
+    int,
+    typer.Option("--priority", help="Messages with a higher priority are delivered first.", min=0, max=PRIORITY_MAX),
+]
 QueueArgument = Annotated[str, typer.Argument(help="The queue's name.", metavar="QUEUE")]
 ChannelArgument = Annotated[str, typer.Argument(help="The channel's name.", metavar="CHANNEL")]
 ChannelOption = Annotated[
@@ -37,18 +40,21 @@ ChannelOption = Annotated[
     typer.Option("--channel", "-c", help="Only messages that this channel has not finished.", metavar="CHANNEL"),
 ]
 ChosenChannelArgument = Annotated[
-    str | None, typer.Argument(help="The channel's name; or --all-channels.", metavar="[CHANNEL]")
+    str | None, typer.Argument(help="The channel's name; omit it with --all-channels.", metavar="[CHANNEL]")
 ]
 AllChannelsOption = Annotated[bool, typer.Option("--all-channels", help="All channels of the queue.")]
 QueueRealmOption = Annotated[
     str | None,
-    typer.Option("--realm", help="A queue of this realm, on any member. Without it: a queue of this machine."),
+    typer.Option(
+        "--realm", help="Use a queue of this realm, on any member. By default the queue is local to this machine."
+    ),
 ]
 QueuePeerOption = Annotated[
     str | None,
     typer.Option(
         "--peer",
-        help="A queue that this member keeps, by peer id or abbreviation; with commas: members that share its store.",
+        help="The member that hosts the queue, by peer id or abbreviation; or a comma-separated list of members that "
+        "share its store.",
         metavar="PEER[,PEER…]",
     ),
 ]
@@ -98,7 +104,7 @@ class QueueTarget:
             raise CliError(
                 f"this node has no queue {printable(hosts[0].name)}: the member {hosts[0].host} hosts it",
                 "D5201",
-                tries=(f"to delete there, add --peer {hosts[0].host}",),
+                tries=(f"to delete on that member, add --peer {hosts[0].host}",),
             )
         return await self.named_queues(client)
 
@@ -149,7 +155,7 @@ def with_target(function: Callable[..., int | None]) -> Callable[..., int | None
 async def nodes_of(run: Invocation, client: "Client", nodes: list[str] | None) -> list[str]:
     """Return the full ids of the nodes of ``--node``, or "self". Raises :class:`CliError` for an unknown one."""
     if nodes and "home" in nodes and "home" not in dict(await member_names(client)):
-        run.advise("home as a node is deprecated: use self")
+        run.advise("the node name home is deprecated: use self")
         nodes = ["self" if each == "home" else each for each in nodes]
     return [each if each == "self" else await resolve_peer(client, each) for each in nodes or ()]
 
@@ -181,7 +187,7 @@ def preview(data: bytes, cells: int = 60) -> str:
     return line if len(line) <= cells else line[: cells - 1] + "…"
 
 
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 def ask(run: Invocation, question: str, *, yes: bool) -> None:
@@ -189,7 +195,7 @@ def ask(run: Invocation, question: str, *, yes: bool) -> None:
     if yes:
         return
     if run.json or not sys.stdin.isatty():
-        raise CliError(f"this cannot be undone: {question}", "D1001", tries=("say so with --yes",))
+        raise CliError(f"this cannot be undone: {question}", "D1001", tries=("confirm with --yes",))
     if not typer.confirm(question, err=True):
         raise typer.Abort
 
@@ -200,7 +206,7 @@ def show_messages(run: Invocation, messages: "list[MessageInfo]") -> None:
         for message in messages:
             run.emit(message_fields(message, message.body))
     elif not messages:
-        run.say("nothing is there")
+        run.say("no messages")
     else:
         now_s = time.time()
         rows = [

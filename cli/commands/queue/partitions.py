@@ -38,7 +38,7 @@ PartitionsArgument = Annotated[
 NodesOption = Annotated[
     list[str] | None,
     typer.Option(
-        "--node", help="For a queue on several nodes: where new partitions are; may be repeated.", metavar="PEER"
+        "--node", help="For a distributed queue: a member to host new partitions; may be repeated.", metavar="PEER"
     ),
 ]
 
@@ -54,7 +54,7 @@ def expand(
     *,
     at: QueueTarget,
 ) -> None:
-    """Give a queue more partitions. The order of each key holds."""
+    """Add partitions to a queue. The messages of each key stay in order."""
 
     async def body(client: "Client") -> "QueueExpanded":
         queues = await at.queues(client)
@@ -64,22 +64,24 @@ def expand(
     if run.json:
         run.emit(reply_fields(found))
     elif found.added:
-        run.say(f"{len(found.added)} partitions more; route table {found.version}")
+        run.say(f"{len(found.added)} partitions added; route table {found.version}")
     else:
-        run.say(f"the queue has {partitions} partitions already")
+        run.say(f"the queue already has {partitions} partitions")
 
 
 @with_target
 def move(
     run: Invocation,
     queue: QueueArgument,
-    partition: Annotated[int, typer.Argument(help="The partition, as `route` shows it.", metavar="PARTITION", min=0)],
-    node: Annotated[str, typer.Argument(help="The member that gets it, or self: the controller.", metavar="PEER")],
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="End when the move has begun.")] = False,
+    partition: Annotated[int, typer.Argument(help="The partition, as shown by `route`.", metavar="PARTITION", min=0)],
+    node: Annotated[
+        str, typer.Argument(help="The member that will host it, or self for the controller.", metavar="PEER")
+    ],
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Exit as soon as the move has started.")] = False,
     *,
     at: QueueTarget,
 ) -> None:
-    """Move a partition of a queue on several nodes to another node, while it is used."""
+    """Move a partition of a distributed queue to another node while it is in use."""
 
     async def body(client: "Client") -> "PartitionInfo":
         from anyio import sleep
@@ -103,7 +105,9 @@ def move(
         run.emit(reply_fields(moved))
     else:
         run.say(
-            printable(f"partition {partition} " + (f"moves {moved.moving}" if moved.moving else f"is at {moved.node}"))
+            printable(
+                f"partition {partition} " + (f"is moving {moved.moving}" if moved.moving else f"is at {moved.node}")
+            )
         )
 
 
@@ -111,15 +115,19 @@ def move(
 def replace(
     run: Invocation,
     queue: QueueArgument,
-    partition: Annotated[int, typer.Argument(help="The partition, as `route` shows it.", metavar="PARTITION", min=0)],
-    node: Annotated[str, typer.Argument(help="The member that gets it, or self: the controller.", metavar="PEER")],
+    partition: Annotated[int, typer.Argument(help="The partition, as shown by `route`.", metavar="PARTITION", min=0)],
+    node: Annotated[
+        str, typer.Argument(help="The member that will host it, or self for the controller.", metavar="PEER")
+    ],
     yes: YesOption = False,
-    force: Annotated[bool, typer.Option("--force", help="Also when the shard's node cannot be reached.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Replace the shard even if its node cannot be reached.")
+    ] = False,
     *,
     at: QueueTarget,
 ) -> None:
-    """Give a partition whose shard is lost an empty one, so that its keys work again."""
-    ask(run, f"give up the messages and dead letters in partition {partition} of {printable(queue)}?", yes=yes)
+    """Replace a partition's lost shard with an empty one, so that its keys work again."""
+    ask(run, f"discard the messages and dead letters in partition {partition} of {printable(queue)}?", yes=yes)
 
     async def body(client: "Client") -> "QueueRoute":
         queues = await at.queues(client)
@@ -160,11 +168,11 @@ def route(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
                 *([] if log is None or not log.node else [f"{log.node[-8:]} {_up(log)}", log.shard]),
             ]
         )
-    run.say(f"route table {found.version}: of the 1,024 ranges of keys")
+    run.say(f"route table {found.version}: keys are hashed into 1,024 ranges")
     heads = ["KEYS", "PARTITION", "MESSAGES", "SIZE", "AFTER", *(["NODE", "NAME THERE"] if is_distributed else [])]
     run.print(table(heads, rows, right=[1, 2, 3]))
     for moving in [each for each in found.partitions if each.moving]:
-        run.say(printable(f"partition {moving.partition} moves {moving.moving}"))
+        run.say(printable(f"partition {moving.partition} is moving {moving.moving}"))
     for broken in [each for each in found.partitions if each.problem]:
         run.warn(printable(f"partition {broken.partition}: {broken.problem}"))
 
@@ -181,7 +189,7 @@ def consumers(
     *,
     at: QueueTarget,
 ) -> None:
-    """List the consumers of a channel with the partitions that are theirs."""
+    """List the consumers of a channel and the partitions assigned to them."""
 
     async def body(client: "Client") -> "ChannelConsumers":
         return await (await at.queues(client)).consumers(queue, channel)
@@ -228,7 +236,7 @@ def locks(
                 if before is None or not run.reconnect:
                     raise
                 if not is_away:
-                    run.warn(f"interrupted: {printable(error.detail)}; waiting to go on")
+                    run.warn(f"interrupted: {printable(error.detail)}; reconnecting")
                 is_away = True
                 await sleep(_WATCH_S)
                 continue
@@ -250,7 +258,7 @@ def _show_locks(run: Invocation, found: "ChannelLocks", *, with_time: bool) -> N
     if with_time:
         run.say(time.strftime("%H:%M:%S"))
     if not found.exclusive:
-        run.say("the channel is shared: its consumers take from all partitions")
+        run.say("the channel is shared: its consumers read from all partitions")
         return
     if not found.locks:
         run.say("no partition is held")
@@ -276,19 +284,22 @@ def register_order(queue: typer.Typer) -> None:
         queue,
         "expand",
         examples=[
-            ("dep2p queue expand orders 6", "from 2 or 4 partitions to 6, while it is used"),
-            ("dep2p queue expand orders 6 --realm team --node f3Qa", "of a queue on several nodes: new ones there"),
+            ("dep2p queue expand orders 6", "from 2 or 4 partitions to 6, while it is in use"),
+            (
+                "dep2p queue expand orders 6 --realm team --node f3Qa",
+                "a distributed queue; the new partitions go to f3Qa",
+            ),
         ],
-        notes="Keys that move to a new partition are read there when everything that they had in the old one is done. "
-        "There is no way back to fewer partitions.",
+        notes="A key that moves to a new partition is delivered from there only after its messages in the old one "
+        "are finished. The number of partitions cannot be reduced.",
     )(expand)
     command(
         queue,
         "move",
-        examples=[("dep2p queue move orders 3 c9Wd --realm team", "partition 3, with all that waits in it")],
-        notes="The new node copies while the old one serves. Then delivery stops until no message is in flight, and "
-        "publishers wait for the rest of the copy. The move continues when this command ends; a move to the old node "
-        "undoes it.",
+        examples=[("dep2p queue move orders 3 c9Wd --realm team", "partition 3, with all its messages")],
+        notes="The new node copies the partition while the old one keeps serving it. Then delivery stops until no "
+        "message is in flight, and publishers wait for the rest of the copy. The move continues if this command "
+        "exits; to undo it, move the partition to the old node.",
     )(move)
     command(
         queue,
@@ -300,8 +311,8 @@ def register_order(queue: typer.Typer) -> None:
             ),
             ("dep2p queue replace orders 3 c9Wd --realm team --force", "the partition's node is gone for good"),
         ],
-        notes="A working shard is refused. The new shard gets the queue's channels, limits and access, and new "
-        "message ids. After --force the old shard is deleted if its node comes back.",
+        notes="A working shard cannot be replaced. The new shard gets the queue's channels, limits and access rules, "
+        "and uses new message ids. After --force the old shard is deleted if its node comes back.",
     )(replace)
     command(queue, "route", examples=[("dep2p queue route orders", "")])(route)
     command(queue, "consumers", examples=[("dep2p queue consumers orders billing", "")])(consumers)
@@ -311,6 +322,6 @@ def register_order(queue: typer.Typer) -> None:
         waits=True,
         examples=[
             ("dep2p queue locks orders billing", ""),
-            ("dep2p queue locks orders billing --watch", "a table with every change"),
+            ("dep2p queue locks orders billing --watch", "prints the table after every change"),
         ],
     )(locks)

@@ -46,12 +46,12 @@ def put(
     bodies: Annotated[
         list[str] | None,
         typer.Argument(
-            help="Messages as text, each argument one; - reads standard input as one message.", metavar="[BODY|-]..."
+            help="Messages as text, one per argument; - reads standard input as one message.", metavar="[BODY|-]..."
         ),
     ] = None,
     files: Annotated[
         list[Path] | None,
-        typer.Option("--file", "-f", help="A file as one message; may be repeated.", metavar="FILE"),
+        typer.Option("--file", "-f", help="Put this file as one message; may be repeated.", metavar="FILE"),
     ] = None,
     lines: Annotated[bool, typer.Option("--lines", help="Each line of standard input is a message.")] = False,
     count: Annotated[
@@ -64,13 +64,17 @@ def put(
         ),
     ] = None,
     delay: Annotated[
-        str, typer.Option("--delay", help="Deliver it after this time, like 30, 10m or 2h.", metavar="TIME")
+        str, typer.Option("--delay", help="Delay delivery by this long, like 30, 10m or 2h.", metavar="TIME")
     ] = "0",
     key: Annotated[
-        str, typer.Option("--key", help="Messages of one key go to one partition, in order.", metavar="KEY")
+        str,
+        typer.Option(
+            "--key", help="The order key: messages with the same key go to one partition, in order.", metavar="KEY"
+        ),
     ] = "",
     tags: Annotated[
-        list[str] | None, typer.Option("--tag", help="A tag for channels that filter; may be repeated.", metavar="TAG")
+        list[str] | None,
+        typer.Option("--tag", help="A tag that channels can filter on; may be repeated.", metavar="TAG"),
     ] = None,
     priority: PriorityOption = 0,
     header: HeaderOption = None,
@@ -79,7 +83,7 @@ def put(
     ] = None,
     dedup_id: Annotated[
         str | None,
-        typer.Option("--id", help="Your own id of one message: a duplicate is not stored again.", metavar="ID"),
+        typer.Option("--id", help="Your own id for a single message: a duplicate is not stored again.", metavar="ID"),
     ] = None,
     outbox: Annotated[
         bool,
@@ -91,7 +95,7 @@ def put(
     *,
     at: QueueTarget,
 ) -> None:
-    """Put messages into a queue. The command ends when they are on the disk of the node that keeps it."""
+    """Put messages into a queue. The command exits once they are on the disk of the node that hosts it."""
     if sum((bool(bodies), bool(files), lines)) > 1:
         raise CliError("BODY, --file and --lines cannot be combined", "D1001")
     if count is not None and (not bodies or len(bodies) != 1 or bodies[0] == "-"):
@@ -117,7 +121,7 @@ def put(
     )
     if outbox:
         if (at.realm is None and at.peer is None) or dedup_id is not None or timeout is not None:
-            raise CliError("--outbox needs --realm or --peer, and takes neither --id nor --timeout", "D1001")
+            raise CliError("--outbox needs --realm or --peer, and cannot be combined with --id or --timeout", "D1001")
         ttl_s = None if ttl is None else parse_seconds(ttl, "--ttl")
         return run.with_client(lambda client: _to_outbox(run, client, queue, source, options, at, ttl_s))
     if ttl is not None:
@@ -159,7 +163,7 @@ async def _to_outbox(
     if run.json:
         run.emit({"queue": queue, "messages": count, "host": host})
     else:
-        run.say(f"messages for {printable(queue)} in the outbox: {count}; `dep2p outbox ls` shows those that wait")
+        run.say(f"messages for {printable(queue)} in the outbox: {count}; `dep2p outbox ls` shows those still waiting")
 
 
 async def _one(
@@ -243,10 +247,10 @@ async def _explaining_waits(
             most = info.options
             if max(info.messages / most.items_max, info.bytes / most.bytes_max) >= _NEARLY_FULL:
                 why = (
-                    f"it has no room, with {info.messages} of {most.items_max} messages and {byte_count(info.bytes)} "
-                    f"of {byte_count(most.bytes_max)}"
+                    f"it is full, with {info.messages} of {most.items_max} messages and {byte_count(info.bytes)} of "
+                    f"{byte_count(most.bytes_max)}"
                 )
-        run.say(f"waiting for the queue {printable(queue)}: {why}; --timeout bounds the wait")
+        run.say(f"waiting for the queue {printable(queue)}: {why}; --timeout limits the wait")
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(explain)

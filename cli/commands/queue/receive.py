@@ -26,9 +26,12 @@ if TYPE_CHECKING:
 
 _AWAY_S: Final = 30.0
 """Seconds for which `receive` waits for a daemon that goes away meanwhile."""
-HandlesArgument = Annotated[list[str], typer.Argument(help="Handles as `receive` prints them.", metavar="HANDLE...")]
-HandleArgument = Annotated[str, typer.Argument(help="As `receive` prints it.", metavar="HANDLE")]
-TimeArgument = Annotated[str, typer.Argument(help="From now on, like 30, 10m or 2h; 0: at once.", metavar="TIME")]
+HandlesArgument = Annotated[list[str], typer.Argument(help="Handles as printed by `receive`.", metavar="HANDLE...")]
+HandleArgument = Annotated[str, typer.Argument(help="The handle as printed by `receive`.", metavar="HANDLE")]
+TimeArgument = Annotated[
+    str,
+    typer.Argument(help="How long to hide it from now, like 30, 10m or 2h; 0 releases it immediately.", metavar="TIME"),
+]
 
 
 @with_target
@@ -36,7 +39,7 @@ def receive(
     run: Invocation,
     queue: QueueArgument,
     channel: ChannelArgument,
-    count: Annotated[int, typer.Option("--count", "-n", help="How many at most.", min=1, max=32)] = 1,
+    count: Annotated[int, typer.Option("--count", "-n", help="Maximum number of messages.", min=1, max=32)] = 1,
     wait: Annotated[
         str, typer.Option("--wait", help="How long to wait for a message, at most 20 s.", metavar="TIME")
     ] = "10",
@@ -44,25 +47,30 @@ def receive(
         str, typer.Option("--invisible", help="How long they are hidden from other consumers.", metavar="TIME")
     ] = "60",
     from_start: Annotated[
-        bool, typer.Option("--from-start", help="A new channel gets the messages that are there already, too.")
+        bool,
+        typer.Option("--from-start", help="If the channel is new, also deliver the messages that are already stored."),
     ] = False,
     fifo: Annotated[
         bool,
         typer.Option(
-            "--fifo", help="The next message of a key after the ack of this one; the channel is made exclusive."
+            "--fifo",
+            help="Deliver a key's next message only after the previous one is acknowledged; makes the channel "
+            "exclusive.",
         ),
     ] = False,
     attempt_id: Annotated[
         str,
         typer.Option(
-            "--attempt-id", help="The same ID again gives the same messages while they are held.", metavar="ID"
+            "--attempt-id",
+            help="Repeating the command with the same ID returns the same messages while they are held.",
+            metavar="ID",
         ),
     ] = "",
-    raw: Annotated[bool, typer.Option("--raw", help="Write the messages' bytes and nothing else.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Write only the raw message bytes.")] = False,
     *,
     at: QueueTarget,
 ) -> int:
-    """Receive messages, each with a handle to acknowledge it by."""
+    """Receive messages, each with a handle for acknowledging it."""
     wait_s, invisible_s = parse_seconds(wait, "--wait"), parse_seconds(invisible, "--invisible")
 
     async def body(client: "Client") -> list["ReceivedMessage"]:
@@ -82,10 +90,10 @@ def receive(
         notes = [f"attempt {message.attempts}"] if message.attempts > 1 else []
         notes += [f"key {printable(message.key)}"] if message.key else []
         left = duration(message.invisible_s)
-        run.say("  ".join([message.handle, byte_count(len(message.body)), *notes, f"yours for {left}"]))
+        run.say("  ".join([message.handle, byte_count(len(message.body)), *notes, f"hidden for {left}"]))
         show_payload(run, message.body, raw=raw, nul=False)
     if not messages:
-        run.say("nothing came")
+        run.say("no message arrived")
     return EXIT_OK if messages else EXIT_FAILED
 
 
@@ -98,7 +106,7 @@ def ack(
     *,
     at: QueueTarget,
 ) -> int:
-    """Acknowledge received messages: they are done, on disk."""
+    """Acknowledge received messages, which durably marks them as finished."""
 
     async def body(client: "Client") -> tuple[str, ...]:
         try:
@@ -111,7 +119,7 @@ def ack(
     if run.json:
         run.emit({"acknowledged": len(handles) - len(refused), "refused": refused})
     for handle in refused:
-        run.warn(f"{printable(handle)} is not held any more: it timed out, or is already finished")
+        run.warn(f"{printable(handle)} is no longer held: it timed out, or is already finished")
     return EXIT_FAILED if refused else EXIT_OK
 
 
@@ -125,7 +133,7 @@ def invisible(
     *,
     at: QueueTarget,
 ) -> None:
-    """Change for how long a received message is hidden from other consumers."""
+    """Change how long a received message is hidden from other consumers."""
     seconds = parse_seconds(time, "TIME")
 
     async def body(client: "Client") -> float:
@@ -135,9 +143,9 @@ def invisible(
     if run.json:
         run.emit({"handle": handle, "invisible_s": left_s})
     elif left_s:
-        run.say(f"yours for {duration(left_s)}")
+        run.say(f"hidden for {duration(left_s)}")
     else:
-        run.say("others may have it now")
+        run.say("other consumers can receive it now")
 
 
 def register_receive(queue: typer.Typer) -> None:
@@ -147,12 +155,15 @@ def register_receive(queue: typer.Typer) -> None:
         "receive",
         examples=[
             ("dep2p queue receive jobs workers", "one message, or exit status 1 after 10 s"),
-            ("dep2p queue receive jobs workers -n 10 --invisible 10m --json", "ten, for ten minutes"),
+            (
+                "dep2p queue receive jobs workers -n 10 --invisible 10m --json",
+                "up to ten messages, hidden for ten minutes",
+            ),
             ("dep2p queue receive orders billing --fifo --attempt-id run-17", "in order by key; safe to repeat"),
         ],
-        notes="A received message is hidden from other consumers for its invisible time, also when this command dies. "
-        "Then it is delivered again, and after the queue's max_attempts becomes a dead letter. When the "
-        "daemon restarts meanwhile, the command asks it again, for up to 30 s; not with --no-reconnect.",
+        notes="A received message is hidden from other consumers for its invisible time, even if this command dies. "
+        "Then it is delivered again; after the queue's max_attempts it becomes a dead letter. If the daemon restarts "
+        "while the command is waiting, the command retries for up to 30 s, unless --no-reconnect is given.",
     )(receive)
     command(queue, "ack", examples=[("dep2p queue ack jobs workers 0000010000000001-1", "")])(ack)
     command(
@@ -160,6 +171,6 @@ def register_receive(queue: typer.Typer) -> None:
         "invisible",
         examples=[
             ("dep2p queue invisible jobs workers 0000010000000001-1 10m", "ten more minutes"),
-            ("dep2p queue invisible jobs workers 0000010000000001-1 0", "give it back"),
+            ("dep2p queue invisible jobs workers 0000010000000001-1 0", "releases the message"),
         ],
     )(invisible)

@@ -65,16 +65,16 @@ def retain(
         str, typer.Option("--time", help="How long to keep them after they are finished, like 7d.", metavar="TIME")
     ] = "",
     max_messages: Annotated[
-        int | None, typer.Option("--max-messages", help="Keep at most this many, the newest.", min=1)
+        int | None, typer.Option("--max-messages", help="Keep at most this many of the newest messages.", min=1)
     ] = None,
     max_bytes: Annotated[
         str, typer.Option("--max-bytes", help="Keep at most this many bytes, like 2G.", metavar="SIZE")
     ] = "",
-    off: Annotated[bool, typer.Option("--off", help="Keep none, and drop those that are kept.")] = False,
+    off: Annotated[bool, typer.Option("--off", help="Turn retention off, and drop the retained messages.")] = False,
     *,
     at: QueueTarget,
 ) -> None:
-    """Keep finished messages, so that channels can get them again. The given bounds replace all earlier ones."""
+    """Keep finished messages, so that channels can get them again. The given limits replace all earlier ones."""
     seconds = parse_seconds(time_text, "--time") if time_text else 0.0
     items, size = max_messages or 0, parse_bytes(max_bytes, "--max-bytes") if max_bytes else 0
     if off is bool(seconds or items or size):
@@ -96,7 +96,7 @@ def seek(
     run: Invocation,
     queue: QueueArgument,
     channel: ChannelArgument,
-    to: Annotated[str, typer.Option("--to", help="The first message that it gets.", metavar="POSITION")],
+    to: Annotated[str, typer.Option("--to", help="The position of the first message to deliver.", metavar="POSITION")],
     yes: YesOption = False,
     *,
     at: QueueTarget,
@@ -112,7 +112,7 @@ def seek(
     if run.json:
         run.emit({"queue": queue, "channel": channel, "messages": waiting})
     else:
-        run.say(f"moved {named}: {waiting:,} messages wait")
+        run.say(f"moved {named}: {waiting:,} messages are waiting")
 
 
 @with_target
@@ -121,14 +121,18 @@ def create_channel(
     queue: QueueArgument,
     channel: ChannelArgument,
     start: Annotated[
-        str | None, typer.Option("--from", help="The first message that it gets.", metavar="POSITION")
+        str | None, typer.Option("--from", help="The position of the first message to deliver.", metavar="POSITION")
     ] = None,
-    filter_text: Annotated[str, typer.Option("--filter", help="As for `queue consume`.", metavar="FILTER")] = "",
-    fifo: Annotated[bool, typer.Option("--fifo", help="For consumers with --fifo.")] = False,
+    filter_text: Annotated[
+        str, typer.Option("--filter", help="Deliver only matching messages; see `queue consume`.", metavar="FILTER")
+    ] = "",
+    fifo: Annotated[
+        bool, typer.Option("--fifo", help="Make the channel exclusive, for consumers with --fifo.")
+    ] = False,
     *,
     at: QueueTarget,
 ) -> None:
-    """Make a channel before its first consumer comes. One that exists stays where it is."""
+    """Create a channel before its first consumer connects. An existing channel keeps its position."""
     position = None if start is None else parse_position(start, "--from")
 
     async def body(client: "Client") -> None:
@@ -139,7 +143,7 @@ def create_channel(
     if run.json:
         run.emit({"queue": queue, "channel": channel})
     else:
-        run.say(f"the channel {printable(channel)} of {printable(queue)} is there")
+        run.say(f"the channel {printable(channel)} of {printable(queue)} is ready")
 
 
 @with_target
@@ -149,12 +153,14 @@ def browse(
     key: Annotated[str, typer.Option("--key", help="Only messages with this key.", metavar="KEY")] = "",
     tag: Annotated[str, typer.Option("--tag", help="Only messages with this tag.", metavar="TAG")] = "",
     message_id: Annotated[str, typer.Option("--id", help="Only the message with this id.", metavar="ID")] = "",
-    start: Annotated[str, typer.Option("--from", help="Only messages from there on.", metavar="POSITION")] = "start",
-    count: Annotated[int, typer.Option("--count", "-n", help="How many at most.", min=1)] = 100,
+    start: Annotated[
+        str, typer.Option("--from", help="Only messages from this position on.", metavar="POSITION")
+    ] = "start",
+    count: Annotated[int, typer.Option("--count", "-n", help="Maximum number of messages.", min=1)] = 100,
     *,
     at: QueueTarget,
 ) -> None:
-    """Find stored messages, finished or not, without taking them."""
+    """Find stored messages, finished or not, without consuming them."""
     position = parse_position(start, "--from")
     rows: list[MessageInfo] = []
 
@@ -173,7 +179,7 @@ def browse(
     seen = run.with_client(body)
     show_messages(run, rows)
     if seen == count:
-        run.say(f"stopped after {count:,}: a higher --count shows whether there are more")
+        run.say(f"stopped after {count:,}: raise --count to see whether there are more")
 
 
 @with_target
@@ -181,9 +187,9 @@ def import_messages(
     run: Invocation,
     queue: QueueArgument,
     file: Annotated[
-        Path, typer.Argument(help="Lines of `export` or `browse --json`; - reads standard input.", metavar="FILE")
+        Path, typer.Argument(help="The output of `export` or `browse --json`; - reads standard input.", metavar="FILE")
     ],
-    unfinished: Annotated[bool, typer.Option("--unfinished", help="Leave out messages that were finished.")] = False,
+    unfinished: Annotated[bool, typer.Option("--unfinished", help="Skip messages that were finished.")] = False,
     skip: Annotated[int, typer.Option("--skip", help="Skip this many messages, to resume after an error.", min=0)] = 0,
     partial: Annotated[bool, typer.Option("--partial", help="Accept an export whose last lines are missing.")] = False,
     *,
@@ -212,12 +218,12 @@ def import_messages(
         run.with_client(body)
     except BaseException:
         if imported:
-            run.warn(f"{imported:,} messages were imported before this: go on with --skip {skip + imported}")
+            run.warn(f"{imported:,} messages were imported before this: resume with --skip {skip + imported}")
         raise
     if run.json:
         run.emit({"queue": queue, "messages": imported, "left_out": left_out})
     else:
-        rest = f"; left out {left_out:,} that were finished or damaged" if left_out else ""
+        rest = f"; skipped {left_out:,} that were finished or damaged" if left_out else ""
         run.say(f"imported {imported:,} messages into {printable(queue)}{rest}")
 
 
@@ -235,9 +241,9 @@ def _read(file: Path, *, partial: bool) -> "Iterator[MessageInfo]":
             lines = copy or lines
             if is_cut and not partial:
                 raise CliError(
-                    f"{file} is not a whole export: its last lines are missing. Nothing was imported",
+                    f"{file} is not a complete export: its last lines are missing. Nothing was imported",
                     "D1001",
-                    tries=("export the queue again", "add --partial to import the lines that are there"),
+                    tries=("export the queue again", "add --partial to import it anyway"),
                 )
             lines.seek(0)
             yield from (message for message, _more in _parse(lines, file))
@@ -268,7 +274,7 @@ def _parse(lines: IO[bytes], file: Path, copy: IO[bytes] | None = None) -> "Iter
 
 def register_replay(queue: typer.Typer) -> None:
     """Add the commands to the ``queue`` group."""
-    command(queue, "import", examples=[("dep2p queue import jobs jobs.ndjson", "into a queue that exists")])(
+    command(queue, "import", examples=[("dep2p queue import jobs jobs.ndjson", "into an existing queue")])(
         import_messages
     )
     command(
@@ -282,7 +288,7 @@ def register_replay(queue: typer.Typer) -> None:
     command(
         queue,
         "seek",
-        examples=[("dep2p queue seek jobs workers --to 2h", "the last two hours once more")],
+        examples=[("dep2p queue seek jobs workers --to 2h", "replays the last two hours")],
         notes=_POSITION_NOTES,
     )(seek)
     command(

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from dep2p.client import Client, MessageInfo, ScheduleInfo
 
 ScheduleArgument = Annotated[str, typer.Argument(help="The schedule's name.", metavar="SCHEDULE")]
-IdsArgument = Annotated[list[str], typer.Argument(help="Ids as `put` and `deferred ls` print them.", metavar="ID...")]
+IdsArgument = Annotated[list[str], typer.Argument(help="Ids as printed by `put` and `deferred ls`.", metavar="ID...")]
 OnlyChannelOption = Annotated[
     str | None, typer.Option("--channel", "-c", help="Only in this channel.", metavar="CHANNEL")
 ]
@@ -38,14 +38,14 @@ def set_schedule(
     schedule: ScheduleArgument,
     data: Annotated[str, typer.Argument(help="The body of each message.", metavar="DATA")],
     cron: Annotated[
-        str | None, typer.Option("--cron", help="The times, as in a crontab.", metavar="EXPRESSION")
+        str | None, typer.Option("--cron", help="When to run, in crontab syntax.", metavar="EXPRESSION")
     ] = None,
     every: Annotated[str | None, typer.Option("--every", help="An interval, like 30s or 1d.", metavar="TIME")] = None,
     start: Annotated[
-        str | None, typer.Option("--start", help="No run before this, like 2030-01-31T08:00.", metavar="DATE")
+        str | None, typer.Option("--start", help="Do not run before this time, like 2030-01-31T08:00.", metavar="DATE")
     ] = None,
     time_zone: Annotated[
-        str, typer.Option("--time-zone", help="The zone of the times, like Europe/Berlin.", metavar="ZONE")
+        str, typer.Option("--time-zone", help="The time zone, like Europe/Berlin.", metavar="ZONE")
     ] = "UTC",
     missed: Annotated[
         Literal["latest", "all", "skip"], typer.Option("--missed", help="Which missed runs to publish late.")
@@ -130,12 +130,12 @@ def list_schedules(run: Invocation, queue: QueueArgument, *, at: QueueTarget) ->
         run.print(table(["SCHEDULE", "TIMES", "ZONE", "NEXT", "RUNS", "MISSED", "BODY"], rows, right=[4, 5]))
         for each in found:
             if each.problem:
-                run.warn(printable(f"{each.name} waits: {each.problem}"))
+                run.warn(printable(f"{each.name} is waiting: {each.problem}"))
 
 
 @with_target
 def remove_schedule(run: Invocation, queue: QueueArgument, schedule: ScheduleArgument, *, at: QueueTarget) -> None:
-    """Delete a schedule. The messages that it has published stay."""
+    """Delete a schedule. Messages that it has already published are kept."""
 
     async def body(client: "Client") -> None:
         await (await at.queues(client)).delete_schedule(queue, schedule)
@@ -144,7 +144,7 @@ def remove_schedule(run: Invocation, queue: QueueArgument, schedule: ScheduleArg
     if run.json:
         run.emit({"queue": queue, "schedule": schedule})
     else:
-        run.say(f"the schedule {printable(schedule)} is deleted")
+        run.say(f"the schedule {printable(schedule)} was deleted")
 
 
 @with_target
@@ -152,12 +152,12 @@ def list_deferred(
     run: Invocation,
     queue: QueueArgument,
     channel: OnlyChannelOption = None,
-    count: Annotated[int, typer.Option("--count", "-n", help="How many at most.", min=1, max=1_000)] = 100,
+    count: Annotated[int, typer.Option("--count", "-n", help="Maximum number to list.", min=1, max=1_000)] = 100,
     after: Annotated[str | None, typer.Option("--after", help="Start after this id.", metavar="ID")] = None,
     *,
     at: QueueTarget,
 ) -> None:
-    """List the messages that wait for their time: delayed publishes and retries."""
+    """List the messages that are not due yet: delayed publishes and retries."""
 
     async def body(client: "Client") -> "list[MessageInfo]":
         return await (await at.queues(client)).deferred(queue, channel, after=after or "", count=count)
@@ -192,12 +192,12 @@ def reschedule(
     run: Invocation,
     queue: QueueArgument,
     ids: IdsArgument,
-    delay: Annotated[str, typer.Option("--delay", help="From now on, like 0 or 2h.", metavar="TIME")],
+    delay: Annotated[str, typer.Option("--delay", help="The new delay from now, like 0 or 2h.", metavar="TIME")],
     channel: OnlyChannelOption = None,
     *,
     at: QueueTarget,
 ) -> None:
-    """Give deferred messages another time."""
+    """Change when deferred messages are due."""
     delay_s = parse_seconds(delay, "--delay")
 
     async def body(client: "Client") -> int:
@@ -210,7 +210,7 @@ def _report(run: Invocation, count: int, asked: int, done: str) -> None:
     if run.json:
         run.emit({"messages": count})
     else:
-        run.say(f"{count} {done}" + (f"; {asked - count} not deferred any more" if count < asked else ""))
+        run.say(f"{count} {done}" + (f"; {asked - count} no longer deferred" if count < asked else ""))
 
 
 def register_schedules(queue: typer.Typer) -> None:
@@ -223,13 +223,14 @@ def register_schedules(queue: typer.Typer) -> None:
             ("dep2p queue schedule set jobs report go --cron '30 6 * * MON-FRI' --time-zone Europe/Berlin", ""),
             ("dep2p queue schedule set jobs poll go --every 5m --missed skip", ""),
         ],
-        notes="Each run is one message, also over crashes and failovers. Its headers schedule and scheduled_s name the "
-        "schedule and the run's time. Of runs that the broker has missed it publishes the latest, all (the last "
-        "1,000), or with skip none that is more than a minute late.",
+        notes="Each run publishes exactly one message, even across crashes and failovers. Its headers schedule and "
+        "scheduled_s give the schedule's name and the run's time. --missed decides which missed runs the broker "
+        "publishes: latest (only the most recent), all (up to the last 1,000), or skip (none that is more than a "
+        "minute late).",
     )(set_schedule)
     command(schedule, "ls", examples=[("dep2p queue schedule ls jobs", "")])(list_schedules)
     command(schedule, "rm", examples=[("dep2p queue schedule rm jobs report", "")])(remove_schedule)
-    deferred = group(queue, "deferred", "Messages that wait for their time.")
+    deferred = group(queue, "deferred", "Messages that are not due yet.")
     command(deferred, "ls", examples=[("dep2p queue deferred ls jobs", "")])(list_deferred)
     command(deferred, "cancel", examples=[("dep2p queue deferred cancel jobs 0000010000000007", "")])(cancel)
     command(

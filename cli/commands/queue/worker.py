@@ -101,8 +101,8 @@ class CommandWorker:
         self._taking.cancel()
         if self._commands:
             self._run.say(
-                f"stopping: waiting up to {duration(self._plan.drain_timeout_s)} for the commands that run "
-                f"({len(self._commands)}); another signal ends them now"
+                f"stopping: waiting up to {duration(self._plan.drain_timeout_s)} for running commands "
+                f"({len(self._commands)}); another signal kills them immediately"
             )
         with anyio.move_on_after(self._plan.drain_timeout_s):
             await anext(signals)
@@ -157,7 +157,7 @@ class CommandWorker:
 
     async def _settle(self, message: ClientQueueMessage, status: int | None) -> None:
         """Report the end of a command; ``status`` is None for one that this worker ended or could not start."""
-        reason = f"exit status {status}" + (" (out of time)" if status == _TIMED_OUT else "")
+        reason = f"exit status {status}" + (" (timed out)" if status == _TIMED_OUT else "")
         # systemd sends its SIGTERM to all processes of a service.
         if status is None or (self._signal and status - _BY_SIGNAL in _STOP_SIGNALS):
             await self._messages.stop()  # otherwise the message comes here again at once
