@@ -73,7 +73,9 @@ def _names(peers: Sequence[PeerId]) -> str:
 def _about_realms(report: NetworkReport) -> Iterator[NetworkAdvice]:
     if not report.realms:
         yield _warn(
-            "no_realm", "this node is in no realm: no member can be asked", "dep2p realm new NAME, or dep2p realm join"
+            "no_realm",
+            "this node is not in any realm, so there are no members to ask",
+            "dep2p realm new NAME, or dep2p realm join",
         )
     for realm in report.realms:
         yield from _about_members(realm)
@@ -85,8 +87,8 @@ def _about_members(realm: RealmPaths) -> Iterator[NetworkAdvice]:
         if realm.problems:
             yield _warn(
                 "alone",
-                f"no member of {realm.realm} is reached: {realm.problems[0]}",
-                f"ask who invited you whether that node runs and has a public address: {HOWTO}",
+                f"no member of {realm.realm} is reachable: {realm.problems[0]}",
+                f"ask whoever invited you whether their node is running and has a public address: {HOWTO}",
             )
         else:
             yield _warn(
@@ -97,18 +99,18 @@ def _about_members(realm: RealmPaths) -> Iterator[NetworkAdvice]:
         if member.path != "none" and member.words is None and member.clock_ahead_ms is None and member.error:
             yield _warn(
                 "silent",
-                f"{short(member.peer)} of {realm.realm} is connected and does not answer: {member.error}",
-                "check that it runs and is not overloaded: dep2p peer ping",
+                f"{short(member.peer)} of {realm.realm} is connected but does not answer: {member.error}",
+                "check that it is running and is not overloaded: dep2p peer ping",
             )
     unreached = [member for member in realm.members if member.path == "none"]
     for member in unreached[:_NAMED_MAX]:
         yield _warn(
             "unreached",
-            f"{short(member.peer)} of {realm.realm} is not reached: {member.error or 'no reason is known'}",
+            f"{short(member.peer)} of {realm.realm} is unreachable: {member.error or 'no reason is known'}",
             _todo_of_unreached(member),
         )
     if len(unreached) > _NAMED_MAX:
-        yield _warn("unreached", f"{len(unreached) - _NAMED_MAX} more members of {realm.realm} are not reached")
+        yield _warn("unreached", f"{len(unreached) - _NAMED_MAX} more members of {realm.realm} are unreachable")
 
 
 def _todo_of_unreached(member: MemberPath) -> str:
@@ -116,10 +118,10 @@ def _todo_of_unreached(member: MemberPath) -> str:
     if scope is None or scope is AddressScope.LOOPBACK:
         return "it announces no address that others can dial: start it with --listen /ip4/0.0.0.0/tcp/4001"
     if scope is AddressScope.PRIVATE:
-        return f"it announces addresses of its own network only: it needs a relay or a forwarded port, {HOWTO}"
+        return f"it announces only addresses of its local network: it needs a relay or a forwarded port, {HOWTO}"
     if all("/p2p-circuit" in addr for addr in member.announces if address_scope(addr) is AddressScope.PUBLIC):
-        return "it is announced at relays only: check that it runs, and that its relays do"
-    return "check that it runs, and that the port of its address is open in its router and firewall"
+        return "it announces only relay addresses: check that it and its relays are running"
+    return "check that it is running, and that its port is open in its router and firewall"
 
 
 def _about_reach(report: NetworkReport, realm: RealmPaths) -> Iterator[NetworkAdvice]:
@@ -128,7 +130,7 @@ def _about_reach(report: NetworkReport, realm: RealmPaths) -> Iterator[NetworkAd
     if report.network.relay == "off":
         yield _warn(
             "relay_off",
-            f"nodes outside do not reach this one (realm {realm.realm}), and by its setting it uses no relay",
+            f"outside nodes cannot reach this one (realm {realm.realm}), and relays are disabled in its configuration",
             f'set relay = "auto" in [node]: {HOWTO}',
         )
         return
@@ -136,18 +138,21 @@ def _about_reach(report: NetworkReport, realm: RealmPaths) -> Iterator[NetworkAd
     if public:
         yield _warn(
             "no_reservation",
-            f"{_names(public)} of {realm.realm} could relay for this node, and gives it no reservation",
-            'there: relay = "server" in [node], and dep2p status says whom it serves',
+            f"{_names(public)} of {realm.realm} could relay for this node, but has not given it a reservation",
+            'set relay = "server" in [node] there; dep2p status then shows whom it serves',
         )
         return
-    todo = f"{_forwarding(report, realm)}; or a machine with a public address joins and relays: {HOWTO}"
+    todo = f"{_forwarding(report, realm)}; or add a member with a public address as a relay: {HOWTO}"
     if realm.members and all(member.path == "direct" for member in realm.members):
-        text = f"all members of {realm.realm} are reached; none has a public address or a relay, for members outside"
+        text = (
+            f"all members of {realm.realm} are reachable, but none has a public address or a relay for outside "
+            "members to use"
+        )
         yield _ok("no_relay", text, todo)
     else:
         text = (
-            f"no member of {realm.realm} has a public address or relays: members behind two routers cannot reach each "
-            "other"
+            f"no member of {realm.realm} has a public address or acts as a relay: members behind two routers "
+            "cannot reach each other"
         )
         yield _warn("no_relay", text, todo)
 
@@ -162,7 +167,7 @@ def _forwarding(report: NetworkReport, realm: RealmPaths) -> str:
     others = [each.peer for each in realm.members if each.path != "none"]
     here = f"this node{f' ({ports[0]})' if ports else ''}"
     who = f"{here}, {_names(others)}" if others else here
-    return f"let one member's router forward a port ({who})"
+    return f"forward a port on one member's router ({who})"
 
 
 # What else
@@ -175,7 +180,9 @@ def _about_clock(report: NetworkReport) -> Iterator[NetworkAdvice]:
     side = "ahead of" if ahead_ms > 0 else "behind"
     if report.clock.members == 1:
         text = f"this machine's clock is {abs(ahead_ms) / 1000:.1f} s {side} that of the only member that was asked"
-        yield _warn("clock", text, "one of the two is wrong: compare them with a watch, and turn NTP on (timedatectl)")
+        yield _warn(
+            "clock", text, "one of the two is wrong: check both against a reliable clock, and turn NTP on (timedatectl)"
+        )
     else:
         text = (
             f"this machine's clock is {abs(ahead_ms) / 1000:.1f} s {side} the median of {report.clock.members} members"
@@ -190,9 +197,9 @@ def _about_paths(report: NetworkReport) -> Iterator[NetworkAdvice]:
     if lost:
         yield _warn(
             "mtu",
-            f"small messages to {_names(list(lost))} are answered, large ones get lost: something on the path drops "
-            "full packets (an MTU hole)",
-            "let ICMP pass in the firewalls, or make packets smaller: ip link set dev INTERFACE mtu 1280",
+            f"small messages to {_names(list(lost))} are answered, but large ones are lost: something on the path "
+            "drops full-size packets (an MTU black hole)",
+            "allow ICMP in the firewalls, or lower the MTU: ip link set dev INTERFACE mtu 1280",
         )
 
 
@@ -200,7 +207,7 @@ def _about_udp(report: NetworkReport) -> Iterator[NetworkAdvice]:
     if report.udp == "blocked":
         yield _warn(
             "udp_blocked",
-            "UDP does not pass: members answer over TCP, and not over QUIC at the same address",
+            "UDP is blocked: members answer over TCP, but not over QUIC at the same address",
             "allow outgoing UDP in this network's firewall; until then TCP is used",
         )
 
@@ -210,9 +217,9 @@ def _about_nat(report: NetworkReport) -> Iterator[NetworkAdvice]:
     if symmetric and not is_reached_directly(report.network, report.listen):
         yield _warn(
             "symmetric",
-            f"the router uses another public port for each receiver (symmetric, {', '.join(symmetric)}): direct paths "
-            "to members behind routers are seldom found, and they stay on the relay",
-            f"let the router forward a port (UPnP, NAT-PMP or by hand): {HOWTO}",
+            f"the router uses a different public port for each destination (symmetric, {', '.join(symmetric)}): "
+            "direct paths to members behind routers are rarely found, so those connections stay relayed",
+            f"forward a port on the router (UPnP, NAT-PMP or by hand): {HOWTO}",
         )
 
 
@@ -221,8 +228,8 @@ def _about_mapping(report: NetworkReport) -> Iterator[NetworkAdvice]:
     if doubled and not is_reached_directly(report.network, report.listen):
         yield _warn(
             "double_nat",
-            f"the router forwards the port, to {doubled[0].addr}, and is behind another router itself",
-            "forward the port on the outer router, too, or let the inner one be a bridge; a provider's NAT "
+            f"the router forwards the port to {doubled[0].addr}, but is itself behind another router",
+            "forward the port on the outer router, too, or put the inner one in bridge mode; a provider's NAT "
             "(100.64.0.0/10) cannot be opened",
         )
 

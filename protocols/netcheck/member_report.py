@@ -56,7 +56,7 @@ def encode_report(report: MemberReport) -> bytes:
 def decode_report(data: bytes) -> MemberReport:
     """Decode a member's answer. Raises :class:`ProtocolError`."""
     if len(data) > REPORT_BYTES_MAX:
-        raise ProtocolError(f"the member's report has {len(data)} bytes: at most {REPORT_BYTES_MAX} are read")
+        raise ProtocolError(f"the member's report has {len(data)} bytes, which exceeds the limit of {REPORT_BYTES_MAX}")
     try:
         report = msgspec.json.decode(data, type=MemberReport)
         for link in report.links:

@@ -85,7 +85,7 @@ def check_data_directory(run: Invocation) -> list[CheckResult]:
         return []
     name = "data directory"
     if not path.exists():
-        return [CheckResult("warn", name, f"{path} does not exist yet", "dep2p daemon makes it")]
+        return [CheckResult("warn", name, f"{path} does not exist yet", "dep2p daemon creates it")]
     status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
         return [
@@ -99,9 +99,11 @@ def check_data_directory(run: Invocation) -> list[CheckResult]:
         ]
     if is_open_to_others(status.st_mode):
         mode = stat.S_IMODE(status.st_mode)
-        return [CheckResult("fail", name, f"{path} has mode {mode:04o}: others may enter", f"chmod 700 {path}")]
+        return [
+            CheckResult("fail", name, f"{path} has mode {mode:04o}: other users can access it", f"chmod 700 {path}")
+        ]
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
-        return [CheckResult("fail", name, f"{path} cannot be written", f"chmod 700 {path}")]
+        return [CheckResult("fail", name, f"{path} is not writable", f"chmod 700 {path}")]
     return [CheckResult("ok", name, f"{path}, mode {stat.S_IMODE(status.st_mode):04o}")]
 
 
@@ -115,7 +117,9 @@ def check_disk_space(run: Invocation) -> list[CheckResult]:
     free = shutil.disk_usage(path).free
     state = disk_state(free)
     return [
-        CheckResult(state, "disk space", f"{byte_count(free)} free", "" if state == "ok" else f"make room on {path}")
+        CheckResult(
+            state, "disk space", f"{byte_count(free)} free", "" if state == "ok" else f"free up space on {path}"
+        )
     ]
 
 
@@ -131,7 +135,7 @@ def check_descriptors(run: Invocation) -> list[CheckResult]:
         return []
     needed = config.limits.connections_max + _DESCRIPTORS_BESIDE_PEERS
     if hard < needed:
-        text = f"{hard} may be open, and the daemon may need {needed}"
+        text = f"{hard} may be open at once, but the daemon may need {needed}"
         return [CheckResult("warn", "descriptors", text, "raise ulimit -Hn, or lower connections_max in [limits]")]
     return [CheckResult("ok", "descriptors", f"{hard} may be open")]
 
@@ -167,18 +171,21 @@ def check_java(run: Invocation) -> list[CheckResult]:
     try:
         java = find_java()
     except JavaError as error:
-        return [CheckResult("warn", "java", str(error), "only reports in Spark need it")]
+        return [CheckResult("warn", "java", str(error), "only Spark reports need it")]
     return [CheckResult("ok", "java", f"{java.version} for Spark, from {java.origin}")]
 
 
 def check_clock(run: Invocation) -> list[CheckResult]:
-    """Whether the clock can be right: member records hold times."""
+    """Whether the clock is plausible: certificates, invites and message expiry depend on it."""
     now = time.time()
     if now < _CLOCK_OLDEST_S:
         shown = time.strftime("%Y-%m-%d %H:%M", time.gmtime(now))
         return [
             CheckResult(
-                "fail", "clock", f"it says {shown} UTC", "set it, for example with NTP; member records hold times"
+                "fail",
+                "clock",
+                f"the clock reads {shown} UTC",
+                "set it, for example with NTP; certificates, invites and message expiry depend on it",
             )
         ]
     return [CheckResult("ok", "clock", time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now)))]
@@ -194,7 +201,7 @@ def check_key_file(run: Invocation) -> list[CheckResult]:
     path: Path = config.key_file
     if not path.exists():
         return [
-            CheckResult("warn", "key file", f"{path} does not exist yet", "dep2p id --new, or dep2p daemon makes it")
+            CheckResult("warn", "key file", f"{path} does not exist yet", "dep2p id --new, or dep2p daemon creates it")
         ]
     try:
         identity = Identity.load(path)
@@ -236,7 +243,7 @@ def check_realm_files(run: Invocation) -> list[CheckResult]:
             findings.append(CheckResult("ok", "realm file", printable(realm.name)))
         names.append(realm.name)
     return findings or [
-        CheckResult("warn", "realm file", "in no realm yet", "dep2p realm new NAME, or dep2p realm join")
+        CheckResult("warn", "realm file", "not in any realm yet", "dep2p realm new NAME, or dep2p realm join")
     ]
 
 
@@ -258,7 +265,12 @@ def check_ports(run: Invocation) -> list[CheckResult]:
             findings.append(CheckResult("ok", "port", f"{addr} is free"))
         else:
             findings.append(
-                CheckResult("fail", "port", f"{addr}: {problem}", "another --listen, or find who has it: ss -ltnp")
+                CheckResult(
+                    "fail",
+                    "port",
+                    f"{addr}: {problem}",
+                    "use another --listen, or find the process that uses it: ss -ltnp",
+                )
             )
     return findings
 
@@ -295,7 +307,7 @@ def daemon_checks(run: Invocation) -> list[CheckResult]:
         try:
             return run.with_client(_ask_daemon)
         except DaemonUnreachableError as error:
-            return [CheckResult("fail", "daemon", error.detail, error.hint or "is it up, and the way to it open?")]
+            return [CheckResult("fail", "daemon", error.detail, error.hint or "check that it is running and reachable")]
     if where.exists() and not stat.S_ISSOCK(where.stat().st_mode):
         findings.append(
             CheckResult("fail", "socket", f"{where} is not a socket", f"move it away: mv {where} {where}.old")
@@ -320,14 +332,18 @@ async def _ask_daemon(client: "Client") -> list[CheckResult]:
     findings: list[CheckResult] = []
     theirs = status.version
     if theirs == __version__:
-        findings.append(CheckResult("ok", "daemon", f"runs, version {theirs}"))
+        findings.append(CheckResult("ok", "daemon", f"running, version {theirs}"))
     else:
         findings.append(
-            CheckResult("warn", "daemon", f"version {theirs}, this command {__version__}", "restart it: dep2p shutdown")
+            CheckResult(
+                "warn", "daemon", f"version {theirs}, but this command is {__version__}", "restart it: dep2p shutdown"
+            )
         )
     ready, reasons = await client.ready()
     if not ready:
-        findings.append(CheckResult("fail", "ready", "; ".join(reasons) or "it takes no work", "look at its log"))
+        findings.append(
+            CheckResult("fail", "ready", "; ".join(reasons) or "the daemon is not accepting work", "look at its log")
+        )
     findings += [
         CheckResult("fail", "daemon", printable(problem), "dep2p status; its log says more")
         for problem in status.problems
@@ -341,9 +357,10 @@ async def _ask_daemon(client: "Client") -> list[CheckResult]:
         CheckResult(
             "warn",
             "limited relay",
-            f"{short_peer(each.peer)} is reached over relay {short_peer(each.circuit.relay)} only, which has "
-            f"{left_of(each.circuit.data_left_bytes, each.circuit.time_left_s)}: no pub/sub goes over it",
-            "give one of the two an address that others can dial, or let a member with a public address relay",
+            f"{short_peer(each.peer)} is reachable through relay {short_peer(each.circuit.relay)} only, which has "
+            f"{left_of(each.circuit.data_left_bytes, each.circuit.time_left_s)}: pub/sub does not use this path",
+            "give one of the two an address that others can dial, or have a member with a public address act as a "
+            "relay",
         )
         for each in status.limited
     ]
@@ -374,8 +391,8 @@ async def _ask_members(client: "Client", realm: "RealmSummary", own: str) -> lis
 
 def _todo_of_problem(problem: str) -> str:
     if "dialing" in problem:
-        return "ask who invited you whether that node runs and others reach it: docs/howto/behind-a-router.md"
-    return "wait for the next try; the log of that peer says more"
+        return "ask whoever invited you whether their node is running and reachable: docs/howto/behind-a-router.md"
+    return "wait for the next attempt; the log of that peer says more"
 
 
 async def _ask_each_member(client: "Client", realm: "RealmSummary", own: str, *, is_refused: bool) -> list[CheckResult]:
@@ -387,9 +404,10 @@ async def _ask_each_member(client: "Client", realm: "RealmSummary", own: str, *,
     up = [member for member in members if member.state == "up"]
     if not members and realm.introducers:
         todo = (
-            "wait; then ask who invited you whether that node runs and others reach it: docs/howto/behind-a-router.md"
+            "wait; then ask whoever invited you whether their node is running and reachable: "
+            "docs/howto/behind-a-router.md"
         )
-        return [CheckResult("warn", check, "no peer that the invite names has answered yet", todo)]
+        return [CheckResult("warn", check, "no peer in the invite has answered yet", todo)]
     if not members:
         return [
             CheckResult(
@@ -408,7 +426,7 @@ async def _ask_each_member(client: "Client", realm: "RealmSummary", own: str, *,
     asked = len(up[:_PING_PEERS_MAX])
     text = f"{len(up)} of {len(members)} other members up, {answered} of {asked} answer pings"
     if not up or answered < asked:
-        return [CheckResult("warn", check, text, "check that they run, and whether they are reached: dep2p netcheck")]
+        return [CheckResult("warn", check, text, "check that they are running and reachable: dep2p netcheck")]
     return [CheckResult("ok", check, text)]
 
 

@@ -75,7 +75,7 @@ def register(app: typer.Typer) -> None:
         app,
         "doctor",
         examples=[
-            ("dep2p doctor", "a line per check, with what to do"),
+            ("dep2p doctor", "one line per check, with what to do"),
             ("dep2p doctor --realm team", "paths, clocks, versions, disks and stores of all members"),
             ("dep2p doctor --json", "for a script"),
         ],

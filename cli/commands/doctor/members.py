@@ -78,9 +78,11 @@ def realm_findings(survey: RealmSurvey) -> Iterator[CheckResult]:
     for peer, vitals in survey.vitals.items():
         name = survey.label(peer)
         if isinstance(vitals, NoHandlerError):
-            yield CheckResult("ok", name, "reached; not judged, since it is an app's own node or an older daemon")
+            yield CheckResult("ok", name, "reached, but not checked: it is an embedded node or an older daemon")
         elif isinstance(vitals, Dep2pError):
-            yield CheckResult("warn", name, f"gave no vitals: {one_line(str(vitals))}", "run dep2p doctor there")
+            yield CheckResult(
+                "warn", name, f"did not report its health: {one_line(str(vitals))}", "run dep2p doctor there"
+            )
         else:
             versions.setdefault(one_line(vitals.version), []).append(name)
             yield from list(_faults(survey, name, vitals)) or [CheckResult("ok", name, _vitals_text(vitals))]
@@ -90,7 +92,7 @@ def realm_findings(survey: RealmSurvey) -> Iterator[CheckResult]:
                 "fail",
                 survey.label(member.peer),
                 f"not reached: {one_line(member.error)}",
-                "check that it runs, then dep2p doctor there",
+                "check that it is running, then run dep2p doctor there",
             )
     if len(versions) > 1:
         text = "; ".join(f"{version} at {', '.join(names)}" for version, names in versions.items())
@@ -98,7 +100,9 @@ def realm_findings(survey: RealmSurvey) -> Iterator[CheckResult]:
     for each in survey.report.advice:  # clocks, NAT, relays, packet sizes, and proofs of the secret that fail
         yield CheckResult(each.level, "network", one_line(each.text), one_line(each.todo))
     if left_out := survey.report.realms[0].left_out:
-        yield CheckResult("warn", "members", f"{left_out} further members were not asked", "run dep2p check at each")
+        yield CheckResult(
+            "warn", "members", f"{left_out} more members were not asked", "run dep2p check on each of them"
+        )
 
 
 def _vitals_text(vitals: DaemonVitals) -> str:
@@ -108,9 +112,9 @@ def _vitals_text(vitals: DaemonVitals) -> str:
 
 def _faults(survey: RealmSurvey, name: str, vitals: DaemonVitals) -> Iterator[CheckResult]:
     if not vitals.store_works:
-        yield CheckResult("fail", name, "its queue store fails", "dep2p check there has the store's error")
+        yield CheckResult("fail", name, "its queue store is failing", "run dep2p check there to see the store's error")
     if vitals.free_bytes is not None and (state := disk_state(vitals.free_bytes)) != "ok":
-        yield CheckResult(state, name, f"{byte_count(vitals.free_bytes)} free", "make room at its data directory")
+        yield CheckResult(state, name, f"{byte_count(vitals.free_bytes)} free", "free up space for its data directory")
     if (
         vitals.descriptors
         and vitals.descriptors_max
@@ -120,11 +124,11 @@ def _faults(survey: RealmSurvey, name: str, vitals: DaemonVitals) -> Iterator[Ch
         yield CheckResult("warn", name, text, "raise LimitNOFILE or ulimit -n there")
     own = survey.vitals.get(survey.report.peer_id)
     if isinstance(own, DaemonVitals) and (own.epoch, own.ledger) != (vitals.epoch, vitals.ledger):
-        text = f"has another ledger: epoch {vitals.epoch} there, {own.epoch} here"
-        yield CheckResult("warn", name, text, "ask again in a minute; if it stays, read dep2p status on both")
+        text = f"has a different ledger: epoch {vitals.epoch} there, {own.epoch} here"
+        yield CheckResult("warn", name, text, "try again in a minute; if this persists, run dep2p status on both nodes")
     if vitals.lacks:
         text = f"has no record of {', '.join(map(survey.label, vitals.lacks))}"
-        yield CheckResult("warn", name, text, "ask again in a minute; if it stays, compare their clocks")
+        yield CheckResult("warn", name, text, "try again in a minute; if this persists, run dep2p netcheck there")
 
 
 def matrix_text(survey: RealmSurvey) -> str:

@@ -15,7 +15,8 @@ def netcheck(
     run: Invocation,
     realm: RealmOption = None,
     timeout: Annotated[
-        float, typer.Option("--timeout", "-t", help="Seconds for each step at each member.", min=0.1, max=60)
+        float,
+        typer.Option("--timeout", "-t", help="Timeout in seconds for each step with each member.", min=0.1, max=60),
     ] = NETCHECK_TIMEOUT_S,
 ) -> None:
     """Check the network: how this node is reached, and how it reaches each member of its realms."""
@@ -33,9 +34,9 @@ def register(app: typer.Typer) -> None:
         "netcheck",
         examples=[
             ("dep2p netcheck", "the members of every realm"),
-            ("dep2p netcheck --realm team --json", "of one, for a program"),
+            ("dep2p netcheck --realm team --json", "one realm, as JSON"),
         ],
-        notes="It connects to the members, at most 64 of each realm, and asks each for its clock and its network "
-        "report; a "
-        "large message shows whether full packets pass. Each line is explained in docs/reference/netcheck.md.",
+        notes="It connects to up to 64 members of each realm and asks each for its clock and its network report; a "
+        "large message shows whether full-size packets get through. Each line is explained in "
+        "docs/reference/netcheck.md.",
     )(netcheck)

@@ -31,11 +31,11 @@ _NAT_KINDS: Final = {
     "unknown": "NAT unknown",
 }
 _REACHED: Final = {
-    "public": "public: nodes outside reach this one",
-    "private": "private: nodes outside do not reach this one",
-    "unknown": "unknown: no member outside has tested it",
+    "public": "public: outside nodes can reach this one",
+    "private": "private: outside nodes cannot reach this one",
+    "unknown": "unknown: no outside member has tested it",
 }
-_UDP: Final = {"passes": "passes", "blocked": "blocked", "unknown": "not known: no member that speaks QUIC to try"}
+_UDP: Final = {"passes": "passes", "blocked": "blocked", "unknown": "not known: no member with QUIC to test against"}
 
 
 def network_lines(network: "NetworkSummary", now_s: float) -> list[str]:
@@ -54,7 +54,7 @@ def network_lines(network: "NetworkSummary", now_s: float) -> list[str]:
     lines += _relays(network)
     punches = network.hole_punches
     if punches.tried:
-        lines.append(f"Punched   {punches.succeeded} direct paths found in {punches.tried} tries")
+        lines.append(f"Punched   {punches.succeeded} direct paths found in {punches.tried} attempts")
     return lines
 
 
@@ -88,15 +88,15 @@ def relay_lines(network: "NetworkSummary") -> list[str]:
     if network.serving is not None and network.serving.serves:
         lines.append(f"Relay     {_serving(network.serving)}")
     elif network.relay == "off":
-        lines.append("Relay     off by the setting")
+        lines.append("Relay     disabled in the configuration")
     return lines
 
 
 def _relays(network: "NetworkSummary") -> list[str]:
     return [
-        f"Relay     {short_peer(each.peer)} leads here, "
-        f"{'' if each.rtt_ms is None else f'{duration(each.rtt_ms / 1000)} away, '}"
-        f"reserved until {datetime.fromtimestamp(each.until_s, UTC).strftime('%H:%M')} UTC"
+        f"Relay     {short_peer(each.peer)} is reserved, "
+        f"{'' if each.rtt_ms is None else f'{duration(each.rtt_ms / 1000)} away, '}valid until "
+        f"{datetime.fromtimestamp(each.until_s, UTC).strftime('%H:%M')} UTC"
         for each in network.relays
     ]
 
@@ -140,9 +140,9 @@ def _this_node(report: "NetworkReport", now_s: float) -> list[str]:
     ]
     state = one_line(network.port_mapping.state)
     lines += mapped_lines(network) or [f"Mapped    no port{f': {state}' if state else ''}"]
-    lines += relay_lines(network) or ["Relay     none leads here, and this node serves none"]
+    lines += relay_lines(network) or ["Relay     none is reserved, and this node does not relay"]
     punches = network.hole_punches
-    lines.append(f"Punched   {punches.succeeded} direct paths found in {punches.tried} tries")
+    lines.append(f"Punched   {punches.succeeded} direct paths found in {punches.tried} attempts")
     lines.append(f"IPv6      {'yes' if report.ipv6 else 'no public address'}")
     lines.append(f"UDP       {_UDP.get(report.udp, printable(report.udp))}")
     lines.append(f"Clock     {_clock(report.clock)}")
@@ -178,7 +178,7 @@ def _realm(realm: "RealmPaths") -> list[str]:
         for member in realm.members
     ]
     lines.append(table(["MEMBER", "PATH", "OVER", "RTT", "MTU", "LARGE", "CLOCK"], rows, right=(4,)))
-    lines += ["", "What each says of itself:"]
+    lines += ["", "What each member reports about itself:"]
     rows = [[short_peer(each.peer), *_words(each)] for each in realm.members]
     lines.append(table(["MEMBER", "REACH", "NAT", "RELAYS", "CONNECTED TO"], rows))
     return lines
