@@ -76,7 +76,7 @@ def _root(
 ) -> None:
     """Talk to your peers, with no server in between: run a node, join a realm, send messages and files.
 
-    `dep2p help COMMAND` shows a manual page. Options below also work after the command.
+    `dep2p help COMMAND` shows a manual page. The options below also work after the command.
     """
 
 
@@ -163,7 +163,7 @@ def _usage_error(error: Any, args: list[str], *, json: bool) -> int:
     nearest = _nearest(error, context)
     message = message.split(". Did you mean")[0].split(" (Possible options")[0].rstrip(".")
     if nearest is not None and not nearest.startswith("-") and type(error).__name__ == "NoSuchOption":
-        tries = [f"{path} … {nearest} …   (an argument: its value stands without a name)", *tries]
+        tries = [f"{path} … {nearest} …   (a positional argument: give its value without an option name)", *tries]
     elif nearest is not None:
         tries = [f"{path} {nearest}   (did you mean this?)", *tries]
     show(ErrorReport(message, "D1001", EXIT_USAGE, tries=tuple(tries)), json=json)

@@ -43,8 +43,11 @@ def _damaged(verdicts: "Sequence[StoredFileState]") -> "list[StoredFileState]":
     return [each for each in verdicts if each.state == "damaged"]
 
 
-def backup(run: Invocation, file: Annotated[Path, typer.Argument(help="A new file.", metavar="FILE")]) -> int:
-    """Copy this machine's node, running or stopped, into one file, and check the copy."""
+def backup(
+    run: Invocation,
+    file: Annotated[Path, typer.Argument(help="The file to write; it must not exist yet.", metavar="FILE")],
+) -> int:
+    """Back up this machine's node, running or stopped, to one file, and verify the backup."""
     from dep2p.backup import copies, directory
     from dep2p.backup.archive import write_archive
     from dep2p.backup.verify import verify_files
@@ -70,7 +73,7 @@ def backup(run: Invocation, file: Annotated[Path, typer.Argument(help="A new fil
         run.emit({"file": str(file), "size_bytes": size_bytes, "files": verdicts, "left_out": left_out})
     else:
         run.say(f"wrote {printable(str(file))} ({byte_count(size_bytes)}, {len(manifest.files)} files)")
-        run.say("it holds the node's key and the secrets of its realms: keep it as you would a password")
+        run.say("it contains the node's key and the secrets of its realms: protect it like a password")
         for each in left_out:
             run.warn(f"not in the backup: {printable(each)}")
         for verdict in _damaged(verdicts):
@@ -92,7 +95,7 @@ def _is_file(store: str) -> bool:
 
 
 def _elsewhere(store: str) -> list[str]:
-    return [] if store == "memory" else ["the queues in PostgreSQL or Redis; use that server's own backup"]
+    return [] if store == "memory" else ["the queues in PostgreSQL, MySQL or Redis; use that server's own backup"]
 
 
 def _copy_stopped(config: "Config", folder: Path) -> list[str]:
@@ -137,13 +140,13 @@ async def _copy_running(transport: "Transport", config: "Config", folder: Path) 
 
 def restore(
     run: Invocation,
-    file: Annotated[Path, typer.Argument(help="A file of `dep2p backup`.", metavar="FILE")],
+    file: Annotated[Path, typer.Argument(help="A file written by `dep2p backup`.", metavar="FILE")],
     accept_damage: Annotated[
         bool, typer.Option("--accept-damage", help="Restore files that were already damaged when they were copied.")
     ] = False,
     yes: YesOption = False,
 ) -> None:
-    """Check a backup, and make it the node of this data directory. The daemon must be stopped."""
+    """Verify a backup and restore it into this data directory. The daemon must be stopped."""
     from dep2p.backup import copies
     from dep2p.backup.archive import unpack_archive
     from dep2p.backup.verify import verify_files
@@ -154,23 +157,23 @@ def restore(
         verdicts = verify_files(folder)
         if (damaged := _damaged(verdicts)) and not accept_damage:
             raise CliError(
-                f"{file} holds damaged files: {', '.join(each.file for each in damaged)}. Nothing was changed",
+                f"{file} contains damaged files: {', '.join(each.file for each in damaged)}. Nothing was changed",
                 "D5301",
                 cause=damaged[0].detail,
                 tries=("restore an earlier backup", "--accept-damage restores this one as it is"),
             )
         made = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(max(manifest.created_at_s, 0), 2**35)))
         if copies.replaced_entries(data_dir):
-            ask(run, f"replace the node in {printable(str(data_dir))} by the backup of {made}?", yes=yes)
+            ask(run, f"replace the node in {printable(str(data_dir))} with the backup from {made}?", yes=yes)
         aside = copies.put_in_place(folder, data_dir)
     if run.json:
         replaced = None if aside is None else str(aside)
         fields = {"created_at_s": manifest.created_at_s, "files": verdicts, "replaced": replaced}
         run.emit({"data_dir": str(data_dir), **fields})
     else:
-        run.say(f"restored {len(manifest.files)} files of {made} into {printable(str(data_dir))}")
+        run.say(f"restored {len(manifest.files)} files from {made} into {printable(str(data_dir))}")
         if aside is not None:
-            run.say(f"the earlier files are in {printable(str(aside))}: delete it when you no longer need them")
+            run.say(f"the previous files are in {printable(str(aside))}: delete it when you no longer need them")
     _name_files_to_move(run)
 
 
@@ -191,7 +194,7 @@ def verify(
         typer.Argument(help="A data directory, or a backup. By default this node's directory.", metavar="[PATH]"),
     ] = None,
     add_checksums: Annotated[
-        bool, typer.Option("--add-checksums", help="Give text files of earlier releases a checksum.")
+        bool, typer.Option("--add-checksums", help="Add checksums to text files written by earlier releases.")
     ] = False,
 ) -> int:
     """Check every stored file of a stopped node, or a backup. Exit status 1 when one is damaged."""
@@ -248,15 +251,14 @@ def register(app: typer.Typer) -> None:
         app,
         "backup",
         examples=[("dep2p backup monday.tar", "")],
-        notes="The file holds the node's secrets, and has mode 0600. Its disk needs room for two copies of the node. "
-        "If a file of the node is damaged, the backup is still written and the exit status is 1.",
+        notes="The file contains the node's secrets and has mode 0600. Its disk needs room for two copies of the "
+        "node. If a file of the node is damaged, the backup is still written and the exit status is 1.",
     )(backup)
     command(
         app,
         "restore",
         examples=[("dep2p restore monday.tar", "")],
-        notes="A truncated or modified backup is refused. The files that are replaced move to a folder replaced-TIME "
-        "in the "
+        notes="A truncated or modified backup is refused. Replaced files are moved to a folder replaced-TIME in the "
         "data directory. Never run two daemons from one backup: they are the same peer.",
     )(restore)
     command(

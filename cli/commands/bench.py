@@ -31,13 +31,15 @@ _BAR_COLUMNS: Final = 40
 _Call = Callable[[], Awaitable[object]]
 
 PeerArgument = Annotated[str, typer.Argument(help="A peer that runs `dep2p bench serve`.", metavar="PEER")]
-SizeOption = Annotated[int, typer.Option("--size", "-s", help="Bytes of each payload.", min=0, max=1_000_000)]
-CountOption = Annotated[int, typer.Option("--count", "-n", help="How many.", min=1, max=10_000_000)]
-ConcurrencyOption = Annotated[int, typer.Option("--concurrency", "-c", help="How many at once.", min=1, max=1024)]
+SizeOption = Annotated[int, typer.Option("--size", "-s", help="Payload size in bytes.", min=0, max=1_000_000)]
+CountOption = Annotated[int, typer.Option("--count", "-n", help="Number of operations.", min=1, max=10_000_000)]
+ConcurrencyOption = Annotated[
+    int, typer.Option("--concurrency", "-c", help="Number of concurrent operations.", min=1, max=1024)
+]
 
 
 def serve(run: Invocation, realm: RealmOption = None) -> None:
-    """Serve benchmarks: echo requests, answer publishes, and accept notifies, reliable messages and streams."""
+    """Serve benchmarks: echo requests and publishes, and accept notifications, reliable messages and streams."""
 
     async def body(client: "Client") -> None:
         import anyio
@@ -48,7 +50,7 @@ def serve(run: Invocation, realm: RealmOption = None) -> None:
             await tasks.start(_echo_streams, client, realm)
             for name in [realm] if realm else [each.name for each in await client.realms()]:
                 await tasks.start(_answer_publishes, client, name)
-            run.say("serving benchmarks; Ctrl-C ends")
+            run.say("serving benchmarks; press Ctrl-C to stop")
 
     run.with_client(body)
 
@@ -110,7 +112,7 @@ def bench_request(
     concurrency: ConcurrencyOption = 1,
     realm: RealmOption = None,
 ) -> None:
-    """Time requests and their answers."""
+    """Time request round trips."""
     _timed_calls(run, "request", peer_text, count=count, size=size, concurrency=concurrency, realm=realm)
 
 
@@ -122,7 +124,7 @@ def bench_notify(
     concurrency: ConcurrencyOption = 16,
     realm: RealmOption = None,
 ) -> None:
-    """Time notifies, up to the moment when the daemon has taken them."""
+    """Time notifications until the local daemon has accepted them."""
     _timed_calls(run, "notify", peer_text, count=count, size=size, concurrency=concurrency, realm=realm)
 
 
@@ -134,7 +136,7 @@ def bench_pubsub(
     concurrency: ConcurrencyOption = 1,
     realm: RealmOption = None,
 ) -> None:
-    """Time publishes, up to the answer of the peer's subscriber."""
+    """Time publishes until the peer's subscriber has answered."""
     _timed_calls(run, "pubsub", peer_text, count=count, size=size, concurrency=concurrency, realm=realm)
 
 
@@ -146,7 +148,7 @@ def bench_queue(
     concurrency: ConcurrencyOption = 16,
     realm: RealmOption = None,
 ) -> None:
-    """Time puts into a temporary queue at the peer, up to the moment when they are on its disk."""
+    """Time puts into a temporary queue on the peer until they are on its disk."""
     _timed_calls(run, "queue", peer_text, count=count, size=size, concurrency=concurrency, realm=realm)
 
 
@@ -158,7 +160,7 @@ def bench_delivery(
     concurrency: ConcurrencyOption = 16,
     realm: RealmOption = None,
 ) -> None:
-    """Time reliable messages, up to their acknowledgement."""
+    """Time reliable messages until they are acknowledged."""
     _timed_calls(run, "delivery", peer_text, count=count, size=size, concurrency=concurrency, realm=realm)
 
 
@@ -218,7 +220,7 @@ def _timed_calls(
             await client.request(peer, NAME, b"", realm=realm)
         except NoHandlerError:
             raise CliError(
-                f"{short_peer(peer)} does not serve benchmarks", "D5003", tries=("dep2p bench serve   (there)",)
+                f"{short_peer(peer)} does not serve benchmarks", "D5003", tries=("dep2p bench serve   (on that peer)",)
             ) from None
         left = count
 
@@ -277,13 +279,13 @@ def _report(
     )
     for bound_ms, calls in histogram(ordered):
         run.print(f"  ≤ {bound_ms:7g} ms {calls:8,} {'█' * math.ceil(_BAR_COLUMNS * calls / len(ordered))}".rstrip())
-    run.say("through the control APIs of both daemons; programs that use dep2p.Node are much faster")
+    run.say("measured through the control APIs of both daemons; programs that use dep2p.Node are much faster")
 
 
 def bench_stream(
     run: Invocation,
     peer_text: PeerArgument,
-    megabytes: Annotated[int, typer.Option("--megabytes", "-m", help="How much to send.", min=1, max=1_000_000)] = 256,
+    megabytes: Annotated[int, typer.Option("--megabytes", "-m", help="Megabytes to send.", min=1, max=1_000_000)] = 256,
     realm: RealmOption = None,
 ) -> None:
     """Time a stream of data to the peer."""
@@ -306,7 +308,7 @@ def bench_stream(
                 seconds = time.perf_counter() - started_s
         except NoHandlerError:
             raise CliError(
-                f"{short_peer(peer)} does not serve benchmarks", "D5003", tries=("dep2p bench serve   (there)",)
+                f"{short_peer(peer)} does not serve benchmarks", "D5003", tries=("dep2p bench serve   (on that peer)",)
             ) from None
         if received != total:
             raise CliError(f"the peer received {received} of {total} bytes", "D6001")
@@ -333,8 +335,12 @@ def register(app: typer.Typer) -> None:
     sub = group(app, "bench", "Measure requests, pub/sub, queues, delivery and streams between two nodes.")
     command(sub, "serve", examples=[("dep2p bench serve", "on the other node, until Ctrl-C")])(serve)
     command(sub, "request", examples=[("dep2p bench request f3Qa --concurrency 64", "64 at once")])(bench_request)
-    command(sub, "notify", examples=[("dep2p bench notify f3Qa --count 10000", "up to the own daemon")])(bench_notify)
-    command(sub, "pubsub", examples=[("dep2p bench pubsub f3Qa", "one after the other")])(bench_pubsub)
-    command(sub, "queue", examples=[("dep2p bench queue f3Qa", "needs the right to make a queue there")])(bench_queue)
+    command(sub, "notify", examples=[("dep2p bench notify f3Qa --count 10000", "only as far as the local daemon")])(
+        bench_notify
+    )
+    command(sub, "pubsub", examples=[("dep2p bench pubsub f3Qa", "one at a time")])(bench_pubsub)
+    command(sub, "queue", examples=[("dep2p bench queue f3Qa", "needs the right to create a queue on that peer")])(
+        bench_queue
+    )
     command(sub, "delivery", examples=[("dep2p bench delivery f3Qa", "16 at once")])(bench_delivery)
     command(sub, "stream", examples=[("dep2p bench stream f3Qa --megabytes 1000", "one gigabyte")])(bench_stream)

@@ -14,7 +14,7 @@ FileOption = Annotated[Path | None, typer.Option("--config", help="Read this fil
 def show_config(
     run: Invocation,
     file: FileOption = None,
-    origin: Annotated[bool, typer.Option("--origin", help="Also say where each value comes from.")] = False,
+    origin: Annotated[bool, typer.Option("--origin", help="Also show where each value comes from.")] = False,
 ) -> None:
     """Print the configuration that the daemon would start with, as TOML."""
     config = run.config(file=file)
@@ -46,7 +46,7 @@ def check_config(
 
 
 def config_path(run: Invocation) -> None:
-    """Print where the configuration file is, or belongs."""
+    """Print where the configuration file is, or where it is expected."""
     config = run.config()
     path = config.file or config.data_dir / "config.toml"
     if run.json:
@@ -54,7 +54,7 @@ def config_path(run: Invocation) -> None:
     else:
         run.print(str(path))
         if not path.exists():
-            run.say("it does not exist; make it with: dep2p config example > " + str(path))
+            run.say("it does not exist; create it with: dep2p config example > " + str(path))
 
 
 def example_config(run: Invocation) -> None:
@@ -69,7 +69,7 @@ def example_config(run: Invocation) -> None:
 
 
 def list_variables(run: Invocation) -> None:
-    """List every DEP2P_* variable and what it sets; any other is ignored."""
+    """List every DEP2P_* variable and what it sets; other variables are ignored."""
     from dep2p.config.environment import RESERVED, RESERVED_STARTS
     from dep2p.config.loader import setting_variables
 
@@ -93,6 +93,4 @@ def register(app: typer.Typer) -> None:
     command(sub, "check", examples=[("dep2p config check ./config.toml", "before a restart")])(check_config)
     command(sub, "path", examples=[("dep2p config path", "the file that the daemon reads")])(config_path)
     command(sub, "example", examples=[("dep2p config example", "a commented file to start from")])(example_config)
-    command(sub, "variables", examples=[("dep2p config variables", "each with the setting or use that it has")])(
-        list_variables
-    )
+    command(sub, "variables", examples=[("dep2p config variables", "each with its setting or purpose")])(list_variables)

@@ -29,18 +29,22 @@ def _file() -> "ContextsFile":
 def add(
     run: Invocation,
     name: NameArgument,
-    dir_: Annotated[str | None, typer.Option("--dir", help="A node here: its data directory.", metavar="DIR")] = None,
-    sock: Annotated[str | None, typer.Option("--sock", help="A node here: its control socket.", metavar="PATH")] = None,
+    dir_: Annotated[
+        str | None, typer.Option("--dir", help="The data directory of a local node.", metavar="DIR")
+    ] = None,
+    sock: Annotated[
+        str | None, typer.Option("--sock", help="The control socket of a local node.", metavar="PATH")
+    ] = None,
     addr: Annotated[
         str | None,
-        typer.Option("--addr", help="A node on another machine: its control API over TLS.", metavar="HOST:PORT"),
+        typer.Option("--addr", help="The address of a remote node's control API (TLS).", metavar="HOST:PORT"),
     ] = None,
     token: Annotated[
         str | None,
         typer.Option(
             "--token",
-            help="The token for --addr. Without it the command asks, or reads standard input: other users of this "
-            "machine see arguments.",
+            help="The token for --addr. If omitted, the command prompts for it or reads standard input, which is "
+            "safer: other users of this machine can see arguments.",
             metavar="TOKEN",
         ),
     ] = None,
@@ -52,12 +56,12 @@ def add(
         str | None,
         typer.Option(
             "--ca",
-            help="In place of --fingerprint: PEM file of the certificate's authority, or system.",
+            help="Instead of --fingerprint: the certificate authority's PEM file, or `system`.",
             metavar="FILE",
         ),
     ] = None,
-    replace: Annotated[bool, typer.Option("--replace", help="Replace the context of that name.")] = False,
-    select: Annotated[bool, typer.Option("--select", help="Select it as well.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Replace an existing context with the same name.")] = False,
+    select: Annotated[bool, typer.Option("--select", help="Also select the new context.")] = False,
 ) -> None:
     """Give a daemon a name."""
     from dep2p.config.contexts import SYSTEM_CA, Context, check_certificate_rule, check_token, fingerprint_of
@@ -126,7 +130,7 @@ def select(run: Invocation, name: NameArgument) -> None:
 
 
 def list_contexts(run: Invocation) -> None:
-    """List the contexts; * marks the one that commands use now."""
+    """List the contexts; * marks the one in use."""
     from dep2p.config.contexts import DEFAULT
     from dep2p.config.environment import CONTEXT
 
@@ -145,7 +149,7 @@ def list_contexts(run: Invocation) -> None:
 
 
 def remove(run: Invocation, name: NameArgument) -> None:
-    """Forget a context, and its token."""
+    """Remove a context and its token."""
     _file().remove(name)
     if run.json:
         run.emit({"removed": name})
@@ -157,11 +161,11 @@ def show(
     run: Invocation,
     name: Annotated[
         str | None,
-        typer.Argument(help="By default the one that commands use now.", metavar="[NAME]", autocompletion=contexts),
+        typer.Argument(help="By default the one in use.", metavar="[NAME]", autocompletion=contexts),
     ] = None,
     reveal: Annotated[bool, typer.Option("--token", help="Print the token as well.")] = False,
 ) -> None:
-    """Print which daemon a context means, and who chose it."""
+    """Show which daemon a context refers to, and how it was selected."""
     if name is not None:
         run.context = name
         run.socket = run.given_data_dir = None
@@ -181,7 +185,7 @@ def show(
 
 def register(app: typer.Typer) -> None:
     """Add the group ``context``."""
-    sub = group(app, "context", "Name daemons, here and on other machines, and choose among them.")
+    sub = group(app, "context", "Name local and remote daemons, and switch between them.")
     command(
         sub,
         "add",
@@ -193,11 +197,11 @@ def register(app: typer.Typer) -> None:
             ),
         ],
         notes="Every command, and Client.open(), takes the daemon from its arguments, else from DEP2P_SOCKET, "
-        "DEP2P_DATA_DIR or DEP2P_CONTEXT, else from the selected context, else from the default data directory. The "
-        "contexts are in $XDG_CONFIG_HOME/dep2p/contexts.json (~/.config), mode 0600, with their tokens. `dep2p token "
-        "show` on the other machine prints what to type here.",
+        "DEP2P_DATA_DIR or DEP2P_CONTEXT, else from the selected context, else from the default data directory. "
+        "Contexts are stored in $XDG_CONFIG_HOME/dep2p/contexts.json (~/.config), mode 0600, with their tokens. "
+        "`dep2p token show` on the other machine prints what to type here.",
     )(add)
     command(sub, "select", examples=[("dep2p context select home", "for all commands from now on")])(select)
     command(sub, "ls", examples=[("dep2p context ls", "* marks the one in use")])(list_contexts)
-    command(sub, "rm", examples=[("dep2p context rm home", "and its token")])(remove)
-    command(sub, "show", examples=[("dep2p context show", "the daemon in use, and who chose it")])(show)
+    command(sub, "rm", examples=[("dep2p context rm home", "also removes its token")])(remove)
+    command(sub, "show", examples=[("dep2p context show", "the daemon in use, and how it was selected")])(show)

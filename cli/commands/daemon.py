@@ -20,7 +20,8 @@ def daemon(
         typer.Option("--listen", help="Address to listen on, port 0 for any; may be repeated.", metavar="ADDR"),
     ] = None,
     advertise: Annotated[
-        AddrsOption, typer.Option("--advertise", help="Address to tell peers as well; may be repeated.", metavar="ADDR")
+        AddrsOption,
+        typer.Option("--advertise", help="Additional address to announce to peers; may be repeated.", metavar="ADDR"),
     ] = None,
     bootstrap: Annotated[
         AddrsOption,
@@ -38,7 +39,9 @@ def daemon(
     trace_json: Annotated[
         Path | None,
         typer.Option(
-            "--trace-json", help="Append pub/sub's trace events to this file, as libp2p's JSON tracer.", metavar="FILE"
+            "--trace-json",
+            help="Append pub/sub's trace events to this file, in the format of libp2p's JSON tracer.",
+            metavar="FILE",
         ),
     ] = None,
     settings: Annotated[
@@ -70,7 +73,7 @@ def daemon(
 
 
 def shutdown(run: Invocation) -> None:
-    """Stop the running daemon: it drains first, so that what is in flight is finished."""
+    """Stop the running daemon. It drains first, so that work in flight can finish."""
     from dep2p.client import Client
 
     async def body(client: Client) -> None:
@@ -80,7 +83,7 @@ def shutdown(run: Invocation) -> None:
     if run.json:
         run.emit({"shutdown": "started"})
     else:
-        run.say("the daemon drains and stops")
+        run.say("the daemon is draining and will then stop")
 
 
 def register(app: typer.Typer) -> None:
@@ -92,7 +95,7 @@ def register(app: typer.Typer) -> None:
             ("dep2p daemon", "with the data directory ~/.local/share/dep2p"),
             (
                 "dep2p daemon --listen /ip4/0.0.0.0/tcp/4001 --mdns",
-                "reachable by others, finds those on the local network",
+                "reachable by others; finds peers on the local network",
             ),
             ("dep2p --data-dir ./second daemon --listen /ip4/127.0.0.1/tcp/0", "another node on the same machine"),
         ],

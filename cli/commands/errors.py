@@ -29,7 +29,7 @@ def show_error(
         info = error_info(code)
     except KeyError:
         raise CliError(
-            f"there is no error code {code!r}", "D1001", exit_code=EXIT_NOT_FOUND, tries=("dep2p errors ls",)
+            f"unknown error code {code!r}", "D1001", exit_code=EXIT_NOT_FOUND, tries=("dep2p errors ls",)
         ) from None
     if run.json:
         run.emit(_as_json(info))

@@ -18,9 +18,9 @@ def events(
     types: Annotated[
         list[str] | None, typer.Option("--type", help="Only events of this kind; may be repeated.", metavar="KIND")
     ] = None,
-    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many.", min=1)] = None,
+    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many events.", min=1)] = None,
 ) -> None:
-    """Print connections and members that come and go, as JSON, one object per line."""
+    """Print connection and membership events as JSON, one object per line."""
 
     async def body(client: "Client") -> None:
         from dep2p.client import FeedInterrupted, FeedResumed
@@ -28,7 +28,7 @@ def events(
 
         seen = 0
         async with client.events(types or ()) as stream:
-            run.say("waiting for events; Ctrl-C ends")
+            run.say("waiting for events; press Ctrl-C to stop")
             async for event in stream:
                 if isinstance(event, FeedInterrupted | FeedResumed):
                     if not run.json:  # else `run` prints it
@@ -62,5 +62,5 @@ def register(app: typer.Typer) -> None:
             ("dep2p events --type member_up --count 1", "waits until a member comes up"),
         ],
         notes="Kinds: peer_connected, peer_disconnected, peer_discovered, member_joined, member_up, member_down, "
-        "member_left, member_expired, member_removed.",
+        "member_left, member_expired, member_removed, member_changed.",
     )(events)

@@ -12,13 +12,13 @@ from dep2p.outside_text import printable
 
 def show_id(
     run: Invocation,
-    new: Annotated[bool, typer.Option("--new", help="Make a key when there is none yet.")] = False,
+    new: Annotated[bool, typer.Option("--new", help="Create a key if there is none yet.")] = False,
     renew: Annotated[
         bool, typer.Option("--renew", help="Give a copied data directory an identity of its own.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="With --renew: do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="With --renew: do not ask for confirmation.")] = False,
 ) -> None:
-    """Print the node's peer id, and its addresses when the daemon runs."""
+    """Print the node's peer id, and its addresses if the daemon is running."""
     from dep2p.client import DaemonUnreachableError
     from dep2p.identity import Identity
 
@@ -37,7 +37,7 @@ def show_id(
         identity = Identity.generate()
         if key_file.exists():
             raise CliError(
-                f"there is a key already, in {key_file}: an identity is never overwritten",
+                f"a key already exists in {key_file}: an identity is never overwritten",
                 "D2001",
                 tries=(
                     "dep2p id",
@@ -59,7 +59,7 @@ def show_id(
                 f"no key file at {key_file}",
                 "D2001",
                 exit_code=EXIT_NOT_FOUND,
-                tries=("dep2p id --new", "dep2p daemon, which makes one"),
+                tries=("dep2p id --new", "dep2p daemon, which creates one"),
             ) from None
         _show(run, str(Identity.load(key_file).peer_id), [], False, str(key_file))
         return
@@ -93,7 +93,7 @@ def _renew(run: Invocation, *, yes: bool) -> None:
         run.emit({"peer_id": identity.peer_id, "old_peer_id": old, "replaced": str(aside), "needs_invite": to_join})
         return
     run.print(identity.peer_id)
-    run.say(f"the old key and stored messages are in {printable(str(aside))}: delete it on a copy")
+    run.say(f"the old key and stored messages are in {printable(str(aside))}: delete it if this node is a copy")
     for name in to_join:
         run.say(
             f"the realm {printable(name)} has not admitted this identity: unless the node's invite has uses left, get "
@@ -121,7 +121,7 @@ def register(app: typer.Typer) -> None:
         app,
         "id",
         examples=[
-            ("dep2p id", "the peer id on the first line, one address on each further line"),
+            ("dep2p id", "the peer id on the first line, one address on each following line"),
             ("dep2p id --new", "before the first start, to know the id in advance"),
             ("dep2p id --renew --yes", "on a cloned disk image, while the daemon is stopped"),
         ],

@@ -18,12 +18,14 @@ if TYPE_CHECKING:
 def listen(
     run: Invocation,
     name: Annotated[str, typer.Argument(help="The name that the sender uses.", metavar="NAME")],
-    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many.", min=1)] = None,
-    raw: Annotated[bool, typer.Option("--raw", help="Write the payloads' bytes and nothing else.")] = False,
+    count: Annotated[
+        int | None, typer.Option("--count", "-n", help="Exit after this many notifications.", min=1)
+    ] = None,
+    raw: Annotated[bool, typer.Option("--raw", help="Write only the raw payload bytes.")] = False,
     nul: Annotated[bool, typer.Option("-0", "--null", help="End each payload with a NUL byte.")] = False,
     realm: RealmOption = None,
 ) -> None:
-    """Print the notifies that members send under a name."""
+    """Print the notifications that members send under a name."""
     if raw and nul:
         raise CliError("--raw and -0 cannot be combined", "D1001")
     check_name(name)
@@ -33,7 +35,7 @@ def listen(
 
         seen = 0
         async with client.listen(name, realm=realm) as notifications:
-            run.say(f"waiting for notifies {name!r}; Ctrl-C ends")
+            run.say(f"waiting for notifications {name!r}; press Ctrl-C to stop")
             async for notification in notifications:
                 if isinstance(notification, Lagged):
                     if not notification.count:
@@ -42,7 +44,7 @@ def listen(
                         run.emit({"lagged": notification.count})
                     else:
                         run.warn(
-                            f"lagged: {notification.count} notifies were dropped, because this reader was too slow"
+                            f"lagged: {notification.count} notifications were dropped because this reader was too slow"
                         )
                     continue
                 seen += 1
@@ -77,11 +79,11 @@ def register(app: typer.Typer) -> None:
         "listen",
         waits=True,
         examples=[
-            ("dep2p listen news", "each payload on a line of its own; who sent it on stderr"),
+            ("dep2p listen news", "each payload on a line of its own; the sender on stderr"),
             ("dep2p listen news --json | jq -r .text", "one JSON object per line"),
-            ("dep2p listen jobs -0 | xargs -0 -n1 ./run-job", "payloads that hold line ends"),
+            ("dep2p listen jobs -0 | xargs -0 -n1 ./run-job", "for payloads that contain newlines"),
             ("dep2p listen done --count 1 --raw", "waits for one"),
         ],
-        notes="Notifies are not kept: one that comes while no program listens is gone. When this command reads too "
-        "slowly the daemon drops the oldest, and the command says how many.",
+        notes="Notifications are not stored: one that arrives while no program is listening is lost. If this command "
+        "reads too slowly, the daemon drops the oldest, and the command reports how many.",
     )(listen)

@@ -26,7 +26,7 @@ def losses(
         else:
             run.print(one_line(f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(loss.noticed_at_s))}  {loss.text}"))
     if not run.json and (acknowledge or not found):
-        run.say("acknowledged" if found else "no loss is known")
+        run.say("acknowledged" if found else "no known losses")
 
 
 def register(app: typer.Typer) -> None:

@@ -30,7 +30,7 @@ def require_program(name: str) -> None:
     if path is None:
         if os.sep in name and os.path.exists(name):
             raise _cannot_run(name, "it is not an executable file", _NOT_EXECUTABLE)
-        raise _cannot_run(name, "there is no such program", _NOT_FOUND)
+        raise _cannot_run(name, "no such program", _NOT_FOUND)
     try:
         with open(path, "rb") as file:
             first = file.readline(_FIRST_LINE_BYTES)

@@ -44,8 +44,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _WAITS: Final = (
-    "If the daemon stops, the command says so, and resumes when it is back; with --json as lines "
-    'whose "event" is "interrupted" or "resumed". --no-reconnect ends it instead.'
+    "If the daemon stops, the command says so, and resumes when the daemon is back. With --json it "
+    'prints lines whose "event" is "interrupted" or "resumed". With --no-reconnect it exits instead.'
 )
 _EXIT_TERMINATED: Final = 128 + signal.SIGTERM
 TERMINATE_S: Final = 5.0
@@ -106,8 +106,8 @@ class Invocation:
         target = self.target(flags, file)
         if target.config is None:
             raise ConfigError(
-                f"the daemon at {target.tcp} is on another machine ({target.origin}), and this command uses files of a "
-                "node here. Name one with --data-dir, or --context default."
+                f"the daemon at {target.tcp} is on another machine ({target.origin}), and this command needs the "
+                "files of a local node. Select one with --data-dir, or --context default."
             )
         return target.config
 
@@ -154,10 +154,10 @@ class Invocation:
         if self.json:
             self.emit(feed_fields(change))
         elif isinstance(change, FeedInterrupted):
-            self.warn(f"interrupted: {printable(change.reason)}; waiting to go on")
+            self.warn(f"interrupted: {printable(change.reason)}; reconnecting")
         else:
-            lost = "; what was sent in between is lost" if change.loses else ""
-            self.warn(f"connected again after {change.away_s:.1f} s{lost}")
+            lost = "; anything sent in the meantime was lost" if change.loses else ""
+            self.warn(f"reconnected after {change.away_s:.1f} s{lost}")
 
     def paint(self, text: str, style: str) -> str:
         """``text`` in bold, green, yellow, red or dim when stdout is a terminal that wants colour."""
@@ -279,33 +279,36 @@ def _shared_parameters(*, root: bool, waits: bool) -> list[inspect.Parameter]:
         "shared_data_dir": (
             Annotated[
                 str | None,
-                option("--data-dir", metavar="DIR", help="The node's data directory (else DEP2P_DATA_DIR)."),
+                option("--data-dir", metavar="DIR", help="The node's data directory (default: $DEP2P_DATA_DIR)."),
             ],
             None,
         ),
         "shared_socket": (
             Annotated[
                 str | None,
-                option("--socket", metavar="PATH", help="The daemon's control socket (else DEP2P_SOCKET)."),
+                option("--socket", metavar="PATH", help="The daemon's control socket (default: $DEP2P_SOCKET)."),
             ],
             None,
         ),
         "shared_context": (
             Annotated[
                 str | None,
-                option("--context", metavar="NAME", help="A daemon of `dep2p context` (else DEP2P_CONTEXT)."),
+                option(
+                    "--context", metavar="NAME", help="A daemon named with `dep2p context` (default: $DEP2P_CONTEXT)."
+                ),
             ],
             None,
         ),
         "shared_json": (
             Annotated[
-                bool, option("--json", help="Print JSON: one object, or one per line where more follow.", hide=False)
+                bool,
+                option("--json", help="Print JSON: one object, or one per line for a stream of results.", hide=False),
             ],
             False,
         ),
         "shared_quiet": (Annotated[bool, option("--quiet", "-q", help="Print data and errors only.")], False),
         "shared_no_color": (
-            Annotated[bool, option("--no-color", help="No colours (as with NO_COLOR in the environment).")],
+            Annotated[bool, option("--no-color", help="Disable colours (like NO_COLOR in the environment).")],
             False,
         ),
         "shared_no_reconnect": (

@@ -20,7 +20,7 @@ ShellArgument = Annotated[
 def _shell(given: str | None) -> str:
     shell = given or os.path.basename(os.environ.get("SHELL", ""))
     if shell not in _SHELLS:
-        found = f"{shell!r} is not one of" if shell else "no shell was found; name one of"
+        found = f"{shell!r} is not one of" if shell else "cannot detect the shell; name one of"
         raise CliError(f"{found} {', '.join(_SHELLS)}", "D1001", tries=("dep2p completion show bash",))
     return shell
 
@@ -36,7 +36,7 @@ def prepare() -> None:
 
 
 def show_completion(run: Invocation, shell: ShellArgument = None) -> None:
-    """Print the completion script, to be put where the shell finds it."""
+    """Print the completion script, for manual installation."""
     name = _shell(shell)
     script = str(_typer_completion().get_completion_script(prog_name="dep2p", complete_var=VARIABLE, shell=name))
     if run.json:

@@ -24,9 +24,9 @@ from dep2p.errors import Dep2pError
 from dep2p.outside_text import printable, styled
 
 EXIT_MEANINGS: Final = {
-    EXIT_OK: "done",
+    EXIT_OK: "success",
     EXIT_FAILED: "failed",
-    EXIT_USAGE: "wrong use: unknown command or option, bad value, bad configuration",
+    EXIT_USAGE: "usage error: unknown command or option, bad value, bad configuration",
     EXIT_UNREACHABLE: "the daemon cannot be reached",
     EXIT_NOT_FOUND: "no such peer, realm, handler, file or code",
     EXIT_TIMEOUT: "timed out, or the other side did not acknowledge",
@@ -113,7 +113,7 @@ def describe(error: BaseException) -> ErrorReport:
         f"internal error: {type(error).__name__}: {error}",
         "D9001",
         ("report it with the command and this text",),
-        cause="a bug in dep2p; with DEP2P_TRACEBACK=1 in the environment it shows where",
+        cause="a bug in dep2p; set DEP2P_TRACEBACK=1 to see the traceback",
     )
 
 

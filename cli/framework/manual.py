@@ -26,7 +26,7 @@ def find(root: Any, words: list[str]) -> tuple[list[str], Any]:
         if word not in known:
             near = get_close_matches(word, list(known), n=1, cutoff=0.5)
             tries = (" ".join(["dep2p help", *path, near[0]]),) if near else (" ".join(["dep2p help", *path]),)
-            raise CliError(f"there is no command {' '.join(['dep2p', *path, word])!r}", "D1001", tries=tries)
+            raise CliError(f"unknown command {' '.join(['dep2p', *path, word])!r}", "D1001", tries=tries)
         found = known[word]
         path.append(word)
     return path, found

@@ -32,7 +32,7 @@ HeaderOption = Annotated[
 def check_name(name: str) -> None:
     """Check the name of a request, notify or stream. Raises :class:`CliError`."""
     if not name.isprintable() or not 1 <= len(name.encode("utf-8", "surrogateescape")) <= 255:
-        raise CliError(f"{name[:80]!r} is not a name: a name must have 1 to 255 bytes, all printable", "D1001")
+        raise CliError(f"{name[:80]!r} is not a valid name: a name must have 1 to 255 bytes, all printable", "D1001")
 
 
 def cannot_read(path: Path | str, error: OSError) -> CliError:
@@ -53,7 +53,7 @@ def read_payload(data: str | None, file: Path | None) -> bytes:
     try:
         return read_bytes(path or sys.stdin.buffer, PAYLOAD_BYTES_MAX)
     except FileTooLargeError:
-        text = f"the payload is over {byte_count(PAYLOAD_BYTES_MAX)}"
+        text = f"the payload exceeds {byte_count(PAYLOAD_BYTES_MAX)}"
         raise CliError(text, "D5004", tries=("dep2p stream send PEER FILE",)) from None
     except OSError as error:
         raise cannot_read(path or "standard input", error) from None

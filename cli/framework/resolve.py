@@ -24,7 +24,7 @@ async def refuse_self(client: "Client", peer: str) -> None:
     """Raises :class:`CliError` when the peer is the daemon's own node, where only another peer makes sense."""
     if peer == (await client.status()).peer_id:
         raise CliError(
-            f"{peer} is this node itself: it does not dial itself",
+            f"{peer} is this node itself, and a node cannot dial itself",
             "D4004",
             tries=("name another peer: dep2p realm members",),
         )
@@ -57,14 +57,14 @@ async def resolve_peer(client: "Client", text: str) -> PeerId:
             f"no known peer matches {shown!r}",
             "D4001",
             cause=f"{len(known)} peers are known" if known else "no peer is known yet",
-            tries=("dep2p peer ls", "write the whole peer id"),
+            tries=("dep2p peer ls", "give the full peer id"),
         )
     raise CliError(
         f"{shown!r} matches {len(fitting)} peers",
         "D4004",
         exit_code=EXIT_USAGE,
         cause=", ".join(fitting[:4]) + (" …" if len(fitting) > 4 else ""),
-        tries=("write the peer id: dep2p realm members REALM --full" if named else "write more of the id",),
+        tries=("give the peer id: dep2p realm members REALM --full" if named else "give more of the id",),
     )
 
 

@@ -25,14 +25,14 @@ def check(
     run: Invocation,
     ignore: Annotated[
         list[str] | None,
-        typer.Option("--ignore", help="A kind of finding that does not count; may be repeated.", metavar="KIND"),
+        typer.Option("--ignore", help="A kind of finding to ignore; may be repeated.", metavar="KIND"),
     ] = None,
     prometheus: Annotated[
         bool, typer.Option("--prometheus", help="Print metrics for node_exporter's textfile collector.")
     ] = False,
-    timeout: Annotated[float, typer.Option("--timeout", help="Seconds for the daemon's answer.", min=2)] = 9.0,
+    timeout: Annotated[float, typer.Option("--timeout", help="Seconds to wait for the daemon's answer.", min=2)] = 9.0,
 ) -> int:
-    """Say whether the node needs attention. Exit status 0 ok, 1 warning, 2 critical, 3 unknown."""
+    """Report whether the node needs attention. Exit status: 0 ok, 1 warning, 2 critical, 3 unknown."""
     import anyio
     from msgspec.structs import asdict
 
@@ -51,7 +51,7 @@ def check(
     try:
         for kind in ignore or ():
             if kind not in kinds:
-                raise ConfigError(f"--ignore: there is no kind {kind!r}; {nearest(kind, kinds)}")
+                raise ConfigError(f"--ignore: unknown kind {kind!r}; {nearest(kind, kinds)}")
         view = run.with_client(ask)
     except Dep2pError as error:
         state, summary = _CRITICAL if isinstance(error, DaemonUnreachableError) else _UNKNOWN, str(error)
@@ -97,10 +97,10 @@ def register(app: typer.Typer) -> None:
         app,
         "check",
         examples=[
-            ("dep2p check", "as a plugin of Nagios or Icinga"),
+            ("dep2p check", "as a Nagios or Icinga plugin"),
             ("dep2p check --ignore members_down", "in a realm of laptops"),
         ],
-        notes="The findings are those of the dashboard's first page; docs/howto/dashboard.md lists their kinds. "
-        "A daemon "
-        "that does not answer is critical. The exit status of this command has the meanings above, and no others.",
+        notes="The findings are the same as on the dashboard's first page; docs/howto/dashboard.md lists their "
+        "kinds. A daemon that does not answer is critical. This command uses only the exit statuses above, not the "
+        "usual ones of dep2p.",
     )(check)

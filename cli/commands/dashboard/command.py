@@ -14,35 +14,35 @@ from dep2p.operating_system import NO_FOLLOW, has_screen
 def dashboard(
     run: Invocation,
     read_only: Annotated[
-        bool, typer.Option("--read-only", help="A login that changes nothing and reads no payloads.")
+        bool, typer.Option("--read-only", help="Create a login that cannot change anything or read payloads.")
     ] = False,
     no_open: Annotated[bool, typer.Option("--no-open", help="Only print the link.")] = False,
-    logout: Annotated[bool, typer.Option("--logout", help="End the logins of all browsers instead.")] = False,
+    logout: Annotated[bool, typer.Option("--logout", help="Log out all browsers instead.")] = False,
 ) -> None:
     """Open the web dashboard: health, peers, members, topics, queues and the log, live."""
     from urllib.parse import urlsplit
 
     if logout:
         if read_only:
-            raise typer.BadParameter("--logout ends all logins: leave --read-only out")
+            raise typer.BadParameter("--logout revokes all logins: omit --read-only")
         ended = run.with_calls(lambda client: client.dashboard_logout())
         if run.json:
             run.emit({"logins": ended})
         else:
-            run.say(f"logins ended: {ended}")
+            run.say(f"logins revoked: {ended}")
         return
     link = run.with_calls(lambda client: client.dashboard_link(read_only=read_only))
     if run.json:
         run.emit(link)
         return
     run.print(link.url)
-    run.say(f"the link logs one browser in, within {link.valid_s / 60:g} minutes")
+    run.say(f"the link logs in one browser and expires in {link.valid_s / 60:g} minutes")
     config, url = run.target().config, urlsplit(link.url)
     if config is not None and has_screen(os.environ):
         if not no_open and sys.stdout.isatty() and not open_in_browser(link.url, config.data_dir):
             run.say("no browser could be started: open the link by hand")
     elif url.scheme == "http":
-        run.say(f"from another machine, first: ssh -N -L {url.port}:{url.netloc} HOST-OF-THE-DAEMON")
+        run.say(f"from another machine, first run: ssh -N -L {url.port}:{url.netloc} HOST-OF-THE-DAEMON")
 
 
 def open_in_browser(url: str, private_dir: Path) -> bool:
@@ -68,7 +68,7 @@ def register(app: typer.Typer) -> None:
         "dashboard",
         examples=[
             ("dep2p dashboard", "opens a browser, and prints the link"),
-            ("dep2p dashboard --read-only --no-open", "a link for a screen on the wall"),
+            ("dep2p dashboard --read-only --no-open", "a link for a wall display"),
             ("dep2p dashboard --logout", "after a laptop was lost"),
         ],
         notes="The daemon serves the pages on loopback. docs/howto/dashboard.md says how to reach them through ssh or "

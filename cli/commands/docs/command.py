@@ -15,11 +15,11 @@ from dep2p.operating_system import has_screen
 def docs(
     run: Invocation,
     port: Annotated[
-        int, typer.Option("--port", help="The port on loopback; 0 takes a free one.", min=0, max=65_535)
+        int, typer.Option("--port", help="The loopback port to listen on; 0 picks a free one.", min=0, max=65_535)
     ] = 0,
     no_open: Annotated[bool, typer.Option("--no-open", help="Only print the address.")] = False,
 ) -> None:
-    """Read the tutorial, the how-tos and the reference in a browser, with search, until Ctrl-C."""
+    """Read and search the tutorial, the how-tos and the reference in a browser. Press Ctrl-C to stop."""
     import threading
     import webbrowser
     from zipfile import ZipFile
@@ -39,7 +39,7 @@ def docs(
             run.emit({"url": url})
         else:
             run.print(url)
-            run.say("serving the documents; Ctrl-C ends")
+            run.say("serving the documentation; press Ctrl-C to stop")
         if not no_open and sys.stdout.isatty() and has_screen(os.environ):
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()  # some browsers block
         server.serve_forever()
