@@ -29,7 +29,7 @@ def list_peers(
     if run.json:
         run.emit({"peers": peers})
     elif not peers:
-        run.say("not connected to any peer; `dep2p realm join` or `dep2p peer connect ADDR`")
+        run.say("not connected to any peer; try `dep2p realm join` or `dep2p peer connect ADDR`")
     else:
         run.print(
             table(
@@ -71,7 +71,7 @@ def connect(
     addr: Annotated[
         str,
         typer.Argument(
-            help="An address that ends in /p2p/PEER, as `dep2p id` prints; or a known peer.", metavar="ADDR"
+            help="An address ending in /p2p/PEER, as printed by `dep2p id`, or a known peer.", metavar="ADDR"
         ),
     ],
     timeout: Annotated[float, typer.Option("--timeout", "-t", help="Seconds to wait.", min=0.1, max=100)] = 10.0,
@@ -83,7 +83,7 @@ def connect(
             raise CliError(
                 f"{addr!r} is not an address",
                 "D4004",
-                tries=("write it like /ip4/192.0.2.7/tcp/4001/p2p/12D3KooW…, as `dep2p id` prints it there",),
+                tries=("write it like /ip4/192.0.2.7/tcp/4001/p2p/12D3KooW…, as `dep2p id` prints it on that node",),
             )
         target = addr if addr.startswith("/") else await resolve_peer(client, addr)
         await refuse_self(client, target.rpartition("/p2p/")[2])
@@ -94,17 +94,19 @@ def connect(
         run.emit(found)
         return
     realms = ", ".join(map(printable, found.realms))
-    known = f"member of {realms}" if realms else "in no realm of this node"
+    known = f"member of {realms}" if realms else "not in any of this node's realms"
     run.print(f"connected to {found.peer} at {printable(found.addr or '?')}, {known}")
 
 
 def ping(
     run: Invocation,
     peer_text: PeerArgument,
-    count: Annotated[int, typer.Option("--count", "-n", help="How many pings.", min=1, max=1000)] = 4,
-    timeout: Annotated[float, typer.Option("--timeout", "-t", help="Seconds to wait for each.", min=0.1, max=60)] = 5.0,
+    count: Annotated[int, typer.Option("--count", "-n", help="Number of pings to send.", min=1, max=1000)] = 4,
+    timeout: Annotated[
+        float, typer.Option("--timeout", "-t", help="Seconds to wait for each ping.", min=0.1, max=60)
+    ] = 5.0,
 ) -> int:
-    """Measure round trips. Exit status 5 when no answer came."""
+    """Measure the round-trip time to a peer. Exit with status 5 if it does not answer."""
 
     async def body(client: "Client") -> tuple[str, list[float | None]]:
         peer = await resolve_peer(client, peer_text)
@@ -142,12 +144,12 @@ def ping(
 
 
 def disconnect(run: Invocation, peer_text: PeerArgument) -> None:
-    """Close every connection to a peer and do not dial it again by itself."""
+    """Close all connections to a peer and stop redialing it automatically."""
 
     async def body(client: "Client") -> str:
         peer = await resolve_peer(client, peer_text)
         if not await client.disconnect(peer):
-            raise CliError(f"there is no connection to {peer}", "D4005", tries=("dep2p peer ls",))
+            raise CliError(f"not connected to {peer}", "D4005", tries=("dep2p peer ls",))
         return peer
 
     peer = run.with_calls(body)
@@ -160,7 +162,7 @@ def disconnect(run: Invocation, peer_text: PeerArgument) -> None:
 def block(
     run: Invocation,
     peer_text: PeerArgument,
-    reason: Annotated[str, typer.Option("--reason", help="A note for `dep2p peer blocked`.")] = "",
+    reason: Annotated[str, typer.Option("--reason", help="A note to show in `dep2p peer blocked`.")] = "",
 ) -> None:
     """Block a peer at this node, now and after restarts."""
 
@@ -196,7 +198,7 @@ def list_blocked(run: Invocation) -> None:
     if run.json:
         run.emit({"peers": peers})
     elif not peers:
-        run.say("this node blocks no peer")
+        run.say("no peers are blocked")
     else:
         rows = [
             [each.peer, duration(max(0.0, now_s - each.blocked_at_s)), printable(each.reason) or "-"] for each in peers
@@ -206,8 +208,8 @@ def list_blocked(run: Invocation) -> None:
 
 def register(app: typer.Typer) -> None:
     """Add the group ``peer``."""
-    sub = group(app, "peer", "See and change which peers the node is connected to.")
-    command(sub, "ls", examples=[("dep2p peer ls", "a line per connection")])(list_peers)
+    sub = group(app, "peer", "List and manage the node's connections to peers.")
+    command(sub, "ls", examples=[("dep2p peer ls", "one line per connection")])(list_peers)
     command(
         sub,
         "connect",
@@ -221,8 +223,8 @@ def register(app: typer.Typer) -> None:
         sub,
         "block",
         examples=[("dep2p peer block f3Qa --reason floods", "in every realm of this node")],
-        notes="The node also drops the messages that the peer publishes through others. Other nodes learn nothing of "
-        "a block, and a peer with the secret of an open realm can come back under a new identity.",
+        notes="The node also drops messages from this peer that other peers forward. Other nodes are not told about a "
+        "block, and a peer that has the secret of an open realm can come back under a new identity.",
     )(block)
     command(sub, "unblock", examples=[("dep2p peer unblock f3Qa", "it may connect again")])(unblock)
-    command(sub, "blocked", examples=[("dep2p peer blocked", "a line per peer, with the reason")])(list_blocked)
+    command(sub, "blocked", examples=[("dep2p peer blocked", "one line per peer, with the reason")])(list_blocked)

@@ -41,7 +41,8 @@ _NOT_ENDED: Final = ("created", "sending", "delivered", "retrying")
 
 TopicArgument = Annotated[str, typer.Argument(help="The topic's name.", metavar="TOPIC")]
 PublicOption = Annotated[
-    bool, typer.Option("--public", help="On libp2p's public network, when the daemon speaks it, instead of a realm.")
+    bool,
+    typer.Option("--public", help="Use the public libp2p network instead of a realm, if the daemon has it enabled."),
 ]
 
 
@@ -54,9 +55,9 @@ def publish(
     ] = None,
     files: Annotated[
         list[Path] | None,
-        typer.Option("--file", "-f", help="A file as one message; may be repeated.", metavar="FILE"),
+        typer.Option("--file", "-f", help="Publish this file as one message; may be repeated.", metavar="FILE"),
     ] = None,
-    lines: Annotated[bool, typer.Option("--lines", help="Each line of standard input is a message.")] = False,
+    lines: Annotated[bool, typer.Option("--lines", help="Publish each line of standard input as a message.")] = False,
     count: Annotated[
         int | None,
         typer.Option(
@@ -67,13 +68,13 @@ def publish(
         ),
     ] = None,
     interval: Annotated[
-        float, typer.Option("--interval", "-i", help="Seconds between two messages.", min=0.0, max=86_400.0)
+        float, typer.Option("--interval", "-i", help="Seconds between messages.", min=0.0, max=86_400.0)
     ] = 0.0,
     on_no_peers: Annotated[
         str,
         typer.Option(
             "--on-no-peers",
-            help="While no peer is subscribed: error; queue, to wait 30 s for a first one; or ok.",
+            help="What to do if no peer is subscribed: error, queue (wait up to 30 s for one) or ok (discard).",
             metavar="WHAT",
         ),
     ] = "error",
@@ -83,7 +84,7 @@ def publish(
         list[str] | None,
         typer.Option(
             "--critical",
-            help="With --reliable: a peer whose app must have handled the message; may be repeated. By default the "
+            help="With --reliable: a peer whose application must handle the message; may be repeated. Defaults to all "
             "subscribers, including those that went down within the last hour.",
             metavar="PEER",
         ),
@@ -94,7 +95,7 @@ def publish(
     realm: RealmOption = None,
     public: PublicOption = False,
 ) -> int:
-    """Publish messages to a topic; every subscriber in the realm gets them."""
+    """Publish messages to the subscribers of a topic."""
     policy = _ON_NO_PEERS.get(on_no_peers)
     if policy is None:
         raise CliError(f"--on-no-peers {on_no_peers!r} is not one of {', '.join(_ON_NO_PEERS)}", "D1001")
@@ -115,7 +116,7 @@ def publish(
     ttl_s = parse_ttl(ttl, reliable=reliable)
     if reliable:
         if lines or count is not None or len(files or ()) > 1 or public:
-            raise CliError("--reliable takes one message, in a realm", "D1001")
+            raise CliError("--reliable works only for a single message in a realm", "D1001")
         content = read_payload(data, files[0] if files else None)
         wanted = _Critical(critical or [], "any" if any_ else "all", timeout, ttl_s, realm, headers)
         return run.with_client(lambda client: _reliably(run, client, topic, content, wanted))
@@ -246,7 +247,7 @@ async def _many(run: Invocation, client: "Client", topic: str, source: "_Publish
     else:
         waiting = f", {result.queued} queued until a peer subscribes" if result.queued else ""
         each = _reached(result.peers, result.local_subscriptions)
-        reached = f", each to {each} at least" if result.messages > result.queued else ""
+        reached = f", each to at least {each}" if result.messages > result.queued else ""
         run.say(
             f"published {result.messages} messages ({byte_count(result.bytes)}) in {duration(elapsed_s)}"
             f"{reached}{waiting}"
@@ -266,7 +267,10 @@ def _exit_code(run: Invocation, dropped: int, peers: int) -> int:
     if not dropped:
         return EXIT_OK
     if not run.json:
-        run.warn(f"dropped {dropped} times: a neighbour is too slow to be waited for; others may bring it the message")
+        run.warn(
+            f"dropped {dropped} times: a neighbour is too slow to wait for; other peers may still forward the message "
+            "to it"
+        )
     return EXIT_OK if peers else EXIT_FAILED
 
 
@@ -332,11 +336,11 @@ async def stdin_lines(run: Invocation) -> AsyncGenerator[bytes, None]:
                 number += 1
                 if not has_said and (not line[-1:].strip() or b"\r" in line):
                     has_said = True
-                    what = "has a carriage return" if b"\r" in line else "ends with a blank" if line else "is blank"
+                    what = "has a carriage return" if b"\r" in line else "ends with white space" if line else "is blank"
                     run.say(f"note: line {number} {what}; such lines are sent as they are")
                 yield line
         except LineTooLongError:
-            raise CliError(f"a line is over {byte_count(PAYLOAD_BYTES_MAX)}: line {number + 1}", "D5004") from None
+            raise CliError(f"a line exceeds {byte_count(PAYLOAD_BYTES_MAX)}: line {number + 1}", "D5004") from None
         except NotTextError as error:
             raise cannot_read("standard input", error) from None
         if not piece:
@@ -364,15 +368,15 @@ def register(app: typer.Typer) -> None:
         "publish",
         examples=[
             ("dep2p publish chat 'hello everyone'", "one message"),
-            ("tail -f app.log | dep2p publish logs --lines", "each line is a message, sent as it comes"),
-            ("dep2p publish photos --file a.jpg --file b.jpg", "files, each one message"),
+            ("tail -f app.log | dep2p publish logs --lines", "each line is a message, sent as it arrives"),
+            ("dep2p publish photos --file a.jpg --file b.jpg", "one message per file"),
             ("dep2p publish ticks 'tick {{n}} at {{time}}' --count 10 --interval 1", "ten messages, one a second"),
             ("dep2p publish orders 'sold' --header trace=42 --header kind=sale", "headers, which subscribers get too"),
             ("dep2p publish orders 'sold' --reliable --critical bob", "waits until bob's app has handled it"),
-            ("dep2p publish chat hi --on-no-peers queue", "waits up to 30 s for a first subscriber"),
+            ("dep2p publish chat hi --on-no-peers queue", "waits up to 30 s for a subscriber"),
         ],
-        notes="The command ends when the messages are in the bounded queues of the neighbours that carry them on, and "
-        "waits while these are full. While neither a peer nor a program of this node is subscribed nothing is sent "
-        "and the exit status is 4. Subscribers "
-        "get each message once; a message reaches every peer that is subscribed and connected at the time.",
+        notes="The command exits when the messages are in the send queues of this node's neighbours, and waits while "
+        "those queues are full. If no peer or local program is subscribed, nothing is sent and the exit status is 4. "
+        "Delivery is best effort: a subscriber that is disconnected or overloaded can miss messages. For messages "
+        "that must arrive, use --reliable or a queue.",
     )(publish)

@@ -51,7 +51,7 @@ def reply(
     run: Invocation,
     name: Annotated[
         str | None,
-        typer.Argument(help="The name under which requests are answered; left out with --topic.", metavar="[NAME]"),
+        typer.Argument(help="The request name to answer; omit it with --topic.", metavar="[NAME]"),
     ] = None,
     program: Annotated[
         str | None,
@@ -66,26 +66,30 @@ def reply(
     ] = None,
     echo: Annotated[bool, typer.Option("--echo", help="Answer with the request's payload.")] = False,
     count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many answers.", min=1)] = None,
-    concurrency: Annotated[int, typer.Option("--concurrency", help="Requests handled at once.", min=1, max=1024)] = 8,
+    concurrency: Annotated[
+        int, typer.Option("--concurrency", help="Maximum number of requests to handle at once.", min=1, max=1024)
+    ] = 8,
     topic: Annotated[
         str | None,
-        typer.Option("--topic", help="Answer requests to the subscribers of this topic; leave NAME out."),
+        typer.Option("--topic", help="Answer requests to the subscribers of this topic; omit NAME."),
     ] = None,
     group: Annotated[
         str | None,
         typer.Option(
             "--group",
-            help="Offer NAME to all members, and share it with programs of this group; with --topic one of the group "
-            "answers each message.",
+            help="Offer NAME as a service to all members, sharing its requests with other programs in this group. "
+            "With --topic, one program in the group answers each message.",
         ),
     ] = None,
     version: Annotated[str | None, typer.Option("--version", help="The version of the service.")] = None,
-    schema: Annotated[str | None, typer.Option("--schema", help="The form of requests and answers.")] = None,
+    schema: Annotated[
+        str | None, typer.Option("--schema", help="The schema of the service's requests and answers.")
+    ] = None,
     realm: RealmOption = None,
 ) -> None:
-    """Answer the requests that members send under a name, or to the subscribers of a topic."""
+    """Answer requests that members send to a name or to a topic."""
     if (name is None) == (topic is None):
-        raise CliError("give either the NAME of requests or the --topic whose messages to answer", "D1001")
+        raise CliError("specify what to answer: either a request NAME or a --topic", "D1001")
     answer = _answerer(program, file, script, echo)
     if name is None:
         assert topic is not None
@@ -98,7 +102,7 @@ def reply(
     if group is not None:
         service["group"] = group
     elif version is not None or schema is not None:
-        raise CliError("--version and --schema describe a service: give its --group, too", "D1001")
+        raise CliError("--version and --schema describe a service: they need --group", "D1001")
     if version is not None:
         service["version"] = version
     if schema is not None:
@@ -160,7 +164,7 @@ def _as_request(message: "TopicMessage") -> "IncomingRequest":
     async def respond(body: bytes, error: str | None) -> None:
         outcome = await (message.reply(body) if error is None else message.fail(error))
         if outcome != "taken":
-            raise _AnswerNotTakenError(f"not taken by its author: {outcome}")
+            raise _AnswerNotTakenError(f"not accepted by the requester: {outcome}")
 
     deadline_s = anyio.current_time() + _TOPIC_ANSWER_S
     author = message.sender or PeerId("")
@@ -170,7 +174,7 @@ def _as_request(message: "TopicMessage") -> "IncomingRequest":
 
 def _answerer(program: str | None, file: Path | None, script: str | None, echo: bool) -> Answerer:
     if sum((program is not None, file is not None, script is not None, echo)) != 1:
-        raise CliError("say how to answer: exactly one of --command, --file, --script and --echo", "D1001")
+        raise CliError("specify how to answer: exactly one of --command, --file, --script or --echo", "D1001")
     if program is not None:
         return lambda request: _run_program(program, request)
     if script is not None:
@@ -213,7 +217,7 @@ async def _serve(
         _report(run, request, answered, outcome)
 
     async with incoming as requests, anyio.create_task_group() as tasks:
-        run.say(f"waiting for {what}; Ctrl-C ends")
+        run.say(f"waiting for {what}; press Ctrl-C to stop")
         async for request in requests:
             await slots.acquire()
             tasks.start_soon(one, request)
@@ -245,7 +249,7 @@ async def _answer_one(request: "IncomingRequest", answer: Answerer) -> bytes | s
             with suppress(Dep2pError):
                 await request.fail(text)
             return text
-        return "too late: the caller no longer waits" if code_of(error) == "D5011" else str(error)
+        return "too late: the caller is no longer waiting" if code_of(error) == "D5011" else str(error)
     return outcome
 
 
@@ -290,7 +294,7 @@ async def _run_program(program: str, request: "IncomingRequest") -> bytes:
         text = err[-_ERROR_TEXT_BYTES_MAX:].decode("utf-8", "replace").strip()
         if (coded := HandlerError(text.rpartition("\n")[2])).app_code is not None:
             raise coded
-        raise HandlerError(f"the command ended with status {code}" + (f": {text}" if text else ""))
+        raise HandlerError(f"the command exited with status {code}" + (f": {text}" if text else ""))
     return out
 
 
@@ -315,7 +319,7 @@ async def _talk(process: "Process", data: bytes) -> tuple[bytes, bytes]:
             if into == "err":
                 del parts["err"][:-most]
             elif len(parts["out"]) > most:
-                raise HandlerError(f"the command's answer is over {byte_count(most)}")
+                raise HandlerError(f"the command's answer exceeds {byte_count(most)}")
 
     with unwrap_single():
         async with anyio.create_task_group() as tasks:
@@ -379,7 +383,7 @@ def _load(path: Path, function_name: str) -> Callable[..., object]:
     spec = spec_from_file_location(path.stem, path) if path.is_file() else None
     if spec is None or spec.loader is None:
         if not path.exists():
-            raise CliError(f"cannot load {path}: there is no such file", "D6006", exit_code=EXIT_NOT_FOUND)
+            raise CliError(f"cannot load {path}: no such file", "D6006", exit_code=EXIT_NOT_FOUND)
         raise CliError(f"cannot load {path}: it is not a Python file", "D6006")
     module = module_from_spec(spec)
     sys.modules.setdefault(path.stem, module)  # dataclasses and pickling in the script look there
@@ -387,7 +391,7 @@ def _load(path: Path, function_name: str) -> Callable[..., object]:
     try:
         spec.loader.exec_module(module)
     except Exception as error:
-        raise CliError(f"{path} fails when it is loaded: {type(error).__name__}: {error}", "D6006") from error
+        raise CliError(f"{path} failed to load: {type(error).__name__}: {error}", "D6006") from error
     function: object = getattr(module, function_name, None)
     if not callable(function):
         raise CliError(f"{path} has no function {function_name!r}", "D1001")
@@ -402,18 +406,18 @@ def register(app: typer.Typer) -> None:
         waits=True,
         examples=[
             ('dep2p reply greet --command \'printf "hello %s" "$(cat)"\'', "a shell command per request"),
-            ("dep2p reply config --file settings.json", "always the file's present content"),
+            ("dep2p reply config --file settings.json", "the file is reread for each request"),
             ("dep2p reply resize --script images.py:resize", "a Python function"),
-            ("dep2p reply ping --echo --count 1", "one answer, then the command ends"),
-            ("dep2p reply --topic inventory --script stock.py:count", "what `request --topic inventory` asks"),
+            ("dep2p reply ping --echo --count 1", "answers once, then exits"),
+            ("dep2p reply --topic inventory --script stock.py:count", "answers `request --topic inventory`"),
         ],
         notes="""
-        A command gets the payload on its standard input and finds DEP2P_PEER, DEP2P_NAME and DEP2P_HEADERS (JSON) in
-        its environment. When it ends with another status than 0 the caller gets HANDLER_FAILED with the end of its
-        standard error; when the request's deadline passes it is killed. A last line of standard error like
-        `[code=not_found] no such order` gives the caller that app_code.
+        A command gets the payload on its standard input, and DEP2P_PEER, DEP2P_NAME and DEP2P_HEADERS (JSON) in its
+        environment. If it exits with a non-zero status, the caller gets HANDLER_FAILED with the end of its standard
+        error. It is killed when the request's deadline passes. If the last line of standard error looks like
+        `[code=not_found] no such order`, the caller gets that app_code.
 
         A function is called with one argument that has body (bytes), peer, name and headers, and returns bytes or str;
-        it may be async. The text of a dep2p.errors.HandlerError reaches the caller, that of other exceptions does not.
+        it may be async. The text of a dep2p.errors.HandlerError is sent to the caller; that of other exceptions is not.
         """,
     )(reply)

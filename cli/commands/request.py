@@ -28,12 +28,10 @@ if TYPE_CHECKING:
     from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
     from dep2p.types import PeerId
 
-AllOption = Annotated[bool, typer.Option("--all", help="Send to every member that is up; then PEER is left out.")]
+AllOption = Annotated[bool, typer.Option("--all", help="Send to every member that is up; omit PEER.")]
 
 
-AnyOption = Annotated[
-    bool, typer.Option("--any", help="Ask any member that offers the service NAME; then PEER is left out.")
-]
+AnyOption = Annotated[bool, typer.Option("--any", help="Ask any member that offers the service NAME; omit PEER.")]
 
 
 def split_target(words: list[str], everyone: bool) -> tuple[str | None, str, str | None]:
@@ -43,8 +41,12 @@ def split_target(words: list[str], everyone: bool) -> tuple[str | None, str, str
     if not rest or len(rest) > 2:
         wanted = "NAME [BODY|-]" if everyone else "PEER NAME [BODY|-]"
         if rest:
-            raise CliError(f"too many words for {wanted}", "D1001", tries=("quote data that holds spaces",))
-        hint = "with --all or --any, leave out PEER" if everyone else "with --all for every member, without PEER"
+            raise CliError(f"too many arguments for {wanted}", "D1001", tries=("quote data that contains spaces",))
+        hint = (
+            "with --all or --any, leave out PEER"
+            if everyone
+            else "to send to every member, use --all and leave out PEER"
+        )
         raise CliError(f"NAME is missing: give {wanted}", "D1001", tries=(hint,))
     check_name(rest[0])
     return peer, rest[0], rest[1] if len(rest) == 2 else None
@@ -53,7 +55,7 @@ def split_target(words: list[str], everyone: bool) -> tuple[str | None, str, str
 WordsArgument = Annotated[
     list[str],
     typer.Argument(
-        help="The peer (an id or abbreviation; left out with --all), the name, and the payload as text or - for "
+        help="The peer (an id or abbreviation; omit it with --all), the name, and the payload as text or - for "
         "standard input.",
         metavar="PEER NAME [BODY|-]",
     ),
@@ -63,8 +65,8 @@ WordsArgument = Annotated[
 RequestWordsArgument = Annotated[
     list[str] | None,
     typer.Argument(
-        help="The peer (an id or abbreviation; left out with --all and --any), the name, and the payload as text or - "
-        "for standard input. With --topic only the payload.",
+        help="The peer (an id or abbreviation; omit it with --all or --any), the name, and the payload as text or - "
+        "for standard input. With --topic, give only the payload.",
         metavar="PEER NAME [BODY|-]",
     ),
 ]
@@ -79,14 +81,14 @@ def request(
         typer.Option(
             "--timeout",
             "-t",
-            help="Seconds to wait for the answer, 30 by default; with --topic for all answers, 2 by default.",
+            help="Seconds to wait for the answer (default 30), or with --topic for all answers (default 2).",
             min=0.001,
             max=86_400,
         ),
     ] = None,
     idempotent: Annotated[
         bool,
-        typer.Option("--idempotent", help="Handling it twice does no harm: it may be tried again after a failure."),
+        typer.Option("--idempotent", help="The request is safe to handle twice, so it may be retried after a failure."),
     ] = False,
     raw: Annotated[bool, typer.Option("--raw", help="Write the answer's bytes and nothing else.")] = False,
     everyone: AllOption = False,
@@ -99,9 +101,13 @@ def request(
         int | None,
         typer.Option("--quorum", help="With --topic: exit after this many answers.", min=1, max=4_096),
     ] = None,
-    group: Annotated[str | None, typer.Option("--group", help="With --any: only offers of this group.")] = None,
-    version: Annotated[str | None, typer.Option("--version", help="With --any: only offers of this version.")] = None,
-    schema: Annotated[str | None, typer.Option("--schema", help="With --any: only offers of this schema.")] = None,
+    group: Annotated[str | None, typer.Option("--group", help="With --any: use only offers in this group.")] = None,
+    version: Annotated[
+        str | None, typer.Option("--version", help="With --any: use only offers with this version.")
+    ] = None,
+    schema: Annotated[
+        str | None, typer.Option("--schema", help="With --any: use only offers with this schema.")
+    ] = None,
     headers: HeaderOption = None,
     realm: RealmOption = None,
 ) -> int:
@@ -112,7 +118,7 @@ def request(
         raise CliError("--group, --version and --schema choose among the offers of a service: add --any", "D1001")
     if topic is not None:
         if everyone or anyone or idempotent:
-            raise CliError("--topic cannot be combined with --all, --any and --idempotent", "D1001")
+            raise CliError("--topic cannot be combined with --all, --any or --idempotent", "D1001")
         if words and len(words) > 1:
             raise CliError("with --topic, leave out PEER and NAME and give only [BODY|-]", "D1001")
         content = read_payload(words[0] if words else None, file)
@@ -121,7 +127,7 @@ def request(
             options["timeout_s"] = timeout
         return _gather(run, topic, content, realm, options, raw=raw)
     if quorum is not None:
-        raise CliError("--quorum is for the answers to a topic: add --topic", "D1001")
+        raise CliError("--quorum applies only to answers from a topic: add --topic", "D1001")
     timeout = 30.0 if timeout is None else timeout
     peer_text, name, data = split_target(words or [], everyone or anyone)
     content = read_payload(data, file)
@@ -254,7 +260,7 @@ def notify(
     headers: HeaderOption = None,
     realm: RealmOption = None,
 ) -> int:
-    """Send a notify: a message without an answer."""
+    """Send a notification: a one-way message with no answer."""
     peer_text, name, data = split_target(words, everyone)
     content = read_payload(data, file)
     fields = read_headers(headers)
@@ -286,9 +292,9 @@ def register(app: typer.Typer) -> None:
             ("dep2p request --any resize --file photo.jpg --raw --idempotent", "any member that offers it"),
             ("dep2p request --topic inventory screws --quorum 3 --timeout 2", "subscribers of a topic; 3 are enough"),
         ],
-        notes="With --topic answers are printed as they come; the exit status is that of a timeout when fewer than "
-        "--quorum members have answered in time, or none has. "
-        "With --all the exit status is 1 when any member failed, and 4 when no other member is up.",
+        notes="With --topic, answers are printed as they arrive, and the exit status is 5 (timeout) if no member, or "
+        "fewer than --quorum, answered in time. With --all, the exit status is 1 if any member failed, and 4 if no "
+        "other member is up.",
     )(request)
     command(
         app,
@@ -297,6 +303,6 @@ def register(app: typer.Typer) -> None:
             ("dep2p notify f3Qa news 'lunch is ready'", "to one peer"),
             ("dep2p notify --all news - < bulletin.txt", "to every member"),
         ],
-        notes="The command ends when the message is on its way; that says nothing about whether a program listens. "
-        "With --all the exit status is 4 when no other member is up.",
+        notes="The command exits once the message is sent; that does not mean that a program is listening for it. "
+        "With --all, the exit status is 4 if no other member is up.",
     )(notify)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dep2p.client import Client
 
 ReliableOption = Annotated[
-    bool, typer.Option("--reliable", help="Store it, across restarts, until the receiver has handled it.")
+    bool, typer.Option("--reliable", help="Store the message, across restarts, until the receiver has handled it.")
 ]
 WaitOption = Annotated[
     float,
@@ -34,13 +34,15 @@ TtlOption = Annotated[
     str | None,
     typer.Option(
         "--ttl",
-        help="A reliable message expires after this, like 30s, 12h or 7d, at most 30d; 5m by default "
+        help="Time until a reliable message expires, like 30s, 12h or 7d; at most 30d. Defaults to 5m "
         "(delivery_age_max_s).",
         metavar="TIME",
     ),
 ]
-FailedOption = Annotated[bool, typer.Option("--failed", help="Those that failed or expired, with the reason.")]
-AllOption = Annotated[bool, typer.Option("--all", help="All messages.")]
+FailedOption = Annotated[
+    bool, typer.Option("--failed", help="List the messages that failed or expired, with the reason.")
+]
+AllOption = Annotated[bool, typer.Option("--all", help="Select all messages.")]
 
 
 def parse_ttl(ttl: str | None, *, reliable: bool) -> float | None:
@@ -49,17 +51,17 @@ def parse_ttl(ttl: str | None, *, reliable: bool) -> float | None:
         return None
     if not reliable:
         cause = "--ttl is for reliable messages: others are sent now or not at all"
-        raise CliError(cause, "D1001", tries=("the same with --reliable",))
+        raise CliError(cause, "D1001", tries=("the same command with --reliable",))
     ttl_s = parse_seconds(ttl, "--ttl")
     if not 0.001 <= ttl_s <= 30 * 86_400:
-        raise CliError(f"--ttl {printable(ttl)!r} is out of range: from 1ms to 30d", "D1001")
+        raise CliError(f"--ttl {printable(ttl)!r} is out of range: it must be from 1ms to 30d", "D1001")
     return ttl_s
 
 
 def send(
     run: Invocation,
     peer: Annotated[str, typer.Argument(help="A member's peer id, or the end of it.", metavar="PEER")],
-    name: Annotated[str, typer.Argument(help="The name of the notifies that the peer listens to.", metavar="NAME")],
+    name: Annotated[str, typer.Argument(help="The notification name that the peer listens for.", metavar="NAME")],
     data: Annotated[
         str | None, typer.Argument(help="The message as text; - reads standard input.", metavar="[BODY|-]")
     ] = None,
@@ -93,17 +95,17 @@ def send(
         if run.json:
             run.emit({"id": sent.id, "peer": sent.peer, "name": name, "state": sent.state, "tries": sent.tries})
         elif sent.state == "acknowledged":
-            run.say(f"{short_peer(target)} has taken {byte_count(len(content))}")
+            run.say(f"{short_peer(target)} has acknowledged {byte_count(len(content))}")
         else:
             run.say(f"{short_peer(target)} has not acknowledged yet ({sent.state}): the daemon keeps trying")
-            run.say("see what waits: dep2p outbox ls")
+            run.say("list pending messages: dep2p outbox ls")
         return EXIT_OK
 
     return run.with_client(body)
 
 
 def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None) -> None:
-    """List the reliable messages that wait for their acknowledgement, or those that were lost."""
+    """List the reliable messages that are waiting for an acknowledgement, or those that were lost."""
 
     async def body(client: "Client") -> None:
         found = await client.outbox.listing(failed=failed, realm=realm)
@@ -113,7 +115,7 @@ def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None)
         if found.lost and not failed:
             run.warn(f"{_messages(found.lost)} failed or expired: dep2p outbox ls --failed")
         if not found.items:
-            run.say("nothing was lost" if failed else "nothing waits")
+            run.say("nothing was lost" if failed else "no pending messages")
             return
         rows = [
             [
@@ -135,12 +137,14 @@ def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None)
             ]
             run.print(table(["ID", "NAME", "STATE", "SIZE", "AGE", "TAKEN", "REASON"], rows))
             if any(item.may_have_been_taken for item in found.items):
-                run.say("TAKEN maybe: it was sent and not acknowledged; sent again, its handler may get it twice")
+                run.say(
+                    "TAKEN maybe: the message was sent but not acknowledged; if you resend it, it may be handled twice"
+                )
             run.say("send them again: dep2p outbox replay --all")
         else:
             run.print(table(["ID", "NAME", "STATE", "SIZE", "TRIES", "AGE", "LAST ERROR"], rows))
         if not found.is_durable:
-            run.say("these are in memory only: they end with the daemon")
+            run.say("these are in memory only: they are lost when the daemon stops")
 
     run.with_calls(body)
 
@@ -150,16 +154,16 @@ def flush(
     timeout: Annotated[float, typer.Option("--timeout", "-t", help="Seconds to wait.", min=0.0, max=86_400.0)] = 30.0,
     realm: RealmOption = None,
 ) -> int:
-    """Try every receiver again now, and wait until nothing is left."""
+    """Retry every receiver now, and wait until no messages are pending."""
 
     async def body(client: "Client") -> int:
         left = await client.outbox.flush(timeout_s=timeout, realm=realm)
         if run.json:
             run.emit({"left": left})
         elif left:
-            run.warn(f"{_messages(left)} still wait: dep2p outbox ls")
+            run.warn(f"{_messages(left)} still pending: dep2p outbox ls")
         else:
-            run.say("nothing waits")
+            run.say("no pending messages")
         return EXIT_FAILED if left else EXIT_OK
 
     return run.with_client(body)
@@ -168,12 +172,14 @@ def flush(
 def drop(
     run: Invocation,
     ids: Annotated[
-        list[str] | None, typer.Argument(help="Ids as in `dep2p outbox ls`, whole or abbreviated.", metavar="[ID…]")
+        list[str] | None, typer.Argument(help="Ids from `dep2p outbox ls`, whole or abbreviated.", metavar="[ID…]")
     ] = None,
-    peer: Annotated[str | None, typer.Option("--peer", help="All messages for this peer.", metavar="PEER")] = None,
+    peer: Annotated[
+        str | None, typer.Option("--peer", help="Select all messages for this peer.", metavar="PEER")
+    ] = None,
     everything: AllOption = False,
     failed: Annotated[
-        bool, typer.Option("--failed", help="Forget messages that failed or expired, and leave those that wait.")
+        bool, typer.Option("--failed", help="Forget messages that failed or expired, and keep the pending ones.")
     ] = False,
     realm: RealmOption = None,
 ) -> int:
@@ -196,7 +202,7 @@ def drop(
         elif dropped:
             run.say(f"dropped {_messages(dropped)}")
         else:
-            run.say("nothing was lost" if failed else "nothing waits")
+            run.say("nothing was lost" if failed else "no pending messages")
         return EXIT_OK if dropped else EXIT_FAILED
 
     return run.with_calls(body)
@@ -206,13 +212,15 @@ def replay(
     run: Invocation,
     ids: Annotated[
         list[str] | None,
-        typer.Argument(help="Ids as in `dep2p outbox ls --failed`, whole or abbreviated.", metavar="[ID…]"),
+        typer.Argument(help="Ids from `dep2p outbox ls --failed`, whole or abbreviated.", metavar="[ID…]"),
     ] = None,
-    peer: Annotated[str | None, typer.Option("--peer", help="All messages for this peer.", metavar="PEER")] = None,
+    peer: Annotated[
+        str | None, typer.Option("--peer", help="Select all messages for this peer.", metavar="PEER")
+    ] = None,
     everything: AllOption = False,
     realm: RealmOption = None,
 ) -> int:
-    """Send messages again that failed or expired: each is a new message."""
+    """Resend failed or expired messages, each as a new message."""
     _check_choice(ids, peer, everything)
 
     async def body(client: "Client") -> int:
@@ -228,7 +236,7 @@ def replay(
         if run.json:
             run.emit({"replayed": replayed})
         elif replayed:
-            run.say(f"accepted {_messages(replayed)} again: dep2p outbox ls")
+            run.say(f"requeued {_messages(replayed)}: dep2p outbox ls")
         else:
             run.say("nothing was lost")
         return EXIT_OK if replayed else EXIT_FAILED
@@ -238,7 +246,7 @@ def replay(
 
 def _check_choice(ids: list[str] | None, peer: str | None, everything: bool) -> None:
     if sum((bool(ids), peer is not None, everything)) != 1:
-        raise CliError("give ids, --peer PEER or --all: one of the three", "D1001", tries=("dep2p outbox ls",))
+        raise CliError("give exactly one of: ids, --peer PEER or --all", "D1001", tries=("dep2p outbox ls",))
 
 
 def _messages(count: int) -> str:
@@ -255,8 +263,8 @@ def _find(given: str, ids: list[str], *, lost: bool) -> str:
     found = [each for each in ids if each.endswith(f":{number}") and each.rpartition(":")[0].endswith(peer)]
     if len(found) != 1:
         listing = "dep2p outbox ls --failed" if lost else "dep2p outbox ls"
-        fits = "several ids" if found else f"no id of a message that {'was lost' if lost else 'waits'}"
-        text = f"{printable(given)!r} is the end of {fits}: give PEER:NUMBER, or more of it, as `{listing}` shows it"
+        fits = "several ids" if found else f"no message that {'was lost' if lost else 'is pending'}"
+        text = f"{printable(given)!r} matches {fits}: give PEER:NUMBER, or more of the id, as shown by `{listing}`"
         raise CliError(text, "D1001", tries=(listing,))
     return found[0]
 
@@ -267,26 +275,25 @@ def register(app: typer.Typer) -> None:
         app,
         "send",
         examples=[
-            ("dep2p send bob orders '{\"id\": 7}' --reliable", "waits until bob's handler has taken it"),
-            ("dep2p send bob orders --file big.json --reliable --timeout 0", "accepted is enough: on disk, sent later"),
+            ("dep2p send bob orders '{\"id\": 7}' --reliable", "waits until bob has handled it"),
+            ("dep2p send bob orders --file big.json --reliable --timeout 0", "returns once it is on disk"),
         ],
-        notes="The handler is that of notifies of this name (`dep2p listen NAME`, node.on_notify). A reliable message "
-        "is kept in the outbox of the daemon, on disk, until the receiver's handler has returned; at most 5 minutes, "
-        "or --ttl. One that fails or expires is in `dep2p outbox ls --failed`. "
-        "It is delivered once, even when a connection is lost or either daemon is killed; docs/howto/delivery.md "
-        "says what "
-        "exactly is promised. Without --reliable this is `dep2p notify`.",
+        notes="The message goes to the notification handler for NAME (`dep2p listen NAME`, node.on_notify). A "
+        "reliable message stays in the daemon's outbox, on disk, until the receiver's handler has returned, for at "
+        "most 5 minutes or --ttl. If it fails or expires, `dep2p outbox ls --failed` lists it. It is normally handled "
+        "once, even if a connection is lost or either daemon is killed; docs/howto/delivery.md gives the exact "
+        "guarantees. Without --reliable, this is the same as `dep2p notify`.",
     )(send)
-    box = group(app, "outbox", "Reliable messages that wait for their acknowledgement.")
+    box = group(app, "outbox", "Manage reliable messages that have not been acknowledged.")
     command(
         box,
         "ls",
         examples=[
-            ("dep2p outbox ls", "the waiting messages, their receivers and errors"),
+            ("dep2p outbox ls", "pending messages, with their receivers and errors"),
             ("dep2p outbox ls --failed", "those that failed or expired, each with its reason"),
         ],
     )(ls)
-    command(box, "flush", examples=[("dep2p outbox flush --timeout 60", "tries every peer again now")])(flush)
+    command(box, "flush", examples=[("dep2p outbox flush --timeout 60", "retries every peer now")])(flush)
     command(
         box,
         "replay",
@@ -294,7 +301,7 @@ def register(app: typer.Typer) -> None:
             ("dep2p outbox replay 12D3KooW…abcd:7", "one message that failed or expired"),
             ("dep2p outbox replay --peer bob", "all for one peer"),
         ],
-        notes="A message that failed or expired is kept with its reason, at most 1,000 of them and 16 MiB.",
+        notes="Failed and expired messages are kept with their reasons, up to 1,000 messages or 16 MiB.",
     )(replay)
     command(
         box,
@@ -302,6 +309,6 @@ def register(app: typer.Typer) -> None:
         examples=[
             ("dep2p outbox drop 12D3KooW…abcd:7", "one message"),
             ("dep2p outbox drop --peer bob", "all for one peer"),
-            ("dep2p outbox drop --all", "all"),
+            ("dep2p outbox drop --all", "every pending message"),
         ],
     )(drop)

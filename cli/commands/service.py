@@ -31,7 +31,7 @@ def list_services(run: Invocation, realm: RealmOption = None) -> None:
         run.emit({"services": offers})
         return
     if not offers:
-        run.say("no member offers a service: `dep2p reply NAME --group GROUP` does")
+        run.say("no member offers a service; offer one with `dep2p reply NAME --group GROUP`")
         return
     rows = [
         [
@@ -46,7 +46,7 @@ def list_services(run: Invocation, realm: RealmOption = None) -> None:
 
 
 def info(run: Invocation, name: NameArgument, realm: RealmOption = None) -> int:
-    """Ask each member that offers a service for its version, metadata, counts and times."""
+    """Ask each member that offers a service for its version, metadata, counters and latencies."""
     found = run.with_calls(lambda client: client.service_info(name, realm=realm))
     if run.json:
         _emit(run, found)
@@ -56,7 +56,7 @@ def info(run: Invocation, name: NameArgument, realm: RealmOption = None) -> int:
         if isinstance(answer, BaseException):
             rows.append([short_peer(peer), f"failed: {describe(answer).message}", *[""] * 7])
         elif not answer.services:
-            rows.append([short_peer(peer), "does not offer it, whatever its record says", *[""] * 7])
+            rows.append([short_peer(peer), "does not offer it, although its record lists it", *[""] * 7])
         for each in () if isinstance(answer, BaseException) else answer.services:
             metadata = one_line(" ".join(f"{key}={value}" for key, value in sorted(each.metadata.items())))
             rows.append(
@@ -72,13 +72,13 @@ def info(run: Invocation, name: NameArgument, realm: RealmOption = None) -> int:
                     metadata or "-",
                 ]
             )
-    head = ["PEER", "VERSION", "PROGRAMS", "REQUESTS", "ERRORS", "AT WORK", "MEAN", "P99", "METADATA"]
+    head = ["PEER", "VERSION", "PROGRAMS", "REQUESTS", "ERRORS", "ACTIVE", "MEAN", "P99", "METADATA"]
     run.print(table(head, rows, right=(2, 3, 4, 5, 6, 7)))
     return _status(found)
 
 
 def ping(run: Invocation, name: NameArgument, realm: RealmOption = None) -> int:
-    """Measure how long each member that offers a service takes to answer about it."""
+    """Measure the round-trip time to each member that offers a service."""
     found = run.with_calls(lambda client: client.service_info(name, realm=realm))
     if run.json:
         _emit(run, found)
@@ -106,12 +106,13 @@ def _status(found: "Mapping[PeerId, ServiceAnswer | Dep2pError]") -> int:
 
 def register(app: typer.Typer) -> None:
     """Add the group ``service``."""
-    sub = group(app, "service", "Services: requests that any member that offers them answers.")
+    sub = group(app, "service", "Inspect services: request names that any of several members can answer.")
     command(
         sub,
         "ls",
         examples=[("dep2p service ls", "who offers what")],
-        notes="The list is what members claim in their records. `dep2p service info` asks the members themselves.",
+        notes="The list shows what members advertise in their records. `dep2p service info` asks the members "
+        "themselves.",
     )(list_services)
-    command(sub, "info", examples=[("dep2p service info resize", "versions, counts and times of each member")])(info)
+    command(sub, "info", examples=[("dep2p service info resize", "versions, counters and latencies per member")])(info)
     command(sub, "ping", examples=[("dep2p service ping resize", "one line for each member that offers it")])(ping)

@@ -30,22 +30,26 @@ if TYPE_CHECKING:
 
 _PAUSE_AWAY_S = 0.2
 PeerArgument = Annotated[str, typer.Argument(help="A member's peer id, or the end of it.", metavar="PEER")]
-NameArgument = Annotated[str, typer.Argument(help="The name of the sessions.", metavar="NAME")]
+NameArgument = Annotated[str, typer.Argument(help="The session name.", metavar="NAME")]
 
 
 def open_(
     run: Invocation,
     peer: PeerArgument,
     name: NameArgument,
-    data: Annotated[str, typer.Argument(help="Data for the server at opening.", metavar="[BODY]")] = "",
+    data: Annotated[
+        str, typer.Argument(help="Data to send to the server when the session opens.", metavar="[BODY]")
+    ] = "",
     token_file: Annotated[
         Path | None,
         typer.Option(
             "--token-file", help="Save the position here after each push, and resume from it.", metavar="FILE"
         ),
     ] = None,
-    ask: Annotated[str | None, typer.Option("--ask", help="Ask the server this first.", metavar="TEXT")] = None,
-    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many.", min=1)] = None,
+    ask: Annotated[
+        str | None, typer.Option("--ask", help="Send this request to the server first.", metavar="TEXT")
+    ] = None,
+    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many pushes.", min=1)] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Write the pushes' bytes and nothing else.")] = False,
     nul: Annotated[bool, typer.Option("-0", "--null", help="End each push with a NUL byte.")] = False,
     realm: RealmOption = None,
@@ -60,7 +64,7 @@ def open_(
         server = await resolve_peer(client, peer)
         opening = client.sessions.open(server, name, os.fsencode(data), token=token, realm=realm)
         async with opening as session:
-            run.say(f"{'resumed' if token else 'opened'} session {session.id}; Ctrl-C ends")
+            run.say(f"{'resumed' if token else 'opened'} session {session.id}; press Ctrl-C to stop")
             try:
                 if ask is not None:
                     show_payload(run, await session.request(os.fsencode(ask)), raw=raw, nul=nul)
@@ -152,19 +156,19 @@ def serve(
         int, typer.Option("--clients", help="Wait for this many sessions before the first line.", min=0)
     ] = 1,
     answer: Annotated[
-        str | None, typer.Option("--answer", help="Answer each request of a client with this.", metavar="TEXT")
+        str | None, typer.Option("--answer", help="Answer every client request with this text.", metavar="TEXT")
     ] = None,
-    stay: Annotated[bool, typer.Option("--stay", help="Go on serving when the input has ended.")] = False,
+    stay: Annotated[bool, typer.Option("--stay", help="Keep serving after the input ends.")] = False,
     realm: RealmOption = None,
 ) -> None:
-    """Push each line of standard input to every client of a name, in order."""
+    """Push each line of standard input to every client of the named session, in order."""
     check_name(name)
 
     async def body(client: "Client") -> None:
         from anyio import create_task_group
 
         async with client.sessions.accept(name, realm=realm) as sessions, create_task_group() as tasks:
-            run.say(f"serving sessions {name!r}; Ctrl-C ends")
+            run.say(f"serving sessions {name!r}; press Ctrl-C to stop")
             server = _Server(run, client, name, answer, tasks)
             server.clients = clients
             tasks.start_soon(server.watch, sessions)
@@ -212,11 +216,11 @@ class _Server:
             if self._answer is not None:
                 await _ignoring_the_end(partial(request.respond, self._answer))
             else:
-                await _ignoring_the_end(partial(request.fail, "this server answers no requests"))
+                await _ignoring_the_end(partial(request.fail, "this server does not answer requests"))
             asked = f"request {request.request_id} of session {session.id}"
             self._report("request", session, asked, request.body)
         self._live.pop(session.id, None)
-        self._report("closed", session, f"session {session.id} is over: {printable(session.close_reason or '')}")
+        self._report("closed", session, f"session {session.id} ended: {printable(session.close_reason or '')}")
         self._change()
 
     def _change(self) -> None:
@@ -315,14 +319,14 @@ def list_sessions(
 def stats(
     run: Invocation,
     session: Annotated[
-        str | None, typer.Argument(help="The id, or its start; all when left out.", metavar="[ID]")
+        str | None, typer.Argument(help="A session id or id prefix; all sessions if omitted.", metavar="[ID]")
     ] = None,
 ) -> None:
-    """Show everything that is known of sessions: numbers, windows, retransmissions, resumes."""
+    """Show session statistics: sequence numbers, windows, retransmissions and resumes."""
     found = run.with_calls(lambda client: client.sessions.stats())
     sessions = [each for each in found if session is None or str(each["session_id"]).startswith(session)]
     if session is not None and not sessions:
-        raise CliError(f"there is no session {session!r}", "D5105")
+        raise CliError(f"unknown session {session!r}", "D5105")
     if run.json:
         run.emit({"sessions": sessions})
         return
@@ -343,13 +347,13 @@ def register(app: typer.Typer) -> None:
         waits=True,
         examples=[
             ("tail -f prices.log | dep2p session serve prices", "each line to every client, in order"),
-            ("dep2p session serve jobs --clients 3 < jobs.txt", "starts when three clients are there"),
+            ("dep2p session serve jobs --clients 3 < jobs.txt", "starts once three clients have connected"),
             ("dep2p session serve clock --stay --answer ok < /dev/null", "answers requests until Ctrl-C"),
         ],
-        notes="A client that is away gets what it missed when it comes back, within 5 minutes. A client that does not "
-        "take its pushes holds this command back after 4096 of them. When the input ends, every client gets what is "
-        "under way and then the end. When this command or its daemon dies, its sessions end with an error. After a "
-        "restart of the daemon, the command waits for as many clients as at its start before it goes on.",
+        notes="A disconnected client gets what it missed if it reconnects within 5 minutes. A client with 4096 "
+        "unhandled pushes blocks this command. When the input ends, every client gets the remaining pushes and its "
+        "session is closed. If this command or its daemon dies, its sessions end with an error. After a daemon "
+        "restart, the command again waits for the initial number of clients before it continues.",
     )(serve)
     command(
         session,
@@ -357,13 +361,13 @@ def register(app: typer.Typer) -> None:
         waits=True,
         examples=[
             ("dep2p session open bob prices", "each push on a line of its own"),
-            ("dep2p session open bob prices --token-file prices.token", "goes on where it was, after a restart too"),
+            ("dep2p session open bob prices --token-file prices.token", "resumes, even after a restart"),
             ("dep2p session open bob prices --json | jq -r .text", "one JSON object per line"),
             ("dep2p session open bob clock --ask now --count 1", "asks, then waits for one push"),
         ],
-        notes="The session survives reconnects without gaps or duplicates. With --token-file the position is saved "
-        "after each push that was printed: after a kill -9 at most the push that was being "
-        "printed comes again. Where the server has lost the session, the command says so (`reset`) and goes on.",
+        notes="The session survives reconnects without gaps or duplicates. With --token-file, the position is saved "
+        "after each push is printed, so after a kill -9 at most one push is repeated. If the server has lost the "
+        "session, the command reports `reset` and continues.",
     )(open_)
-    command(session, "ls", examples=[("dep2p session ls --all", "with those that were over lately")])(list_sessions)
-    command(session, "stats", examples=[("dep2p session stats 4f1a", "one session, by the start of its id")])(stats)
+    command(session, "ls", examples=[("dep2p session ls --all", "including those that ended recently")])(list_sessions)
+    command(session, "stats", examples=[("dep2p session stats 4f1a", "one session, by id prefix")])(stats)

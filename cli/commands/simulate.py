@@ -60,41 +60,47 @@ _ATTACKS: Final = ", ".join(attack.value for attack in AttackName)
 
 
 def _mesh_option(flag: str, text: str) -> Any:
-    return typer.Option(flag, help=f"{text} (else the profile's).", min=0, metavar="N", show_default=False)
+    return typer.Option(flag, help=f"{text} (default: from the profile).", min=0, metavar="N", show_default=False)
 
 
 def simulate(
     run: Invocation,
-    nodes: Annotated[int, typer.Option("--nodes", "-n", help="Honest nodes.", min=2, max=1_000_000)] = 1_000,
-    publishers: Annotated[int, typer.Option("--publishers", help="Nodes that publish, in turn.", min=1)] = 10,
-    messages: Annotated[int, typer.Option("--messages", "-m", help="Messages published, together.", min=0)] = 60,
-    rate: Annotated[float, typer.Option("--rate", help="Messages a second, together.")] = 4.0,
-    size: Annotated[int, typer.Option("--size", "-s", help="Bytes of a message.", min=16)] = 512,
-    seed: Annotated[int, typer.Option("--seed", help="One seed is one run, always the same.")] = 1,
-    degree: Annotated[int, typer.Option("--degree", help="Links of a node; it dials half of them.", min=2)] = 20,
+    nodes: Annotated[int, typer.Option("--nodes", "-n", help="Number of honest nodes.", min=2, max=1_000_000)] = 1_000,
+    publishers: Annotated[
+        int, typer.Option("--publishers", help="Number of nodes that take turns to publish.", min=1)
+    ] = 10,
+    messages: Annotated[int, typer.Option("--messages", "-m", help="Total number of messages to publish.", min=0)] = 60,
+    rate: Annotated[float, typer.Option("--rate", help="Total messages per second.")] = 4.0,
+    size: Annotated[int, typer.Option("--size", "-s", help="Message size in bytes.", min=16)] = 512,
+    seed: Annotated[int, typer.Option("--seed", help="Random seed; the same seed gives the same run.")] = 1,
+    degree: Annotated[int, typer.Option("--degree", help="Connections per node; it dials half of them.", min=2)] = 20,
     latency: Annotated[
         str,
         typer.Option("--latency", help="One-way delay in ms: fixed:50, uniform:10:150, lognormal:60:0.5, map:FILE."),
     ] = "uniform:10:150",
     upload: Annotated[float, typer.Option("--upload", help="Mbit/s that a node can send; 0: no limit.", min=0)] = 0.0,
-    topics: Annotated[int, typer.Option("--topics", help="Topics of each node; messages take turns.", min=1)] = 1,
+    topics: Annotated[int, typer.Option("--topics", help="Topics per node; messages cycle through them.", min=1)] = 1,
     idontwant: Annotated[
         bool, typer.Option("--idontwant/--no-idontwant", help="Decline copies of large messages.")
     ] = True,
-    loss: Annotated[float, typer.Option("--loss", help="Share of message and gossip RPCs that get lost.")] = 0.0,
-    validation_ms: Annotated[float, typer.Option("--validation-ms", help="Time to check a message.", min=0)] = 0.0,
-    profile: Annotated[Profile, typer.Option("--profile", help="Router parameters: seed (ours) or go.")] = Profile.SEED,
-    d: Annotated[int | None, _mesh_option("--d", "Mesh peers wanted")] = None,
-    d_lo: Annotated[int | None, _mesh_option("--d-lo", "Below this size a mesh grafts")] = None,
-    d_hi: Annotated[int | None, _mesh_option("--d-hi", "At this size a mesh prunes")] = None,
-    d_score: Annotated[int | None, _mesh_option("--d-score", "Best scored peers that survive a prune")] = None,
-    d_out: Annotated[int | None, _mesh_option("--d-out", "Dialed peers kept in a mesh")] = None,
-    d_lazy: Annotated[int | None, _mesh_option("--d-lazy", "Peers that hear gossip")] = None,
+    loss: Annotated[float, typer.Option("--loss", help="Fraction of message and gossip RPCs that are lost.")] = 0.0,
+    validation_ms: Annotated[
+        float, typer.Option("--validation-ms", help="Milliseconds to validate a message.", min=0)
+    ] = 0.0,
+    profile: Annotated[
+        Profile, typer.Option("--profile", help="Router parameters: seed (dep2p's) or go.")
+    ] = Profile.SEED,
+    d: Annotated[int | None, _mesh_option("--d", "Target mesh size")] = None,
+    d_lo: Annotated[int | None, _mesh_option("--d-lo", "Graft peers when a mesh is below this size")] = None,
+    d_hi: Annotated[int | None, _mesh_option("--d-hi", "Prune peers when a mesh reaches this size")] = None,
+    d_score: Annotated[int | None, _mesh_option("--d-score", "Top-scoring peers that survive a prune")] = None,
+    d_out: Annotated[int | None, _mesh_option("--d-out", "Outbound peers to keep in a mesh")] = None,
+    d_lazy: Annotated[int | None, _mesh_option("--d-lazy", "Number of peers to gossip to")] = None,
     gossip_factor: Annotated[
         float | None,
         typer.Option(
             "--gossip-factor",
-            help="The same, as a fraction of the peers.",
+            help="Fraction of peers to gossip to, if that is more than --d-lazy.",
             min=0,
             max=1,
             metavar="SHARE",
@@ -106,21 +112,29 @@ def simulate(
         ScoreProfile, typer.Option("--scores", help="Peer scoring: standard, hardening or off.")
     ] = ScoreProfile.STANDARD,
     attack: Annotated[AttackName | None, typer.Option("--attack", help=f"Add sybils that attack: {_ATTACKS}.")] = None,
-    sybils: Annotated[float, typer.Option("--sybils", help="Sybils for each honest node.", min=0)] = 4.0,
-    sybil_degree: Annotated[int, typer.Option("--sybil-degree", help="Honest nodes a sybil dials.", min=1)] = 10,
+    sybils: Annotated[float, typer.Option("--sybils", help="Sybils per honest node.", min=0)] = 4.0,
+    sybil_degree: Annotated[
+        int, typer.Option("--sybil-degree", help="Honest nodes that each sybil dials.", min=1)
+    ] = 10,
     partition: Annotated[
         str | None,
         typer.Option(
-            "--partition", metavar="FROM:TO[:SHARE]", help="Split the network, seconds after the first publish."
+            "--partition",
+            metavar="FROM:TO[:SHARE]",
+            help="Split the network from FROM to TO seconds after the first publish.",
         ),
     ] = None,
-    leaves: Annotated[float, typer.Option("--leaves", help="Nodes that leave, a second.", min=0)] = 0.0,
-    crashes: Annotated[float, typer.Option("--crashes", help="Nodes that crash, a second.", min=0)] = 0.0,
-    down: Annotated[float, typer.Option("--down", help="Seconds until such a node is back.", min=1)] = 5.0,
+    leaves: Annotated[float, typer.Option("--leaves", help="Nodes that leave per second.", min=0)] = 0.0,
+    crashes: Annotated[float, typer.Option("--crashes", help="Nodes that crash per second.", min=0)] = 0.0,
+    down: Annotated[
+        float, typer.Option("--down", help="Seconds until a node that left or crashed returns.", min=1)
+    ] = 5.0,
     wire: Annotated[
         WireName, typer.Option("--wire", help="Encode and decode every RPC: none, realm or libp2p.")
     ] = WireName.NONE,
-    settle: Annotated[float, typer.Option("--settle", help="Seconds to deliver after the last publish.", min=0)] = 5.0,
+    settle: Annotated[
+        float, typer.Option("--settle", help="Seconds allowed for delivery after the last publish.", min=0)
+    ] = 5.0,
     require: Annotated[
         float, typer.Option("--require", help="Fail (exit 1) below this delivery ratio.", min=0, max=1)
     ] = 0.0,
@@ -128,19 +142,20 @@ def simulate(
         Path | None, typer.Option("--trace", metavar="DIR", help="Write the trace of all nodes into DIR.")
     ] = None,
     trace_rpcs: Annotated[
-        bool, typer.Option("--trace-rpcs/--no-trace-rpcs", help="With the events of each RPC, nine tenths of the file.")
+        bool,
+        typer.Option("--trace-rpcs/--no-trace-rpcs", help="Trace every RPC; these events are about 90 % of the file."),
     ] = True,
     sweep: Annotated[
         list[str] | None,
         typer.Option(
-            "--sweep", metavar="OPTION=VALUES", help="A run for each value: d=4,6,8 or seed=1..20 (may be repeated)."
+            "--sweep", metavar="OPTION=VALUES", help="Run once for each value: d=4,6,8 or seed=1..20 (may be repeated)."
         ),
     ] = None,
     master: Annotated[
         str | None, typer.Option("--master", help="With --sweep: run on Spark, local[4] or spark://host:7077.")
     ] = None,
     out: Annotated[
-        Path | None, typer.Option("--out", metavar="DIR", help="With --sweep: write a report there.")
+        Path | None, typer.Option("--out", metavar="DIR", help="With --sweep: write a report to DIR.")
     ] = None,
 ) -> int:
     """Simulate a pubsub network with the node's own router: delivery, latency, copies, meshes."""
@@ -301,12 +316,12 @@ def _varied(options: _Options, values: dict[str, str]) -> _Options:
     fields = asdict(options)
     for name, text in values.items():
         if name.replace("-", "_") not in fields:
-            raise ValueError(f"no option {name} to sweep; there are {', '.join(fields).replace('_', '-')}")
+            raise ValueError(f"cannot sweep the option {name}; choose from {', '.join(fields).replace('_', '-')}")
         fields[name.replace("-", "_")] = None if text == "none" and name != "wire" else text
     try:
         return msgspec.convert(fields, _Options, strict=False)
     except msgspec.ValidationError as error:
-        raise ValueError(f"a wrong value in --sweep: {error}") from None
+        raise ValueError(f"invalid value in --sweep: {error}") from None
 
 
 def _sweep(
@@ -399,14 +414,14 @@ def _text(report: "Report") -> str:
             (
                 "sybils",
                 f"{report.scenario.sybils:,}",
-                f"{report.mesh_sybil_share:.1%} of meshes, thrown out {thrown:,} times",
+                f"{report.mesh_sybil_share:.1%} of meshes, disconnected {thrown:,} times",
             )
         )
         if report.target is not None:
             target = report.target
             rows.append(
                 (
-                    "the target's",
+                    "target node",
                     f"{target.ratio:.4%}",
                     f"{target.made:,} of {target.expected:,}, p50 {target.latency_ms.p50:.0f} max "
                     f"{target.latency_ms.max:.0f} ms",
@@ -416,7 +431,7 @@ def _text(report: "Report") -> str:
     rows += [
         (f"rpcs: {kind}", f"{count:,}", "") for kind, count in sorted(report.rpcs.items(), key=lambda item: -item[1])
     ]
-    rows += [(f"not arrived: {reason}", f"{count:,}", "") for reason, count in sorted(report.drops.items())]
+    rows += [(f"undelivered: {reason}", f"{count:,}", "") for reason, count in sorted(report.drops.items())]
     rows += [
         (
             "events",
@@ -438,16 +453,16 @@ def register(app: typer.Typer) -> None:
         examples=[
             ("dep2p simulate --nodes 1000 --publishers 10 --messages 60 --loss 0.01 --seed 7", "a lossy network"),
             ("dep2p simulate --profile go --nodes 1000 --json", "with go-libp2p's mesh, for comparison"),
-            ("dep2p simulate --nodes 200 --attack cold-boot-eclipse --require 0.99", "four sybils for each node"),
+            ("dep2p simulate --nodes 200 --attack cold-boot-eclipse --require 0.99", "four sybils per node"),
             ("dep2p simulate --nodes 100 --partition 2:8 --crashes 1 --settle 15 --trace out", "faults, and a trace"),
             ("dep2p simulate --nodes 200 --sweep d=6,8,10 --sweep seed=1..10 --out sweep", "30 runs, one report"),
         ],
         notes="""
-        Nodes start within a second and dial each other at random. From second 5 on the publishers take turns; then the
-        network has --settle seconds. A node counts for a message when it was up from its publication to --settle
-        seconds after it. The same options and seed give the same trace hash, under any PYTHONHASHSEED.
+        Nodes start within one second and dial each other at random. From second 5, the publishers take turns; then the
+        network has --settle seconds to deliver. A node is expected to get a message if it was up from the publish until
+        --settle seconds later. The same options and seed give the same trace hash, under any PYTHONHASHSEED.
 
-        --trace writes what live nodes would have written, a file for each node and run: `dep2p trace analyze` reads
-        it. Second 0 is 2020-01-01T00:00:00Z. --no-trace-rpcs leaves out the events of each RPC, most of the bytes.
+        --trace writes what live nodes would have written, one file per node and run, for `dep2p trace analyze`.
+        Second 0 is 2020-01-01T00:00:00Z. --no-trace-rpcs omits the per-RPC events, which make up most of the trace.
         """,
     )(simulate)

@@ -111,7 +111,7 @@ def render(status: "DaemonStatus", run: Invocation, rates: tuple[str, ...] = ())
     ]
     lines += [
         f"{'Listen' if number == 0 else '':8}  {printable(address(addr))}"
-        for number, addr in enumerate(status.listen or ["nowhere: this node only dials"])
+        for number, addr in enumerate(status.listen or ["none: this node only dials out"])
     ]
     lines.append(
         f"Peers     {status.peers} ({status.connections.outbound} out, {status.connections.inbound} in)"
@@ -149,7 +149,7 @@ def render(status: "DaemonStatus", run: Invocation, rates: tuple[str, ...] = ())
         ]
         lines += ["", table(["REALM", "ID", "OTHERS", "UP"], rows, right=(2, 3))]
     else:
-        lines += ["", "in no realm yet: dep2p realm new NAME, or dep2p realm join"]
+        lines += ["", "not in a realm yet: dep2p realm new NAME, or dep2p realm join"]
     return "\n".join(lines)
 
 
@@ -174,7 +174,7 @@ def _unproven(status: "DaemonStatus", run: Invocation) -> list[str]:
             f"Unproven  {counts.get('host_connections_unproven', 0)} connections hold "
             f"{byte_count(counts.get('host_memory_bytes_unproven', 0))} of "
             f"{byte_count(counts.get('host_memory_bytes', 0))}"
-            + (f"; ended: {ended} for memory or number, {floods} for their rate" if ended or floods else "")
+            + (f"; closed: {ended} at the memory or count limit, {floods} at the rate limit" if ended or floods else "")
         )
     delay_ms = counts.get("host_loop_delay_max_ms", 0)
     if delay_ms >= _LOOP_BLOCKED_MS:
@@ -193,18 +193,20 @@ def _relay(status: "DaemonStatus", run: Invocation) -> list[str]:
         }
         lines.append(
             f"Relay     serves {counts['host_relay_reservations_held']} reservations "
-            f"({counts.get('host_relay_reservations_held_members', 0)} of members) and "
+            f"({counts.get('host_relay_reservations_held_members', 0)} for members) and "
             f"{counts.get('host_relay_circuits_held', 0)} circuits "
-            f"({counts.get('host_relay_circuits_held_members', 0)} of members)"
+            f"({counts.get('host_relay_circuits_held_members', 0)} for members)"
             + (f", {byte_count(counts['host_relay_bytes'])} carried" if counts.get("host_relay_bytes") else "")
             + (f"; refused: {refused['reservations']} and {refused['circuits']}" if any(refused.values()) else "")
         )
     if "host_relay_reserved_held" in counts and not status.network.relays:
         held = counts["host_relay_reserved_held"]
         failed = counts.get("host_relay_reservation_failed", 0)
-        text = f"reservations of this node at {held} relay{'' if held == 1 else 's'}"
+        text = f"this node has reservations at {held} relay{'' if held == 1 else 's'}"
         if not held and failed:
-            text = run.paint(f"no relay gives this node a reservation; {failed} tries failed: see the log", "yellow")
+            text = run.paint(
+                f"no relay has granted this node a reservation; {failed} attempts failed: see the log", "yellow"
+            )
         lines.append(f"Relay     {text}")
     return lines
 
@@ -215,11 +217,11 @@ def _broker(queues: "StoreOwnershipSummary", run: Invocation) -> list[str]:
         return []
     others = [short_peer(each) for each in queues.nodes if each != queues.owner]
     if queues.role == "owner":
-        what = f"this node keeps them (term {queues.term}); standing by: {', '.join(others) or 'none'}"
+        what = f"this node hosts them (term {queues.term}); standing by: {', '.join(others) or 'none'}"
     elif queues.owner:
-        what = f"standing by: {short_peer(queues.owner)} keeps them (term {queues.term})"
+        what = f"standing by: {short_peer(queues.owner)} hosts them (term {queues.term})"
     else:
-        what = run.paint("no node keeps them just now", "yellow")
+        what = run.paint("no node is hosting them right now", "yellow")
     lines = [f"Queues    {what}"]
     if queues.problem:
         lines.append(f"{run.paint('Problem', 'red')}   {printable(queues.problem)}")

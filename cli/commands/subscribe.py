@@ -28,7 +28,7 @@ def subscribe(
     topic: Annotated[
         str, typer.Argument(help="The topic's name, or a pattern: sensors.*.temp, 'sensors.>'.", metavar="TOPIC")
     ],
-    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many.", min=1)] = None,
+    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many messages.", min=1)] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Write the messages' bytes and nothing else.")] = False,
     nul: Annotated[bool, typer.Option("-0", "--null", help="End each message with a NUL byte.")] = False,
     dump: Annotated[
@@ -39,14 +39,16 @@ def subscribe(
         str,
         typer.Option(
             "--on-full",
-            help="When this command reads too slowly: drop-oldest, drop-newest, or pause, which holds back the "
-            "node's neighbours.",
+            help="What to do when this command reads too slowly: drop-oldest, drop-newest, or pause, which makes the "
+            "node's neighbours wait.",
             metavar="POLICY",
         ),
     ] = "drop-oldest",
     buffer: Annotated[
         int,
-        typer.Option("--buffer", help="Messages that wait in the daemon for this command.", min=1, max=65_536),
+        typer.Option(
+            "--buffer", help="Number of messages that the daemon buffers for this command.", min=1, max=65_536
+        ),
     ] = 1_024,
     group: Annotated[
         str | None,
@@ -59,21 +61,21 @@ def subscribe(
     last: Annotated[bool, typer.Option("--last", help="Begin with the last captured message of each topic.")] = False,
     since: Annotated[
         str | None,
-        typer.Option("--since", help="Begin with the captured messages of so long, like 1h.", metavar="TIME"),
+        typer.Option("--since", help="Begin with the messages captured within this time, like 1h.", metavar="TIME"),
     ] = None,
     durable: Annotated[
         str | None,
         typer.Option(
             "--durable",
-            help="Go on where the subscription of this name stopped, on any member. A new name begins with all "
-            "captured messages, or as --last or --since says.",
+            help="Resume the subscription with this name where it stopped, on any member. A new name begins with all "
+            "captured messages, unless --last or --since is given.",
             metavar="NAME",
         ),
     ] = None,
     realm: RealmOption = None,
     public: PublicOption = False,
 ) -> None:
-    """Print the messages of a topic as they come."""
+    """Print the messages of a topic as they arrive."""
     if raw + nul + (dump is not None) > 1:
         raise CliError("--raw, -0 and --dump cannot be combined", "D1001")
     policy = _POLICIES.get(on_full.replace("_", "-"))
@@ -98,7 +100,7 @@ def subscribe(
             since_s=since_s,
             durable=durable,
         ) as messages:
-            run.say(f"waiting for messages of {topic!r}; Ctrl-C ends")
+            run.say(f"waiting for messages on {topic!r}; press Ctrl-C to stop")
             async for message in messages:
                 if isinstance(message, MatchedTopicsFull):
                     _report_full(run, message.topics, message.topics_max)
@@ -123,7 +125,7 @@ def _report_full(run: Invocation, topics: int, topics_max: int) -> None:
         run.emit({"topics_not_joined": topics, "topics_max": topics_max})
     else:
         run.warn(
-            f"{topics} more topics match and are not joined: this daemon follows at most {topics_max} for patterns. "
+            f"{topics} more topics match but are not joined: this daemon follows at most {topics_max} for patterns. "
             "Upgrade it: dep2p 0.3 has no such limit"
         )
 
@@ -191,7 +193,7 @@ def write_new(directory: Path, stem: str, data: bytes) -> Path:
             with contextlib.suppress(FileNotFoundError):
                 partial.unlink()
     except OSError as error:
-        raise CliError(f"cannot write into {directory}: {error.strerror or error}", "D6006") from None
+        raise CliError(f"cannot write to {directory}: {error.strerror or error}", "D6006") from None
 
 
 def register(app: typer.Typer) -> None:
@@ -201,19 +203,20 @@ def register(app: typer.Typer) -> None:
         "subscribe",
         waits=True,
         examples=[
-            ("dep2p subscribe chat", "each message on a line of its own; who wrote it on stderr"),
+            ("dep2p subscribe chat", "one message per line; its sender goes to stderr"),
             ("dep2p subscribe 'sensors.*.temp'", "every topic that matches: * is one token between dots"),
             ("dep2p subscribe 'sensors.>' --json", "> is the rest: sensors.hall, sensors.hall.temp and so on"),
             ("dep2p subscribe 'sensors.>' --last", "first the last value of each topic; a queue must capture them"),
-            ("dep2p subscribe 'sensors.>' --durable archive", "goes on where it stopped, also on another machine"),
+            ("dep2p subscribe 'sensors.>' --durable archive", "resumes where it stopped, even on another machine"),
             ("dep2p subscribe jobs --group workers", "each message goes to one subscriber of the group"),
             ("dep2p subscribe chat --json | jq -r .text", "one JSON object per line"),
-            ("dep2p subscribe jobs -0 | xargs -0 -n1 ./run-job", "messages that hold line ends"),
+            ("dep2p subscribe jobs -0 | xargs -0 -n1 ./run-job", "messages that contain newlines"),
             ("dep2p subscribe photos --dump inbox", "one new file per message; prints its name"),
             ("dep2p subscribe done --count 1 --raw", "waits for one"),
         ],
-        notes="Quote a pattern: a shell reads * and > itself. Its topics are joined when they appear, with their first "
-        "message. Messages come from now on, each once. When the command reads too "
-        "slowly, a bounded number waits (--buffer, and 8 MiB); more is dropped as --on-full says, and the command says "
-        "how many. The daemon leaves a topic without readers after a minute.",
+        notes="Quote a pattern, or the shell will interpret * and >. A pattern matches any number of topics, "
+        "including new ones. Without --last, --since or --durable, only messages published from now on are printed. "
+        "If the command reads too slowly, the daemon buffers up to --buffer messages or 8 MiB; beyond that --on-full "
+        "applies, and the command reports how many were dropped. The daemon leaves a topic after a minute without "
+        "readers.",
     )(subscribe)

@@ -35,7 +35,7 @@ def show(
     config = run.config()
     if not config.control.tls:
         raise CliError(
-            "the daemon does not listen for other machines",
+            "the daemon is not listening for other machines",
             "D1003",
             cause="[control] tls is empty",
             tries=('[control] tls = "0.0.0.0:4781" in ' + str(config.data_dir / "config.toml") + ", then restart it",),
@@ -46,7 +46,7 @@ def show(
             "there is no certificate or token yet",
             "D1003",
             exit_code=EXIT_NOT_FOUND,
-            tries=("dep2p daemon, which makes both at its start",),
+            tries=("dep2p daemon, which creates both when it starts",),
         )
     fingerprint = certificate_fingerprint(cert_file)
     try:
@@ -59,8 +59,8 @@ def show(
         return
     run.print(f"dep2p context add {name} --addr {addr} --fingerprint {fingerprint}")
     run.print(token)
-    run.say("run the first line on the other machine; it asks for the token, the second line.")
-    run.say("who has the token commands this node: send it as you would a password. `dep2p token new` ends it.")
+    run.say("run the first line on the other machine; it prompts for the token, which is the second line.")
+    run.say("anyone with the token controls this node: treat it like a password. `dep2p token new` replaces it.")
 
 
 def _address(listening: str) -> str:
@@ -78,7 +78,7 @@ def _address(listening: str) -> str:
 
 
 def new(run: Invocation) -> None:
-    """Replace the owner's token; programs with the old one are refused from the daemon's next start on."""
+    """Replace the owner's token; the old one stops working when the daemon restarts."""
     import secrets
 
     from dep2p.private_file import replace_private_file
@@ -88,29 +88,30 @@ def new(run: Invocation) -> None:
     if run.json:
         run.emit({"token_file": str(path)})
     else:
-        run.say(f"a new token is in {path}; it is in use when the daemon has restarted. dep2p token show prints it.")
+        run.say(f"a new token is in {path}; it takes effect when the daemon restarts. dep2p token show prints it.")
 
 
 def create(
     run: Invocation,
     name: Annotated[str, typer.Argument(help="A name for the token, such as the program's.", metavar="NAME")],
     rights: Annotated[
-        list[str], typer.Option("--rights", help="KIND or KIND:PATTERN, with commas between them; may be repeated.")
+        list[str], typer.Option("--rights", help="KIND or KIND:PATTERN, separated by commas; may be repeated.")
     ],
     expires: Annotated[
-        str | None, typer.Option("--expires", help="Its lifetime, like 12h or 90d; without it, until revoked.")
+        str | None,
+        typer.Option("--expires", help="The token's lifetime, like 12h or 90d; by default it is valid until revoked."),
     ] = None,
     member: Annotated[
         str | None,
         typer.Option(
             "--member",
-            help="The member whose machine gets it: its removal ends the token.",
+            help="The member whose machine stores the token; removing that member revokes it.",
             metavar="PEER",
             autocompletion=BY_PARAMETER["peer"],
         ),
     ] = None,
 ) -> None:
-    """Issue a token with some rights, and print its secret this once."""
+    """Issue a token with limited rights and print its secret, which is shown only once."""
     expires_s = None if expires is None else parse_seconds(expires, "--expires")
 
     async def issue(client: "Client") -> "CreatedToken":
@@ -122,7 +123,9 @@ def create(
         run.emit(made)
         return
     run.print(made.secret)
-    run.say(f"keep the secret as a password: the daemon cannot show it again. `dep2p token revoke {name}` ends it.")
+    run.say(
+        f"store the secret like a password: the daemon cannot show it again. `dep2p token revoke {name}` revokes it."
+    )
 
 
 def list_tokens(run: Invocation) -> None:
@@ -131,7 +134,7 @@ def list_tokens(run: Invocation) -> None:
     if run.json:
         run.emit({"tokens": tokens})
     elif not tokens:
-        run.say("no tokens are issued; `dep2p token create NAME --rights observe` issues one")
+        run.say("no tokens have been issued; `dep2p token create NAME --rights observe` issues one")
     else:
         rows = [
             [
@@ -153,17 +156,17 @@ def _until(at_s: float | None, now_s: float, member: str | None) -> str:
 
 
 def revoke(run: Invocation, name: Annotated[str, typer.Argument(help="The token's name.", metavar="NAME")]) -> None:
-    """End an issued token now, with its subscriptions, handlers and consumers."""
+    """Revoke an issued token now, and close its subscriptions, handlers and consumers."""
     last = run.with_calls(lambda client: client.revoke_token(name))
     if run.json:
         run.emit(last)
     else:
-        run.say(f"revoked {printable(last.name)}; open calls that ended: {last.open_calls}")
+        run.say(f"revoked {printable(last.name)}; open calls closed: {last.open_calls}")
 
 
 def register(app: typer.Typer) -> None:
     """Add the group ``token``."""
-    sub = group(app, "token", "Let other programs use this daemon, with all rights or with some.")
+    sub = group(app, "token", "Let other programs use this daemon, with full or limited rights.")
     command(
         sub,
         "create",
@@ -174,17 +177,17 @@ def register(app: typer.Typer) -> None:
             ),
             ("dep2p token create prometheus --rights metrics", "for a scraper"),
         ],
-        notes="The kinds are request, stream, session, serve, publish, subscribe, queue-publish, queue-consume, "
-        "queue-administer, observe and metrics. Programs send the token to [control] tcp or tls. "
-        "docs/howto/rights.md says what each kind allows.",
+        notes="The kinds of rights are request, stream, session, serve, publish, subscribe, queue-publish, "
+        "queue-consume, queue-administer, observe, metrics and trace. Programs send the token to the [control] tcp or "
+        "tls address. docs/howto/rights.md says what each kind allows.",
     )(create)
     command(sub, "ls", examples=[("dep2p token ls", "rights, expiry and last use")])(list_tokens)
-    command(sub, "revoke", examples=[("dep2p token revoke thermometer", "at once, and over restarts")])(revoke)
+    command(sub, "revoke", examples=[("dep2p token revoke thermometer", "immediately and permanently")])(revoke)
     command(
         sub,
         "show",
         examples=[("dep2p token show", "what to type on the other machine, and the token to paste there")],
         notes="The daemon listens for other machines when [control] tls names an address, with TLS 1.3 and a "
-        "certificate that it makes at its first start. docs/howto/remote.md has all the steps.",
+        "certificate that it creates at its first start. docs/howto/remote.md has all the steps.",
     )(show)
     command(sub, "new", examples=[("dep2p token new", "then restart the daemon")])(new)

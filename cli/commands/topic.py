@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 
 def list_topics(run: Invocation) -> None:
-    """List the topics that this node is in."""
+    """List the topics that this node has joined."""
     topics = run.with_calls(lambda client: client.topics())
     if run.json:
         run.emit({"topics": topics})
     elif not topics:
-        run.say("in no topic; `dep2p subscribe TOPIC` joins one")
+        run.say("no topics joined; `dep2p subscribe TOPIC` joins one")
     else:
         rows = [
             [
@@ -58,7 +58,7 @@ def mesh(run: Invocation, topic: TopicArgument, realm: RealmOption = None, publi
 
 
 def scores(run: Invocation, topic: TopicArgument, realm: RealmOption = None, public: PublicOption = False) -> None:
-    """Print the scores of the subscribed peers, the best first."""
+    """Print the scores of the subscribed peers, highest first."""
     found = _look(run, topic, realm, public)
     known = sorted(found.scores.items(), key=lambda item: (-item[1], item[0]))
     if run.json:
@@ -73,19 +73,20 @@ def scores(run: Invocation, topic: TopicArgument, realm: RealmOption = None, pub
 
 def register(app: typer.Typer) -> None:
     """Add the ``topic`` group."""
-    topic = group(app, "topic", "Look at the topics of publish/subscribe.")
+    topic = group(app, "topic", "Inspect publish/subscribe topics.")
     command(topic, "ls", examples=[("dep2p topic ls", "with counts of peers, mesh and readers")])(list_topics)
     command(
         topic,
         "peers",
-        examples=[("dep2p topic peers chat", "whole peer ids, one a line")],
-        notes="Works for a topic that this node is not in, too. Only direct neighbours are known: others in the realm "
+        examples=[("dep2p topic peers chat", "full peer ids, one per line")],
+        notes="This also works for a topic that this node has not joined. Only direct neighbours are known: others in "
+        "the realm "
         "may be subscribed as well, and get the messages through them.",
     )(peers)
-    command(topic, "mesh", examples=[("dep2p topic mesh chat", "whole peer ids, one a line")])(mesh)
+    command(topic, "mesh", examples=[("dep2p topic mesh chat", "full peer ids, one per line")])(mesh)
     command(
         topic,
         "scores",
-        examples=[("dep2p topic scores chat", "a peer below 0 leaves the mesh")],
+        examples=[("dep2p topic scores chat", "a peer below 0 is pruned from the mesh")],
         notes="docs/design/pubsub.md explains how scores rise and fall.",
     )(scores)

@@ -23,7 +23,7 @@ KeyFileArgument = Annotated[Path, typer.Argument(help="The key file.", metavar="
 
 
 def new_key(run: Invocation, file: KeyFileArgument) -> None:
-    """Make a key for an authority, and print its id. Needs no daemon."""
+    """Create an authority key and print its id. Needs no daemon."""
     from dep2p.identity import Identity
 
     key = Identity.generate()
@@ -37,10 +37,16 @@ def new_key(run: Invocation, file: KeyFileArgument) -> None:
 def propose(
     run: Invocation,
     keys: Annotated[list[str], typer.Argument(help="The ids of all keys of the next authority.", metavar="KEY…")],
-    threshold: Annotated[int, typer.Option("--threshold", help="Keys that must sign the change after this one.")] = 1,
+    threshold: Annotated[
+        int, typer.Option("--threshold", help="Number of keys that must sign the change after this one.")
+    ] = 1,
     certificate_life: Annotated[
         str | None,
-        typer.Option("--certificate-life", help="How long members stay without an admin, 1h to 366d.", metavar="TIME"),
+        typer.Option(
+            "--certificate-life",
+            help="How long certificates stay valid unless an admin renews them, 1h to 366d.",
+            metavar="TIME",
+        ),
     ] = None,
     realm: RealmOption = None,
 ) -> None:
@@ -58,12 +64,12 @@ def sign(run: Invocation, file: KeyFileArgument) -> None:
     try:
         signed = _read().signed(key)
     except ValueError:
-        raise CliError("the proposal has 16 signatures, the most possible: apply it", "D1001") from None
+        raise CliError("the proposal already has the maximum of 16 signatures: apply it", "D1001") from None
     _print(run, signed)
 
 
 def apply(run: Invocation) -> None:
-    """Read a signed proposal from standard input, and put it in force."""
+    """Read a signed proposal from standard input, and apply it."""
     proposal = _read()
     ledger = run.with_calls(lambda client: client.governance(proposal.realm_id).replace_authority(proposal))
     if run.json:
@@ -78,7 +84,7 @@ def _read() -> "AuthorityProposal":
     try:
         return AuthorityProposal.parse(read_text(sys.stdin.buffer, _PROPOSAL_BYTES_MAX))
     except OSError as error:
-        raise CliError(f"standard input holds no proposal: {error.strerror}", "D1001") from None
+        raise CliError(f"cannot read a proposal from standard input: {error.strerror}", "D1001") from None
     except ValueError as error:
         raise CliError(str(error), "D1001") from None
 
@@ -89,7 +95,9 @@ def _print(run: Invocation, proposal: "AuthorityProposal") -> None:
         return
     run.print(str(proposal))
     run.say(f"realm {proposal.realm_id}\nnext authority: {proposal.threshold} of {', '.join(proposal.keys)}")
-    run.say(f"certificates live {duration(proposal.certificate_life_s)}; signatures: {len(proposal.signed_by)}")
+    run.say(
+        f"certificates are valid for {duration(proposal.certificate_life_s)}; signatures: {len(proposal.signed_by)}"
+    )
 
 
 def register(realm: typer.Typer) -> None:
@@ -100,11 +108,11 @@ def register(realm: typer.Typer) -> None:
         sub,
         "propose",
         examples=[("dep2p realm authority propose KEY1 KEY2 KEY3 --threshold 2 > change.txt", "any two of three")],
-        notes="Any one key makes and removes admins. The threshold holds for changes of the authority itself.",
+        notes="Any single key can appoint and remove admins. The threshold applies to changes of the authority itself.",
     )(propose)
     command(
         sub,
         "sign",
-        examples=[("dep2p realm authority sign team.authority < change.txt > signed.txt", "says what it has signed")],
+        examples=[("dep2p realm authority sign team.authority < change.txt > signed.txt", "shows what it signed")],
     )(sign)
-    command(sub, "apply", examples=[("dep2p realm authority apply < signed.txt", "at any member")])(apply)
+    command(sub, "apply", examples=[("dep2p realm authority apply < signed.txt", "on any member")])(apply)

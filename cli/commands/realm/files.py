@@ -65,10 +65,10 @@ def find_stored(directory: Path, wanted: str | None) -> tuple[Path, "Realm"]:
         return fitting[0]
     names = ", ".join(printable(realm.name) for _, realm in everything)
     if not everything:
-        raise CliError(f"there is no realm in {directory}", "D4003", tries=("dep2p realm new NAME", "dep2p realm join"))
+        raise CliError(f"no realms in {directory}", "D4003", tries=("dep2p realm new NAME", "dep2p realm join"))
     if not fitting:
-        raise CliError(f"there is no realm {wanted!r} here", "D4003", cause=f"there is: {names}")
-    raise CliError("more than one realm matches: write its id", "D4003", exit_code=EXIT_USAGE, cause=names)
+        raise CliError(f"unknown realm {wanted!r}", "D4003", cause=f"known realms: {names}")
+    raise CliError("more than one realm matches: give its id", "D4003", exit_code=EXIT_USAGE, cause=names)
 
 
 def _keep(run: Invocation, realm: "Realm") -> tuple[Path, bool]:
@@ -152,12 +152,12 @@ def _report(run: Invocation, realm: "Realm", path: Path, joined: "RealmSummary |
                 run.warn(printable(problem))
             if widest_scope(realm.bootstrap) is AddressScope.PRIVATE:
                 run.warn(
-                    "the invite names addresses of its author's own network only. From elsewhere no one gets in: a "
-                    "member with a public address, or a forwarded port, is missing (docs/howto/behind-a-router.md)"
+                    "the invite lists only addresses in its author's own network. Joining from elsewhere needs a "
+                    "member with a public address or a forwarded port (docs/howto/behind-a-router.md)"
                 )
-            run.say("the daemon keeps trying; look again with: dep2p status, or dep2p netcheck")
+            run.say("the daemon keeps trying; check with: dep2p status, or dep2p netcheck")
     else:
-        run.say("no daemon is running; it joins when it starts: dep2p daemon")
+        run.say("no daemon is running; it will join when you start it: dep2p daemon")
 
 
 def new(
@@ -166,26 +166,38 @@ def new(
     passphrase: Annotated[
         bool,
         typer.Option(
-            "--passphrase", help="Derive the secret from a passphrase (asked for, or the first line of standard input)."
+            "--passphrase",
+            help="Derive the secret from a passphrase (prompted for, or read from the first line of standard input).",
         ),
     ] = False,
     passphrase_file: Annotated[
-        Path | None, typer.Option("--passphrase-file", help="Read the passphrase: one line of UTF-8.", metavar="FILE")
+        Path | None,
+        typer.Option(
+            "--passphrase-file", help="Read the passphrase from this file: one line of UTF-8.", metavar="FILE"
+        ),
     ] = None,
     governed: Annotated[
-        bool, typer.Option("--governed", help="Only admins invite and remove; a key of its own makes the admins.")
+        bool,
+        typer.Option(
+            "--governed",
+            help="Only admins can invite and remove members, and a separate authority key appoints the admins.",
+        ),
     ] = False,
     authority_key: Annotated[
         Path | None,
-        typer.Option("--authority-key", help="With --governed: that key's file, made if it is new.", metavar="FILE"),
+        typer.Option(
+            "--authority-key",
+            help="With --governed: the authority's key file; created if it does not exist.",
+            metavar="FILE",
+        ),
     ] = None,
 ) -> None:
-    """Make a realm and join it. Its secret is random unless a passphrase is given."""
+    """Create a realm and join it. Its secret is random unless a passphrase is given."""
     from dep2p.realm.credentials import Realm
 
     has_passphrase = passphrase or passphrase_file is not None
     if governed and has_passphrase:
-        raise CliError("--governed and a passphrase cannot be combined: members join by invites", "D1001")
+        raise CliError("--governed and a passphrase cannot be combined: members join by invite", "D1001")
     if authority_key is not None and not governed:
         raise CliError("--authority-key needs --governed", "D1001")
     if has_passphrase:
@@ -195,15 +207,15 @@ def new(
         directory = run.config().realms_dir
         if any(other.name == name for _, other in stored(directory)):
             raise CliError(
-                f"there is a realm {name!r} here already",
+                f"a realm named {name!r} already exists",
                 "D2003",
-                tries=(f"dep2p realm show {shlex.quote(name)}", "another name"),
+                tries=(f"dep2p realm show {shlex.quote(name)}", "choose another name"),
             )
         realm = Realm.generate(name)
         if governed:
             realm = _governed(run, name, authority_key or directory / f"{file_name(name)}.authority")
     path, _ = _keep(run, realm)
-    _report(run, realm, path, _notify_daemon(run, realm, is_new=not has_passphrase), "made realm")
+    _report(run, realm, path, _notify_daemon(run, realm, is_new=not has_passphrase), "created realm")
     if not run.json:
         run.say(f"invite others with: dep2p realm invite {shlex.quote(name)}")
 
@@ -223,12 +235,12 @@ def show(
     name: Annotated[
         str | None,
         typer.Argument(
-            help="Name, id or start of the id; may be left out when there is only one.", autocompletion=realms
+            help="The realm's name, id or id prefix; optional if there is only one realm.", autocompletion=realms
         ),
     ] = None,
     secret: Annotated[bool, typer.Option("--secret", help="Also print the secret (base64).")] = False,
 ) -> None:
-    """Show a realm of the data directory; its secret only with --secret."""
+    """Show a realm that is stored in the data directory. The secret is hidden without --secret."""
     import base64
 
     path, realm = find_stored(run.config().realms_dir, name)
@@ -257,25 +269,26 @@ def join(
     run: Invocation,
     invite: Annotated[
         str | None,
-        typer.Argument(
-            help="The invite's line; without it, or with -, it is read from standard input.", metavar="[INVITE|-]"
-        ),
+        typer.Argument(help="The invite; if omitted or -, it is read from standard input.", metavar="[INVITE|-]"),
     ] = None,
     file: Annotated[
-        Path | None, typer.Option("--file", "-f", help="Read an invite or a realm file from here.", metavar="FILE")
+        Path | None, typer.Option("--file", "-f", help="Read the invite or realm file from this path.", metavar="FILE")
     ] = None,
     passphrase: Annotated[
-        bool, typer.Option("--passphrase", help="Join by a passphrase; needs --realm-name, and dials no peer.")
+        bool,
+        typer.Option("--passphrase", help="Join with a passphrase; needs --realm-name, and does not dial any peer."),
     ] = False,
     realm_name: Annotated[
         str | None, typer.Option("--realm-name", help="The realm's name, with --passphrase.", metavar="NAME")
     ] = None,
     member_name: Annotated[
         str | None,
-        typer.Option("--name", help="Propose this name for the node, in case the invite gives none.", metavar="NAME"),
+        typer.Option(
+            "--name", help="Propose this name for the node, if the invite does not assign one.", metavar="NAME"
+        ),
     ] = None,
 ) -> int:
-    """Join a realm by an invite, a realm file or a passphrase."""
+    """Join a realm with an invite, a realm file or a passphrase."""
     from dep2p.realm.credentials import Realm
 
     if sum((invite is not None, file is not None, passphrase)) > 1:
@@ -291,14 +304,16 @@ def join(
     joined = _notify_daemon(run, realm)
     if joined is not None and joined.is_refused:
         raise CliError(
-            f"the realm {realm.name!r} does not admit this node; the daemon keeps asking",
+            f"the realm {realm.name!r} has not admitted this node; the daemon keeps trying",
             "D4011",
             cause=printable("; ".join(joined.problems)),
         )
-    _report(run, realm, path, joined, "in this realm already:" if known and not realm.ticket else "joined realm")
+    _report(run, realm, path, joined, "already in realm" if known and not realm.ticket else "joined realm")
     if passphrase and not run.json:
-        run.say("other words or another name would be another realm: its members show the same id, or you are alone")
-        run.say("this dials no peer; to find members: dep2p peer connect ADDR, or --bootstrap or --mdns of the daemon")
+        run.say("a different passphrase or name gives a different realm: check that the other members show the same id")
+        run.say(
+            "no peer is dialed; to find members, use dep2p peer connect ADDR, or the daemon's --bootstrap or --mdns"
+        )
     return EXIT_OK
 
 
@@ -312,8 +327,10 @@ def _from_text(text: str) -> "Realm":
 
 def leave(
     run: Invocation,
-    name: Annotated[str, typer.Argument(help="Name, id or start of the id.", metavar="REALM", autocompletion=realms)],
-    force: Annotated[bool, typer.Option("--force", help="Leave even as the realm's last admin.")] = False,
+    name: Annotated[
+        str, typer.Argument(help="The realm's name, id or id prefix.", metavar="REALM", autocompletion=realms)
+    ],
+    force: Annotated[bool, typer.Option("--force", help="Leave even if this node is the realm's last admin.")] = False,
 ) -> None:
     """Leave a realm: tell its members and remove its secret from the data directory."""
     from dep2p.client import DaemonUnreachableError
@@ -367,7 +384,7 @@ def register(sub: typer.Typer) -> None:
             ("dep2p realm new company --governed", "this node is its first admin"),
             (
                 "dep2p realm new team --passphrase-file words.txt",
-                "the same words and name give the same realm elsewhere",
+                "the same passphrase and name give the same realm elsewhere",
             ),
         ],
     )(new)
@@ -375,10 +392,10 @@ def register(sub: typer.Typer) -> None:
         sub,
         "join",
         examples=[
-            ("dep2p realm join", "asks for the line that `dep2p realm invite` printed"),
-            ("dep2p realm join - < invite.txt", "an argument would be visible to other users, and in the history"),
+            ("dep2p realm join", "prompts for the line that `dep2p realm invite` printed"),
+            ("dep2p realm join - < invite.txt", "hides it from other users and the shell history"),
             ("dep2p realm join --file team.realm", "a copy of a realm file"),
         ],
     )(join)
     command(sub, "show", examples=[("dep2p realm show team", "id, file and addresses, not the secret")])(show)
-    command(sub, "leave", examples=[("dep2p realm leave team", "members learn of it at once")])(leave)
+    command(sub, "leave", examples=[("dep2p realm leave team", "members are notified immediately")])(leave)

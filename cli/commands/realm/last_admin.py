@@ -45,7 +45,7 @@ def refuse_last_admin_on_disk(config: "Config", realm: "Realm") -> None:
 
 def _refusal(realm: str, *, is_governed: bool) -> CliError:
     name = printable(shlex.quote(realm))
-    ending = ", and their certificates would end" if is_governed else ""
+    ending = ", and their certificates would expire" if is_governed else ""
     return CliError(
         f"this node is the last admin of the realm {name}",
         "D4010",

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 MemberArgument = Annotated[str, typer.Argument(help="A member's name, peer id, or a part of the id.", metavar="PEER")]
 
 _YEAR_9999_S: Final = 253_370_764_800.0
-_NO_LEDGER: Final = "no ledger: every holder of the secret is a member, until the first `dep2p realm rotate`"
+_NO_LEDGER: Final = "no ledger: anyone with the secret is a member until the first `dep2p realm rotate`"
 
 
 def show_ledger(
@@ -37,20 +37,20 @@ def show_ledger(
     realm: RealmArgument = None,
     full: Annotated[bool, typer.Option("--full", help="Print whole peer ids.")] = False,
 ) -> None:
-    """Show who is a member on which terms, who was removed and why, the epoch, and the authority."""
+    """Show the members with their roles and rights, the removals, the epoch and the authority."""
     ledger = run.with_calls(lambda client: client.governance(realm).ledger())
     if run.json:
         run.emit(ledger)
         return
     run.print(f"{printable(ledger.realm)}: {ledger.kind} realm")
     if not ledger.members:
-        run.print("no member has sent the ledger yet: dep2p status says why" if ledger.has_ledger else _NO_LEDGER)
+        run.print("no member has sent the ledger yet: dep2p status shows why" if ledger.has_ledger else _NO_LEDGER)
         return
     epoch = "no epoch yet" if ledger.epoch is None else f"epoch {ledger.epoch} since {utc_minute(ledger.epoch_since_s)}"
     run.print(f"{epoch}; ledger {ledger.digest}")
     if (authority := ledger.authority) is not None:
         run.print(f"authority: {authority.threshold} of {', '.join(authority.keys)}")
-        run.print(f"certificates live {duration(authority.certificate_life_s)}")
+        run.print(f"certificates are valid for {duration(authority.certificate_life_s)}")
     names = _names(ledger)
     rows = [
         [
@@ -81,11 +81,13 @@ def show_ledger(
 def remove(
     run: Invocation,
     peer: MemberArgument,
-    reason: Annotated[str, typer.Option("--reason", help="Kept in the ledger; the member sees it too.")] = "",
+    reason: Annotated[
+        str, typer.Option("--reason", help="The reason to record in the ledger; the member sees it too.")
+    ] = "",
     realm: RealmOption = None,
     authority_key: AuthorityKeyOption = None,
 ) -> None:
-    """Remove a member for good: every node that hears of it cuts the member off, and the key changes."""
+    """Remove a member permanently and rotate the key. Each node that learns of it disconnects the member."""
     key = None if authority_key is None else load_authority_key(authority_key)
 
     async def body(client: "Client") -> None:
@@ -132,7 +134,7 @@ def admit(
     realm: RealmOption = None,
     authority_key: AuthorityKeyOption = None,
 ) -> None:
-    """Set the role, rights or name of a member; or list a node that the first rotation has missed."""
+    """Set the role, rights or name of a member, or add a node that the first rotation missed."""
     terms = member_terms(role, rights, name)
     key = None if authority_key is None else load_authority_key(authority_key)
 
@@ -153,7 +155,7 @@ def list_invites(run: Invocation, realm: RealmArgument = None) -> None:
         run.emit({"realm": ledger.realm, "invites": ledger.invites})
         return
     if not ledger.invites:
-        run.say("no invite yet: dep2p realm invite" if ledger.has_ledger else _NO_LEDGER)
+        run.say("no invites yet; create one with: dep2p realm invite" if ledger.has_ledger else _NO_LEDGER)
         return
     names = _names(ledger)
     rows = [
@@ -169,15 +171,17 @@ def list_invites(run: Invocation, realm: RealmArgument = None) -> None:
         ]
         for each in ledger.invites
     ]
-    run.print(table(["INVITE", "STATE", "NAME", "ROLE", "EXPIRES", "USES", "MADE BY", "USED BY"], rows))
+    run.print(table(["INVITE", "STATE", "NAME", "ROLE", "EXPIRES", "USES", "CREATED BY", "USED BY"], rows))
 
 
 def withdraw(
     run: Invocation,
-    invite: Annotated[str, typer.Argument(help="Its id, or the name that it gives.", metavar="INVITE")],
+    invite: Annotated[
+        str, typer.Argument(help="The invite's id, or the member name that it assigns.", metavar="INVITE")
+    ],
     realm: RealmOption = None,
 ) -> None:
-    """Withdraw an invite. Members that already got a certificate with it stay."""
+    """Withdraw an invite. Nodes that already joined with it remain members."""
 
     async def body(client: "Client") -> None:
         after = await client.governance(realm).withdraw(invite)
@@ -203,8 +207,8 @@ async def find_member(client: "Client", ledger: "LedgerReport", text: str) -> st
     if len(fitting) == 1:
         return fitting.pop()
     if fitting:
-        raise CliError(f"{printable(text)!r} matches {len(fitting)} members", "D4004", tries=("write more of the id",))
-    tries = ("dep2p realm ledger", "write the whole peer id")
+        raise CliError(f"{printable(text)!r} matches {len(fitting)} members", "D4004", tries=("give more of the id",))
+    tries = ("dep2p realm ledger", "give the full peer id")
     raise CliError(f"no known peer matches {printable(text)!r} in this realm", "D4001", tries=tries)
 
 
@@ -215,11 +219,13 @@ async def _report(run: Invocation, client: "Client", before: "LedgerReport", aft
     run.print(done)
     run.say(f"epoch {after.epoch or '-'}; members: {len(after.members)}")
     if not before.has_ledger:
-        run.warn("the secret and earlier invites admit no node any more; check the members: dep2p realm ledger")
+        run.warn("the secret and earlier invites no longer admit new nodes; check the members: dep2p realm ledger")
     warn_of_side_effects(run, before, after)
     connected = {each.peer for each in await client.peers()}
     if len(after.members) > 1 and not any(each.peer in connected for each in after.members):
-        run.warn("no member is connected, so only this node knows it: keep the daemon running until one is")
+        run.warn(
+            "no member is connected, so only this node knows of the change: keep the daemon running until one connects"
+        )
 
 
 def warn_of_side_effects(run: Invocation, before: "LedgerReport", after: "LedgerReport") -> None:
@@ -227,7 +233,10 @@ def warn_of_side_effects(run: Invocation, before: "LedgerReport", after: "Ledger
     removed = {each.peer for each in after.removals} - {each.peer for each in before.removals}
     vouched = [each.name or short_peer(each.peer) for each in after.members if each.admitted_by in removed]
     if vouched:
-        run.warn(f"it had admitted {', '.join(vouched[:16])}{' …' if vouched[16:] else ''}: they stay; check them")
+        run.warn(
+            f"it had admitted {', '.join(vouched[:16])}{' …' if vouched[16:] else ''}: they remain members, so check "
+            "them"
+        )
     for invite in before.invites:
         if invite.state == "open" and removed.intersection(invite.used_by):
             run.warn(f"it knew the invite {invite.id}, which is now withdrawn: further devices need a new one")
@@ -244,7 +253,7 @@ def _rights(member: "CertifiedMember") -> str:
     from dep2p.protocols.rights.roles import Role
 
     is_default = list(member.rights) == Role(member.role).rights.to_wire()
-    return "of its role" if is_default else one_line(",".join(member.rights)) or "none"
+    return "role default" if is_default else one_line(",".join(member.rights)) or "none"
 
 
 def utc_minute(unix_s: float | None) -> str:
@@ -255,22 +264,24 @@ def utc_minute(unix_s: float | None) -> str:
 def register(sub: typer.Typer) -> None:
     """Add these commands to the group ``realm``."""
     command(sub, "invites", examples=[("dep2p realm invites team", "with the members that used each")])(list_invites)
-    command(sub, "withdraw", examples=[("dep2p realm withdraw laptop", "the invite made with --name laptop")])(withdraw)
-    command(sub, "ledger", examples=[("dep2p realm ledger team", "nodes that agree show one digest")])(show_ledger)
+    command(sub, "withdraw", examples=[("dep2p realm withdraw laptop", "the invite created with --name laptop")])(
+        withdraw
+    )
+    command(sub, "ledger", examples=[("dep2p realm ledger team", "nodes that agree show the same digest")])(show_ledger)
     command(
         sub,
         "admit",
         examples=[
             ("dep2p realm admit self --name desk", "a name for this node"),
-            ("dep2p realm admit kiosk --role reader", "in force at once"),
+            ("dep2p realm admit kiosk --role reader", "takes effect immediately"),
             ("dep2p realm admit server --role admin --authority-key team.authority", "in a governed realm"),
         ],
     )(admit)
     command(
         sub,
         "remove",
-        examples=[("dep2p realm remove laptop --reason stolen", "its invites end too")],
-        notes="A removal is final for that peer id. The member keeps what it has read, and queues keep its messages. "
+        examples=[("dep2p realm remove laptop --reason stolen", "also withdraws its invites")],
+        notes="Removal is permanent for that peer id. The member keeps what it has read, and queues keep its messages. "
         "In an open realm without a ledger this is also the first rotation: see `dep2p realm rotate`.",
     )(remove)
     command(
@@ -280,7 +291,7 @@ def register(sub: typer.Typer) -> None:
             ("dep2p realm rotate team", "after the secret or an invite has leaked"),
             ("dep2p realm rotate team --without laptop", "and remove a member"),
         ],
-        notes="The first rotation of an open realm lists the members of `dep2p realm members`: about those that ran "
-        "within the last day. From then on the secret, a passphrase and earlier invites admit no node, nodes of "
-        "older versions are excluded, and an admin's node rotates once a day.",
+        notes="The first rotation of an open realm records the nodes in `dep2p realm members` as its members: roughly "
+        "those that ran within the last day. From then on, the secret, a passphrase and earlier invites no longer "
+        "admit new nodes, nodes running older versions are excluded, and an admin's node rotates the key once a day.",
     )(rotate)

@@ -37,9 +37,9 @@ async def only_realm(client: "Client", given: str | None) -> str:
     if len(realms) == 1:
         return realms[0].realm_id
     if not realms:
-        raise CliError("the node is in no realm", "D4003", tries=("dep2p realm new NAME", "dep2p realm join"))
+        raise CliError("the node is not in any realm", "D4003", tries=("dep2p realm new NAME", "dep2p realm join"))
     names = ", ".join(printable(realm.name) for realm in realms)
-    raise CliError(f"the node is in {len(realms)} realms: say which one", "D4003", cause=names)
+    raise CliError(f"the node is in {len(realms)} realms: specify one", "D4003", cause=names)
 
 
 def list_realms(run: Invocation) -> None:
@@ -69,10 +69,10 @@ def list_realms(run: Invocation) -> None:
         damaged = realm_secrets.unreadable(run.config().realms_dir)
         if damaged:
             run.warn(
-                f"{len(damaged)} realm files cannot be used: {', '.join(map(str, damaged))}; dep2p doctor says why"
+                f"{len(damaged)} realm files cannot be used: {', '.join(map(str, damaged))}; dep2p doctor shows why"
             )
     if not rows:
-        run.say("no realm yet: `dep2p realm new NAME`, or `dep2p realm join`")
+        run.say("no realms yet; run `dep2p realm new NAME` or `dep2p realm join`")
         return
     run.print(table(["REALM", "ID", "OTHERS", "UP"], rows, right=(2, 3)))
 
@@ -81,9 +81,11 @@ def members(
     run: Invocation,
     realm: RealmArgument = None,
     full: Annotated[bool, typer.Option("--full", help="Print whole peer ids.")] = False,
-    watch: Annotated[bool, typer.Option("--watch", help="Then print each change of a member, until Ctrl-C.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Keep running and print each change to a member, until Ctrl-C.")
+    ] = False,
 ) -> None:
-    """List the members of a realm, whether they are up, and what they say about themselves."""
+    """List the members of a realm, with their state and the fields that they publish."""
 
     async def body(client: "Client") -> None:
         name = await only_realm(client, realm)
@@ -146,13 +148,13 @@ def forget(
     ] = None,
     unseen_for: Annotated[
         str | None,
-        typer.Option("--unseen-for", help="Forget all that were last seen this long ago, like 90d.", metavar="TIME"),
+        typer.Option("--unseen-for", help="Forget all members not seen for this long, like 90d.", metavar="TIME"),
     ] = None,
     realm: RealmOption = None,
 ) -> None:
     """Stop listing and dialing members that will not come back."""
     if bool(peers) == (unseen_for is not None):
-        raise CliError("name members, or give --unseen-for", "D1001", tries=("dep2p realm members",))
+        raise CliError("specify members or --unseen-for", "D1001", tries=("dep2p realm members",))
     seen_before_s = None if unseen_for is None else time.time() - parse_seconds(unseen_for, "--unseen-for")
 
     async def body(client: "Client") -> list[str]:
@@ -163,7 +165,7 @@ def forget(
             found = [await ledger.find_member(client, report, text) for text in peers or ()]
             for peer in found:
                 if peer not in listed:
-                    raise CliError(f"this node lists no member {peer}", "D4001", tries=("dep2p realm members",))
+                    raise CliError(f"unknown member {peer}", "D4001", tries=("dep2p realm members",))
                 if listed[peer].state == "up":
                     raise CliError(f"{peer} is up, so it cannot be forgotten", "D1001", tries=("dep2p realm remove",))
         else:
@@ -179,7 +181,7 @@ def forget(
     if run.json:
         run.emit({"forgotten": forgotten})
     elif not forgotten:
-        run.say("no member has been away for that long")
+        run.say("no member has been down for that long")
 
 
 def _is_relayed(connection: "ConnectionSummary") -> bool:
@@ -229,13 +231,18 @@ def invite(
     addrs: Annotated[
         list[str] | None,
         typer.Option(
-            "--addr", help="Address that the invited node dials; may be repeated. By default this node's own."
+            "--addr", help="Address for the invited node to dial; may be repeated. Defaults to this node's addresses."
         ),
     ] = None,
     expires: Annotated[
-        str | None, typer.Option("--expires", help="Time until it expires, like 30m or 7d; else 24h.", metavar="TIME")
+        str | None,
+        typer.Option(
+            "--expires", help="Time until the invite expires, like 30m or 7d; 24h by default.", metavar="TIME"
+        ),
     ] = None,
-    uses: Annotated[int | None, typer.Option("--uses", help="Nodes that can join by it; else 1.", metavar="N")] = None,
+    uses: Annotated[
+        int | None, typer.Option("--uses", help="Number of nodes that can use the invite; 1 by default.", metavar="N")
+    ] = None,
     role: RoleOption = None,
     rights: RightsOption = None,
     member_name: MemberNameOption = None,
@@ -246,17 +253,17 @@ def invite(
         str | None,
         typer.Option(
             "--replace",
-            help="For a re-installed machine: remove the member of this name now, and give the newcomer its name, "
+            help="For a reinstalled machine: remove the member with this name now, and give the newcomer its name, "
             "role and rights.",
             metavar="NAME",
             autocompletion=BY_PARAMETER["peer"],
         ),
     ] = None,
     qr: Annotated[
-        bool | None, typer.Option("--qr/--no-qr", help="Also draw a QR code; by default in a terminal that it fits.")
+        bool | None, typer.Option("--qr/--no-qr", help="Also draw a QR code; on by default if it fits in the terminal.")
     ] = None,
 ) -> None:
-    """Print one line with which a node can join: it holds the secret and this node's addresses."""
+    """Print an invite: one line that contains the secret and this node's addresses."""
     from dep2p.cli.commands.realm.qr_code import qr_code
     from dep2p.protocols.realm.ledger.terms import INVITE_LIFE_S, InviteTerms
 
@@ -286,14 +293,14 @@ def invite(
             raise CliError(
                 "this realm has no list of members, so there is nobody to replace",
                 "D1001",
-                tries=("dep2p realm invite, and at the machine: dep2p realm join --name NAME",),
+                tries=("dep2p realm invite, then on that machine: dep2p realm join --name NAME",),
             )
         made = await client.governance(name).invite(terms, addrs or ())
         if replace:
-            run.warn(f"the earlier identity of {replace} is removed from the realm")
+            run.warn(f"the previous identity of {replace} was removed from the realm")
             ledger.warn_of_side_effects(run, before, await client.governance(name).ledger())
         if not before.has_ledger:
-            run.warn("the realm lists its members from now on: its secret and earlier invites admit no node")
+            run.warn("the realm now has a member list: its secret and earlier invites no longer admit new nodes")
         return made
 
     async def body(client: "Client") -> tuple[str, str, str, str | None]:
@@ -311,11 +318,11 @@ def invite(
     run.print(line)
     if qr or (qr is None and sys.stdout.isatty() and sys.stderr.isatty() and not run.quiet):
         code = qr_code(line, sys.maxsize if qr else shutil.get_terminal_size().columns)
-        run.warn(code or "no QR code: the invite is too long; widen the terminal, or name one address with --addr")
+        run.warn(code or "no QR code: the invite is too long; widen the terminal, or give a single address with --addr")
     run.say("this line is enough to join: send it the way you would send a password")
     limited = f", with the rights {terms.member.rights}" if rights else ""
     powers = ": it can admit and remove members, and change all rights" if given_role == "admin" else ""
-    run.say(f"a node that joins by it has the role {given_role}{limited}{powers}")
+    run.say(f"a node that joins with it gets the role {given_role}{limited}{powers}")
     if has_limits:
         nodes = "one node" if terms.uses == 1 else f"{terms.uses} nodes"
         redeemer = "a member's" if bearer else "an admin's"
@@ -337,24 +344,25 @@ async def _missing(client: "Client", realm: str, named: "Sequence[str]") -> str 
         public = [each.peer for each in await client.members(realm) if each.peer != own and looks_reachable(each.addrs)]
         if public:
             return (
-                _PRIVATE + f"{short_peer(public[0])} has a public address: invite from there. dep2p netcheck says more"
+                _PRIVATE
+                + f"{short_peer(public[0])} has a public address: invite from there. dep2p netcheck has details"
             )
         return _PRIVATE + (
-            "neither this node nor a relay is a member that others reach. If your router forwards a port: --addr "
-            "/ip4/PUBLIC-IP/tcp/PORT/p2p/ID; else a machine with a public address has to join "
+            "neither this node nor a relay is a publicly reachable member. If your router forwards a port, use --addr "
+            "/ip4/PUBLIC-IP/tcp/PORT/p2p/ID; otherwise a machine with a public address has to join "
             "(docs/howto/behind-a-router.md)"
         )
     if reach is AddressScope.PUBLIC and all(is_ipv6(a) for a in named if address_scope(a) is AddressScope.PUBLIC):
         return (
             "from outside this network it works over IPv6 only, and most home routers block incoming IPv6 "
-            "connections: see docs/howto/behind-a-router.md. dep2p netcheck says more"
+            "connections: see docs/howto/behind-a-router.md. dep2p netcheck has details"
         )
     if reach is AddressScope.PUBLIC and not any("/p2p-circuit" in addr for addr in named):
         network = (await client.status()).network
         if network.reachability == "private" and not network.relays:
             return (
-                "members have tried to dial this node and did not get through: its router or firewall lets no one in, "
-                "and it has no relay. dep2p netcheck says more"
+                "members could not dial this node: its router or firewall blocks incoming connections, "
+                "and it has no relay. dep2p netcheck has details"
             )
     return _WARNINGS.get(reach)
 
@@ -373,7 +381,7 @@ _FROM: Final = {
     AddressScope.PUBLIC: "from anywhere, unless a router or firewall is in between",
 }
 _WARNINGS: Final = {
-    None: "it names no address that others can dial: start the node with --listen, or give --addr",
+    None: "it contains no address that others can dial: start the node with --listen, or give --addr",
     AddressScope.LOOPBACK: "it works on this machine only: start the node with --listen "
     "/ip4/0.0.0.0/tcp/4001, or give --addr",
 }
@@ -412,9 +420,10 @@ def register(app: typer.Typer) -> None:
         waits=True,
         examples=[
             ("dep2p realm members team", "who is up, and where"),
-            ("dep2p realm members --watch", "then each change, a line each"),
+            ("dep2p realm members --watch", "then one line per change"),
         ],
-        notes="Members write the column SAYS themselves, each about itself; see `dep2p realm set`. A member that is "
+        notes="The SAYS column shows the fields that each member publishes about itself; see `dep2p realm set`. A "
+        "member that is "
         "down stays listed until it leaves, or until `dep2p realm remove` or `dep2p realm forget`.",
     )(members)
     command(
@@ -422,20 +431,20 @@ def register(app: typer.Typer) -> None:
         "forget",
         examples=[
             ("dep2p realm forget sensor-7", "`dep2p check` no longer warns about it"),
-            ("dep2p realm forget --unseen-for 90d", "all that have been away for three months"),
+            ("dep2p realm forget --unseen-for 90d", "all that have been down for three months"),
         ],
-        notes="Only this node forgets. The member keeps its rights, and is listed again if it returns. "
-        "`dep2p realm remove` ends a membership at all nodes.",
+        notes="This affects only this node. The member keeps its rights, and is listed again if it returns. "
+        "`dep2p realm remove` revokes a membership on all nodes.",
     )(forget)
     command(
         sub,
         "set",
         examples=[
             ("dep2p realm set app=mailer version=1.4", "all members see it within seconds"),
-            ("dep2p realm set status=", "takes it back"),
+            ("dep2p realm set status=", "removes the field"),
         ],
-        notes="At most 16 fields, keys of 32 and values of 256 bytes, 1,024 bytes in all. Other fields stay as they "
-        "are. They end with the daemon's process; state belongs in a database.",
+        notes="The limits are 16 fields, 32 bytes per key, 256 bytes per value and 1,024 bytes in total. Other fields "
+        "are left unchanged. Fields are lost when the daemon exits, so keep lasting state in a database.",
     )(set_fields)
     command(
         sub,
@@ -446,7 +455,8 @@ def register(app: typer.Typer) -> None:
             ("dep2p realm invite team --replace laptop", "after the laptop was reinstalled"),
         ],
         notes="In a governed realm, and in an open one after its first rotation, every invite has limits. Before that, "
-        "an invite without options holds the secret alone, and admits any number of nodes until the first rotation.",
+        "an invite without options grants access by the secret alone, and admits any number of nodes until the first "
+        "rotation.",
     )(invite)
     ledger.register(sub)
     authority.register(sub)

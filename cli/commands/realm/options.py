@@ -21,28 +21,34 @@ def _roles() -> tuple[str, ...]:
 
 RealmArgument = Annotated[
     str | None,
-    typer.Argument(help="Name, id or start of the id; may be left out when there is only one.", metavar="[REALM]"),
+    typer.Argument(help="The realm's name, id or id prefix; optional if there is only one realm.", metavar="[REALM]"),
 ]
 RoleOption = Annotated[
     str | None,
     typer.Option(
         "--role",
-        help="One of admin, member, reader, relay, queue-host. A newcomer is admin in an open realm, member in a "
-        "governed one; with --rights, the lowest role that includes them.",
+        help="One of admin, member, reader, relay, queue-host. A new member defaults to admin in an open realm and to "
+        "member in a governed one; with --rights, to the lowest role that includes those rights.",
         metavar="ROLE",
         autocompletion=complete_from(_roles),
     ),
 ]
 RightsOption = Annotated[
     list[str] | None,
-    typer.Option("--rights", help="Rights in place of the role's, like publish:sensors.*,subscribe.", metavar="RIGHTS"),
+    typer.Option(
+        "--rights", help="Rights to grant instead of the role's, like publish:sensors.*,subscribe.", metavar="RIGHTS"
+    ),
 ]
 MemberNameOption = Annotated[
     str | None, typer.Option("--name", help="The member's name, which works wherever a peer id does.", metavar="NAME")
 ]
 AuthorityKeyOption = Annotated[
     Path | None,
-    typer.Option("--authority-key", help="A key file of a governed realm's authority, for an admin.", metavar="FILE"),
+    typer.Option(
+        "--authority-key",
+        help="An authority key file; needed to appoint or remove an admin of a governed realm.",
+        metavar="FILE",
+    ),
 ]
 
 
@@ -64,6 +70,6 @@ def load_authority_key(path: Path) -> "Identity":
     from dep2p.identity import Identity
 
     if not path.is_file():
-        tries = ("name the file that `dep2p realm new --governed` or `dep2p realm authority new-key` wrote",)
+        tries = ("give the file that `dep2p realm new --governed` or `dep2p realm authority new-key` wrote",)
         raise CliError(f"no key file at {path}", "D6006", tries=tries)
     return Identity.load(path)

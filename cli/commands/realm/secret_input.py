@@ -26,19 +26,19 @@ def read_passphrase(run: Invocation, file: Path | None) -> str:
         from getpass import getpass
 
         passphrase = getpass("passphrase: ")
-        if getpass("once more: ") != passphrase:
-            raise CliError("the two passphrases differ", "D1001")
+        if getpass("repeat passphrase: ") != passphrase:
+            raise CliError("the passphrases do not match", "D1001")
     else:
         try:
             passphrase = (_first_line() if file is None else _whole_file(file)).rstrip("\r\n")
         except UnicodeDecodeError:
-            raise CliError(f"{file or _STDIN} is not text in UTF-8", "D6006") from None
+            raise CliError(f"{file or _STDIN} is not UTF-8 text", "D6006") from None
         except OSError as error:
             raise cannot_read(file or _STDIN, error) from None
     if passphrase.strip() and (found := _unseen_in(passphrase)):
         run.warn(
             f"warning: the passphrase has {' and '.join(found)}. That is part of the secret, so the same words without "
-            "it give another realm. If you did not mean that, leave this realm (`dep2p realm leave`), correct the "
+            "it give a different realm. If you did not mean that, leave this realm (`dep2p realm leave`), correct the "
             "passphrase (in a file: one line, UTF-8 without BOM) and run this command again"
         )
     return passphrase
@@ -83,7 +83,9 @@ def read_invite(invite: str | None, file: Path | None) -> str:
     try:
         data = read_bytes(path or sys.stdin.buffer, _BYTES_MAX)
     except FileTooLargeError:
-        raise CliError(f"over {_BYTES_MAX} bytes: this is neither an invite nor a realm file", "D2002") from None
+        raise CliError(
+            f"the input exceeds {_BYTES_MAX} bytes: this is neither an invite nor a realm file", "D2002"
+        ) from None
     except OSError as error:
         raise cannot_read(path or _STDIN, error) from None
     try:
@@ -100,7 +102,7 @@ def _ask_for_invite() -> str:
 
     text = ""
     with _hidden_typing():
-        print("invite (it is not shown): ", end="", file=sys.stderr, flush=True)
+        print("invite (input is hidden): ", end="", file=sys.stderr, flush=True)
         while len(text) <= _BYTES_MAX:
             line = getpass("") if sys.platform == "win32" else sys.stdin.readline(_BYTES_MAX)
             is_blank = not line.strip()
@@ -113,7 +115,12 @@ def _ask_for_invite() -> str:
                 break
             except RealmFileError:
                 if is_first:
-                    print("\nno whole invite yet: paste the rest, or press Enter", end="", file=sys.stderr, flush=True)
+                    print(
+                        "\nthe invite is incomplete: paste the rest, or press Enter",
+                        end="",
+                        file=sys.stderr,
+                        flush=True,
+                    )
     print(file=sys.stderr)
     return text
 

@@ -37,7 +37,7 @@ class Declined(Exception):
 
 def _pack(path: Path) -> str:
     name = path.resolve().name or "all"
-    return f"pack it into one: tar cf {shlex.quote(name + '.tar')} {shlex.quote(str(path))}"
+    return f"pack it into one file: tar cf {shlex.quote(name + '.tar')} {shlex.quote(str(path))}"
 
 
 class SourceFile:
@@ -102,7 +102,9 @@ class SourceFile:
             raise self._changed()
 
     def _changed(self) -> CliError:
-        return CliError(f"{self.path} changed while it was sent", "D6008", tries=("send it again when it is complete",))
+        return CliError(
+            f"{self.path} changed while it was being sent", "D6008", tries=("send it again when it is complete",)
+        )
 
 
 class PartialFile:
@@ -131,18 +133,18 @@ class PartialFile:
         Raises :class:`Declined` or ``OSError``.
         """
         if not force and os.path.lexists(directory / offer.name):
-            raise Declined(FileVerdictCode.EXISTS, f"{offer.name} exists already")
+            raise Declined(FileVerdictCode.EXISTS, f"{offer.name} already exists")
         key = hashlib.sha256(f"{peer}\0{offer.name}\0{offer.size}".encode()).hexdigest()[:16]
         part = directory / f".dep2p-{key}.part"
         if not part.exists() and sum(1 for _ in directory.glob(".dep2p-*.part")) >= PARTS_MAX:
-            raise Declined(FileVerdictCode.REFUSED, f"{PARTS_MAX} unfinished files are here already")
+            raise Declined(FileVerdictCode.REFUSED, f"the receiver already has {PARTS_MAX} unfinished files")
         while True:
             descriptor = os.open(part, os.O_RDWR | os.O_CREAT | NO_FOLLOW | NO_WAIT, 0o600)
             try:
                 lock_file(descriptor, wait=False)
             except OSError:
                 os.close(descriptor)
-                raise Declined(FileVerdictCode.BUSY, f"{offer.name} is being received already") from None
+                raise Declined(FileVerdictCode.BUSY, f"{offer.name} is already being received") from None
             if _same_file(descriptor, part):
                 break
             os.close(descriptor)  # a transfer that ended just now has renamed the part file
@@ -254,13 +256,13 @@ class PartialFile:
         try:
             os.link(self._part, self.target)
         except FileExistsError:
-            raise Declined(FileVerdictCode.EXISTS, f"{self._offer.name} exists already") from None
+            raise Declined(FileVerdictCode.EXISTS, f"{self._offer.name} already exists") from None
         except OSError as error:
             if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK):
                 raise
             # No hard links on this file system, hence no way to refuse an existing name in the same step.
             if os.path.lexists(self.target):
-                raise Declined(FileVerdictCode.EXISTS, f"{self._offer.name} exists already") from None
+                raise Declined(FileVerdictCode.EXISTS, f"{self._offer.name} already exists") from None
             os.rename(self._part, self.target)
             return
         os.unlink(self._part)

@@ -43,9 +43,11 @@ _HASH_BYTES_PER_S_MIN: Final = 20_000_000
 
 def receive(
     run: Invocation,
-    directory: Annotated[Path, typer.Argument(help="Where files are put; made when it does not exist.", metavar="DIR")],
+    directory: Annotated[
+        Path, typer.Argument(help="Directory for received files; created if it does not exist.", metavar="DIR")
+    ],
     name: Annotated[
-        str | None, typer.Option("--name", help="Stream name, when the sender uses another than the default.")
+        str | None, typer.Option("--name", help="Stream name, if the sender does not use the default.")
     ] = None,
     once: Annotated[bool, typer.Option("--once", help="Exit after one file.")] = False,
     count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many files.", min=1)] = None,
@@ -54,7 +56,7 @@ def receive(
         str | None, typer.Option("--from", help="Accept files from this peer only.", metavar="PEER")
     ] = None,
     max_size: Annotated[
-        str, typer.Option("--max-size", help="Refuse files that are larger, like 500M.", metavar="SIZE")
+        str, typer.Option("--max-size", help="Refuse files larger than this, like 500M.", metavar="SIZE")
     ] = "64G",
     keep_free: Annotated[
         str, typer.Option("--keep-free", help="Refuse data when only this much disk space is left.", metavar="SIZE")
@@ -78,7 +80,7 @@ def receive(
         only = None if sender is None else await resolve_peer(client, sender)
         inbox = Inbox(run, directory, force=force, only=only, wanted=wanted, bounds=bounds)
         async with client.accept(name or PROTOCOL_NAME, realm=realm) as streams, anyio.create_task_group() as tasks:
-            run.say(f"waiting for files into {directory}; Ctrl-C ends")
+            run.say(f"waiting for files to save in {directory}; press Ctrl-C to stop")
 
             async def one(stream: "ClientStream") -> None:
                 await inbox.take(stream)
@@ -97,7 +99,7 @@ def _prepare(run: Invocation, directory: Path) -> None:
     except OSError as error:
         raise CliError(f"cannot create {directory}: {error.strerror}", "D6006") from None
     if not directory.is_dir() or not os.access(directory, os.W_OK | os.X_OK):
-        raise CliError(f"{directory} is not a directory that can be written", "D6006")
+        raise CliError(f"{directory} is not a writable directory", "D6006")
     for peer, file_name, have, size in unfinished(directory):
         share = have / size if size else 1.0
         run.say(f"unfinished: {printable(file_name)} from {short_peer(peer)}, {share:.0%} of {byte_count(size)}")
@@ -170,7 +172,7 @@ class Inbox:
                     raise Declined(FileVerdictCode.REFUSED, "files from this peer are not accepted here")
                 if self._running[peer] > TRANSFERS_PER_PEER_MAX:
                     raise Declined(
-                        FileVerdictCode.BUSY, f"{TRANSFERS_PER_PEER_MAX} of your transfers are running already"
+                        FileVerdictCode.BUSY, f"{TRANSFERS_PER_PEER_MAX} of your transfers are already running"
                     )
                 async with self._slots:
                     await self._receive(stream, core, peer)
@@ -207,7 +209,7 @@ class Inbox:
         if offer.size > self._bounds.file_bytes_max:
             raise Declined(
                 FileVerdictCode.REFUSED,
-                f"a file of {byte_count(offer.size)} is over the limit of {byte_count(self._bounds.file_bytes_max)}",
+                f"a file of {byte_count(offer.size)} exceeds the limit of {byte_count(self._bounds.file_bytes_max)}",
             )
         started_s = time.monotonic()
         partial = await _in_thread(_open, self._directory, peer, offer, self._force, self._bounds.free_bytes_min)
@@ -273,8 +275,8 @@ class Inbox:
             raise Declined(FileVerdictCode.EXISTS, f"{offer.name} exists already")
         end = core.on_item(await _next(stream))
         if not isinstance(end, FileEnd) or end.sha256 != offer.sha256:
-            raise Declined(FileVerdictCode.CHECKSUM, "the file changed while it was sent")
-        await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "it was there already", offer.sha256))
+            raise Declined(FileVerdictCode.CHECKSUM, "the file changed while it was being sent")
+        await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "the file is already present", offer.sha256))
         self._done_with(peer, offer, offer.sha256.hex(), offer.size, 0.0)
 
     def _done_with(self, peer: str, offer: "FileOffer", sha256: str, started_at: int, seconds: float) -> None:
@@ -298,8 +300,7 @@ class Inbox:
             return
         if not seconds:
             self._run.print(
-                f"{sha256}  {printable(str(path))}  {byte_count(offer.size)}, was there already, "
-                f"from {short_peer(peer)}"
+                f"{sha256}  {printable(str(path))}  {byte_count(offer.size)}, already present, from {short_peer(peer)}"
             )
             return
         rate = byte_count(moved / max(seconds, 1e-6))
@@ -315,7 +316,7 @@ class Inbox:
             self._run.emit({"name": name, "peer": peer, "ok": False, "reason": code, "detail": text})
             return
         what = printable(name) if name else "a transfer"
-        kept = "; what arrived is kept and the sender can go on" if code in ("interrupted", "no_space") else ""
+        kept = "; the partial file is kept and the sender can resume" if code in ("interrupted", "no_space") else ""
         self._run.warn(f"{what} from {short_peer(peer)}: {code}: {printable(text)}{kept}")
 
 
@@ -349,7 +350,7 @@ async def _next(stream: "ClientStream", idle_s: float = _IDLE_S) -> bytes:
     with anyio.move_on_after(idle_s):
         async for item in stream:
             return item
-        raise StreamClosedError("the sender ended the stream")
+        raise StreamClosedError("the sender closed the stream")
     raise StreamClosedError(f"the sender sent nothing for {idle_s:g} s")
 
 
@@ -367,10 +368,10 @@ def register(sub: typer.Typer) -> None:
         waits=True,
         examples=[
             ("dep2p stream receive ./inbox", "until Ctrl-C"),
-            ("dep2p stream receive ./inbox --once --from f3Qa", "one file, of one peer"),
+            ("dep2p stream receive ./inbox --once --from f3Qa", "one file, from one peer"),
             ("dep2p stream receive ./inbox --max-size 100M", "no file over 100 MB"),
         ],
-        notes="A file appears under its name when it is complete, verified and on the disk; until then it is a hidden "
-        ".dep2p-….part file, from which a new attempt goes on. Senders choose plain file names only, never a path, and "
-        "never overwrite anything without --force.",
+        notes="A file appears under its name once it is complete, verified and on disk. Until then it is a hidden "
+        ".dep2p-….part file, from which a new attempt resumes. Senders can choose only a plain file name, never a "
+        "path, and cannot overwrite anything without --force.",
     )(receive)

@@ -92,7 +92,7 @@ def send(
     peer_text: Annotated[str, typer.Argument(help="Peer id, or an abbreviation of a known one.", metavar="PEER")],
     files: Annotated[list[Path], typer.Argument(help="The files to send.", metavar="FILE...")],
     name: Annotated[
-        str | None, typer.Option("--name", help="Stream name, when the receiver uses another than the default.")
+        str | None, typer.Option("--name", help="Stream name, if the receiver does not use the default.")
     ] = None,
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", help="Give up after this many seconds without progress.", min=0.1)
@@ -166,7 +166,7 @@ async def _attempt(
     except NoHandlerError:
         receiving = "dep2p stream receive DIR" + ("" if name == PROTOCOL_NAME else f" --name {shlex.quote(name)}")
         raise CliError(
-            f"{short_peer(destination.peer)} does not receive files now"
+            f"{short_peer(destination.peer)} is not receiving files"
             + ("" if name == PROTOCOL_NAME else f" under the name {name!r}"),
             "D5003",
             tries=(f"start this on the peer: {receiving}",),
@@ -177,7 +177,7 @@ async def _attempt(
             f"sending {offer.name} {what} (after {byte_count(sending.sent_up_to)} of {byte_count(offer.size)})",
             "D6001",
             exit_code=EXIT_TIMEOUT,
-            cause=str(error) or f"nothing moved for {destination.timeout_s:g} s",
+            cause=str(error) or f"no data was transferred for {destination.timeout_s:g} s",
             tries=("the same command again: it resumes where it stopped",),
         ) from None
     finally:
@@ -222,7 +222,7 @@ class _Sending:
                 pass  # the receiver's end, so that leaving the block is no abort
         digest = self._source.digest()
         if verdict.sha256 != digest:
-            raise CliError(f"{offer.name}: the receiver confirmed another checksum than was sent", "D6007")
+            raise CliError(f"{offer.name}: the receiver confirmed a checksum that differs from the one sent", "D6007")
         return SentFile(self._source.path, offer.size, digest.hex(), start, time.monotonic() - started_s)
 
     async def _send_data(self, stream: "ClientStream") -> "FileVerdict":
@@ -281,8 +281,8 @@ class _Sending:
             event = self._core.on_item(item)
             if isinstance(event, FileVerdict):
                 return event
-            raise ProtocolError("file transfer: a second answer")
-        raise StreamClosedError("the receiver ended the stream")
+            raise ProtocolError("file transfer: unexpected second answer")
+        raise StreamClosedError("the receiver closed the stream")
 
     async def _next(self, stream: "ClientStream") -> "FileOfferAnswer | FileVerdict":
         import anyio
@@ -290,7 +290,7 @@ class _Sending:
         with anyio.fail_after(self._timeout_s + self._core.offer.size / _HASH_BYTES_PER_S_MIN):
             async for item in stream:
                 return self._core.on_item(item)
-        raise StreamClosedError("the receiver ended the stream before it answered")
+        raise StreamClosedError("the receiver closed the stream before it answered")
 
 
 async def _in_thread(function: Callable[[*Ts], T], *arguments: *Ts) -> T:
@@ -313,9 +313,9 @@ def _refusal(path: Path, peer: str, verdict: "FileVerdict") -> CliError:
     elif verdict.code is FileVerdictCode.BUSY:
         tries = ("wait for the other transfer to end",)
     else:
-        tries = ("look at what the receiver printed",)
+        tries = ("check the receiver's output",)
     return CliError(
-        f"{short_peer(peer)} did not take {path.name}",
+        f"{short_peer(peer)} did not accept {path.name}",
         code,
         exit_code=None if code == "D6007" else EXIT_REFUSED,
         cause=printable(verdict.text) or verdict.code.value,
@@ -333,7 +333,7 @@ def register(app: typer.Typer) -> None:
             ("dep2p stream send f3Qa video.mkv", "prints the SHA-256 when the receiver has verified and stored it"),
             ("dep2p stream send f3Qa *.csv --json", "one JSON object per file"),
         ],
-        notes="When a transfer is cut off, by either side, run the same command again: the receiver keeps what "
+        notes="If either side interrupts a transfer, run the same command again: the receiver keeps what "
         "arrived, both sides compare the checksum of that part, and only the rest is sent.",
     )(send)
     receive.register(sub)

@@ -30,7 +30,7 @@ def actions_of(client: Client, row: AnyRow) -> dict[str, RowAction]:
         case BacklogRow():
             queues = client.queues.select(row.realm or None)
             if row.state == "paused":
-                text = f"Resume the queue {row.name}, without channels that are paused by themselves"
+                text = f"Resume the queue {row.name}, except channels that were paused individually"
                 return {"resume": RowAction(text, partial(queues.resume_all, row.name))}
             return {"pause": RowAction(f"Pause the queue {row.name}", partial(queues.pause_all, row.name))}
         case ChannelBacklogRow():

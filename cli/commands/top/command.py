@@ -20,14 +20,21 @@ _TABLES = (
 def top(
     run: Invocation,
     table: Annotated[str, typer.Argument(help=f"One of: {_TABLES}.", metavar="[TABLE]")] = "members",
-    words: Annotated[str, typer.Option("--filter", help="Only rows that contain these words.", metavar="WORDS")] = "",
-    sort: Annotated[
-        str, typer.Option("--sort", help="A field of --json; after a minus, the largest first.", metavar="FIELD")
+    words: Annotated[
+        str, typer.Option("--filter", help="Show only rows that contain these words.", metavar="WORDS")
     ] = "",
-    limit: Annotated[int, typer.Option("--limit", help="Rows of a page.", min=1, max=200)] = 50,
-    interval: Annotated[float, typer.Option("--interval", help="Seconds between two views.", min=0.1)] = 2.0,
-    once: Annotated[bool, typer.Option("--once", help="Print one view and end, as without a terminal.")] = False,
-    read_only: Annotated[bool, typer.Option("--read-only", help="Offer no actions.")] = False,
+    sort: Annotated[
+        str,
+        typer.Option(
+            "--sort", help="Sort by this --json field; prefix it with - for descending order.", metavar="FIELD"
+        ),
+    ] = "",
+    limit: Annotated[int, typer.Option("--limit", help="Rows per page.", min=1, max=200)] = 50,
+    interval: Annotated[float, typer.Option("--interval", help="Seconds between updates.", min=0.1)] = 2.0,
+    once: Annotated[
+        bool, typer.Option("--once", help="Print one view and exit; the default without a terminal.")
+    ] = False,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Disable actions.")] = False,
 ) -> None:
     """Watch rates, members, topics and queues in the terminal; sort, filter and act on them."""
     from dep2p.cli.commands.top.text import view_text
@@ -36,7 +43,7 @@ def top(
     from dep2p.encoding.structs import FieldError, convert_fields
 
     if table not in _TABLES.split(", "):
-        raise typer.BadParameter(f"there is no table {table!r}; {nearest(table, _TABLES.split(', '))}")
+        raise typer.BadParameter(f"unknown table {table!r}; {nearest(table, _TABLES.split(', '))}")
     try:
         query = convert_fields({"table": table, "filter": words, "sort": sort, "limit": limit}, MonitorQuery, "top")
     except FieldError as error:
@@ -78,12 +85,13 @@ def register(app: typer.Typer) -> None:
         app,
         "top",
         examples=[
-            ("dep2p top", "until q"),
+            ("dep2p top", "press q to quit"),
             ("dep2p top queues --sort=-in_per_s", "the busiest queues first"),
             ("dep2p top peers --filter relayed --once", "one view, for a ticket"),
         ],
         notes="Keys: tab or 1 to 9 choose the table, enter opens a queue or topic, esc goes back, / filters, "
         "s sorts by "
         "the next column, S reverses, [ and ] turn the page, space freezes. On a row: p pauses, u resumes, r replays, "
-        "d disconnects; each asks first. While the daemon is away the last view stays, with its time.",
+        "d disconnects; each asks for confirmation. While the daemon is down, the last view stays on screen with its "
+        "time.",
     )(top)

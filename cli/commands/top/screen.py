@@ -121,7 +121,7 @@ class TopApp(App[None]):
         self._tabs = Tabs(*(Tab(name, id=name) for name in TABS), active=wanted.table)
         self._tabs.can_focus = False
         self._table: DataTable[Text] = DataTable(cursor_type="row", fixed_columns=1)
-        self._input = Input(wanted.filter, placeholder="words that a row contains", compact=True, max_length=256)
+        self._input = Input(wanted.filter, placeholder="words to filter by", compact=True, max_length=256)
 
     def compose(self) -> ComposeResult:
         yield from (self._head, self._tabs, self._table, self._input, self._note, Footer(compact=True))
@@ -138,7 +138,9 @@ class TopApp(App[None]):
                     self._draw(view)
             except Dep2pError as error:
                 since = (
-                    "" if self.shown is None else time.strftime("data of %H:%M:%S: ", time.localtime(self.shown.time_s))
+                    ""
+                    if self.shown is None
+                    else time.strftime("data from %H:%M:%S: ", time.localtime(self.shown.time_s))
                 )
                 self._note.update(Text(f"{since}{one_line(str(error))}; trying again", "bold red"))
             with contextlib.suppress(TimeoutError):
@@ -252,7 +254,7 @@ class TopApp(App[None]):
 
     def action_freeze(self) -> None:
         self._is_frozen = not self._is_frozen
-        self._note.update(Text("frozen: space goes on" if self._is_frozen else "", "yellow"))
+        self._note.update(Text("frozen: press space to resume" if self._is_frozen else "", "yellow"))
         self._changed.set()
 
     def action_act(self, verb: str) -> None:

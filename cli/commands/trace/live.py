@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from dep2p.control_api.replies import TraceState
     from dep2p.protocols.traces.collection import RemoteTraceOptions
 
-_AllOption = Annotated[bool, typer.Option("--all", help="On every member of the realm; needs the right `trace`.")]
+_AllOption = Annotated[bool, typer.Option("--all", help="Apply to every member of the realm; needs the right `trace`.")]
 
 
 def _check_realm(everywhere: bool, realm: str | None) -> None:
@@ -29,17 +29,19 @@ def _check_realm(everywhere: bool, realm: str | None) -> None:
 def start(
     run: Invocation,
     directory: Annotated[
-        Path | None, typer.Argument(help="Where the files go; by default as [trace] says.", metavar="[DIR]")
+        Path | None,
+        typer.Argument(help="Directory for the trace files; defaults to the one in [trace].", metavar="[DIR]"),
     ] = None,
     rpcs: Annotated[
         bool | None, typer.Option("--rpcs/--no-rpcs", help="Record every pub/sub RPC; this at least doubles the cost.")
     ] = None,
     sample: Annotated[
         float | None,
-        typer.Option("--sample", help="Share of the messages that are traced, the same ones everywhere.", max=1),
+        typer.Option("--sample", help="Fraction of messages to trace; all nodes pick the same ones.", max=1),
     ] = None,
     roll: Annotated[
-        float | None, typer.Option("--roll", help="Seconds after which a file is complete.", min=1, metavar="SECONDS")
+        float | None,
+        typer.Option("--roll", help="Seconds after which a new file is started.", min=1, metavar="SECONDS"),
     ] = None,
     snapshot: Annotated[
         float | None, typer.Option("--snapshot", help="Seconds between snapshots; 0: none.", min=0, metavar="SECONDS")
@@ -78,7 +80,7 @@ def start(
             run.emit(status)
             return
         run.say(f"tracing to {status.directory}")
-        run.say(f"a file appears every {duration(status.settings.roll_s)}, and with: dep2p trace stop")
+        run.say(f"a file is completed every {duration(status.settings.roll_s)}, and when you run: dep2p trace stop")
 
     run.with_calls(body)
 
@@ -105,7 +107,7 @@ def stop(run: Invocation, everywhere: _AllOption = False, realm: RealmOption = N
 
 
 def status(run: Invocation, everywhere: _AllOption = False, realm: RealmOption = None) -> None:
-    """Show the state of the running daemon's trace, or of those of all members of its realm."""
+    """Show the state of the running daemon's trace, or of the traces of all members of its realm."""
     _check_realm(everywhere, realm)
 
     async def body(client: "Client") -> None:
@@ -116,14 +118,14 @@ def status(run: Invocation, everywhere: _AllOption = False, realm: RealmOption =
         if run.json:
             run.emit(found)
         elif found.directory is None:
-            run.print("not tracing; begin with: dep2p trace start")
+            run.print("not tracing; start with: dep2p trace start")
         else:
-            run.print(f"{'tracing to' if found.is_on else 'not tracing; last to'} {found.directory}")
+            run.print(f"{'tracing to' if found.is_on else 'not tracing; last traced to'} {found.directory}")
             _say_counts(run, found)
             if found.growing:
-                run.print(f"growing: {Path(found.growing).name}")
+                run.print(f"current file: {Path(found.growing).name}")
             if found.error:
-                run.warn(f"the last write failed: {printable(found.error)}; events are lost until it works")
+                run.warn(f"the last write failed: {printable(found.error)}; events are lost until a write succeeds")
 
     run.with_calls(body)
 
@@ -139,7 +141,7 @@ def salvage(
     run: Invocation,
     places: Annotated[list[Path], typer.Argument(help="Trace directories.", metavar="DIR…")],
 ) -> None:
-    """Complete the files of nodes that were killed; a node does it for its own at its next start."""
+    """Complete the trace files of killed nodes. A node also does this for its own files when it restarts."""
     from dep2p.traces.salvage import salvage as salvage_in
 
     finished: list[str] = []
@@ -157,9 +159,9 @@ def salvage(
         run.print(path)
     notes = [
         f"completed: {len(finished):,}",
-        *([f"without a whole frame, removed: {emptied:,}"] if emptied else []),
-        *([f"bytes of torn frames, cut off: {cut_bytes:,}"] if cut_bytes else []),
-        *([f"still being written, left alone: {busy:,}"] if busy else []),
+        *([f"removed (no complete frame): {emptied:,}"] if emptied else []),
+        *([f"bytes of incomplete frames truncated: {cut_bytes:,}"] if cut_bytes else []),
+        *([f"skipped (still being written): {busy:,}"] if busy else []),
     ]
     run.say(", ".join(notes))
 
@@ -182,6 +184,6 @@ def register_live(sub: typer.Typer) -> None:
         """,
     )(start)
     command(sub, "stop", examples=[("dep2p trace stop", "then analyze the directory that it names")])(stop)
-    command(sub, "status", examples=[("dep2p trace status", "where it goes, how much there is")])(status)
+    command(sub, "status", examples=[("dep2p trace status", "the trace's directory and size")])(status)
     register_collect(sub)
     command(sub, "salvage", examples=[("dep2p trace salvage traces", "when nodes were killed")])(salvage)

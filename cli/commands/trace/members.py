@@ -94,9 +94,10 @@ def collect(
     start: Annotated[
         bool, typer.Option("--start", help="Also start the trace on each member, and on those that join or restart.")
     ] = False,
-    once: Annotated[bool, typer.Option("--once", help="Collect what is there, and exit.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Collect the existing events, then exit.")] = False,
     every: Annotated[
-        str, typer.Option("--every", help="Time between two reads of a member; each makes a file.", metavar="TIME")
+        str,
+        typer.Option("--every", help="Time between reads of each member; each read creates a file.", metavar="TIME"),
     ] = "5s",
     keep: Annotated[
         str | None, typer.Option("--keep", help="Remove collected files after this time, such as 7d.", metavar="TIME")
@@ -116,7 +117,10 @@ def collect(
 
     async def body(client: "Client") -> "list[CollectedMember]":
         if not once and not run.json:
-            run.say("collecting until Ctrl-C" + ("" if start else "; idle members begin with: dep2p trace start --all"))
+            run.say(
+                "collecting until Ctrl-C"
+                + ("" if start else "; to start tracing on idle members: dep2p trace start --all")
+            )
         return await client.tracer.collect(place, realm=realm, **options)
 
     try:
@@ -141,7 +145,7 @@ def register_collect(sub: typer.Typer) -> None:
         ],
         notes="""
         Run it on one member, which needs the right `trace`. Members write to their own disks and never wait for the
-        collector. It waits for members and for its own daemon, and after any interruption it continues where it was,
+        collector. It waits for members and for its own daemon, and after any interruption it resumes where it stopped,
         so each event is stored once. Files appear complete and never change.
 
         S3 needs dep2p[analysis], and takes its settings from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and

@@ -38,7 +38,7 @@ PlacesArgument = Annotated[
 
 @request_options()
 def analyze(run: Invocation, /, places: PlacesArgument, **given: object) -> int:
-    """Make a report of traces: how messages spread, what was lost, who is slow."""
+    """Create a report from traces: how messages spread, what was lost and which nodes are slow."""
     return _launch(run, places, given)
 
 
@@ -69,11 +69,13 @@ def _launch(run: Invocation, places: list[str], given: dict[str, object]) -> int
 def why(
     run: Invocation,
     /,
-    message: Annotated[str, typer.Argument(help="Its id, as a command or a report printed it.", metavar="MESSAGE")],
+    message: Annotated[
+        str, typer.Argument(help="The message id, as printed by a command or a report.", metavar="MESSAGE")
+    ],
     places: PlacesArgument,
     **given: object,
 ) -> None:
-    """Show the way of one message: where it was late or lost and why, and which programs got it."""
+    """Show the path of one message: where it was late or lost and why, and which programs got it."""
     import tempfile
 
     from dep2p.spark_analytics.findings.model import clock_time
@@ -99,7 +101,7 @@ def why(
             run.print(printable(f"{(step.at_us - steps[0].at_us) / 1000:>10,.1f} ms  {named(step.node)}  {step.text}"))
     if story.steps:
         return
-    origin = f"published by {named(story.publisher)}" if story.publisher else "its publish is not traced; first seen"
+    origin = f"published by {named(story.publisher)}" if story.publisher else "its publish was not traced; first seen"
     run.print(printable(f"{story.topic}: {origin} at {clock_time(story.at_us)} UTC"))
     for hop in story.tree:
         sender = f"  from {named(hop.parent)}" if hop.parent and not hop.depth else ""
@@ -113,7 +115,8 @@ def why(
         )
     late = sum(bool(hop.late) for hop in story.tree)
     run.print(
-        f"due at {story.due:,} nodes, lost at {len(story.lost):,}; {late:,} late hops, {story.duplicates:,} duplicates"
+        f"expected at {story.due:,} nodes, lost at {len(story.lost):,}; {late:,} late hops, {story.duplicates:,} "
+        "duplicates"
     )
 
 
@@ -151,13 +154,13 @@ def _show(run: Invocation, result: "JobResult") -> None:
     if len(result.findings) > seen.total():
         run.print(f"… and {len(result.findings) - seen.total():,} more findings in the report")
     if not result.findings:
-        run.print("nothing that needs a look")
+        run.print("no problems found")
     for text in figures["input"]["unknown"]:
-        run.print(run.paint(f"not known: {text}", "dim"))
+        run.print(run.paint(f"unknown: {text}", "dim"))
     run.print("")
     run.print(f"report: {result.report}")
     run.say(
-        f"{figures['events']:,} events of {figures['nodes']:,} nodes over {duration(figures['seconds'])}"
+        f"{figures['events']:,} events from {figures['nodes']:,} nodes over {duration(figures['seconds'])}"
         + f", {figures['input']['files']:,} files"
         + (f", in {duration(result.seconds['all'])}" if "all" in result.seconds else "")
         + f"; engine: {result.engine}"
@@ -174,9 +177,9 @@ def compare(
     before: Annotated[
         Path, typer.Argument(help="A report, or a directory of reports of several runs.", metavar="BEFORE")
     ],
-    after: Annotated[Path, typer.Argument(help="The other one.", metavar="AFTER")],
+    after: Annotated[Path, typer.Argument(help="The report or directory to compare with BEFORE.", metavar="AFTER")],
     threshold: Annotated[
-        float, typer.Option("--threshold", help="Percent; smaller changes are not shown.", min=0, max=1000)
+        float, typer.Option("--threshold", help="Hide changes smaller than this percentage.", min=0, max=1000)
     ] = 5.0,
     fail_on: list[str] | None = None,
 ) -> int:
@@ -213,7 +216,8 @@ def compare(
         run.print(table(("", "FIGURE", "BEFORE", "AFTER", "CHANGE"), rows, right=(2, 3, 4)))
         if len(old) + len(new) > 2:
             run.say(
-                f"means of {len(old)} and {len(new)} runs; ± is the 95 % confidence interval, from two on each side"
+                f"means of {len(old)} and {len(new)} runs; ± is the 95 % confidence interval, shown with at least two "
+                "runs on each side"
             )
     with job_errors():
         check_rules(rules, old, new)
@@ -223,11 +227,11 @@ def compare(
 def import_traces(
     run: Invocation,
     files: Annotated[
-        list[Path], typer.Argument(help="Tracer files of libp2p: JSON or protobuf, also gzipped.", metavar="FILE…")
+        list[Path], typer.Argument(help="libp2p tracer files: JSON or protobuf, optionally gzipped.", metavar="FILE…")
     ],
-    out: Annotated[Path, typer.Option("--out", "-o", metavar="DIR", help="Where our trace files go.")],
+    out: Annotated[Path, typer.Option("--out", "-o", metavar="DIR", help="Directory for the converted trace files.")],
 ) -> None:
-    """Take over traces of go-libp2p, js-libp2p or others, for `dep2p trace analyze`."""
+    """Import traces from go-libp2p, js-libp2p or others, for `dep2p trace analyze`."""
     from dep2p.traces.libp2p import TraceFormatError, import_files
 
     try:
@@ -235,7 +239,7 @@ def import_traces(
     except TraceFormatError as error:
         raise CliError(str(error), "D7003") from None
     for path in report.cut:
-        run.warn(f"{path} ends in the middle of an event: taken up to there")
+        run.warn(f"{path} ends in the middle of an event: imported up to that point")
     if run.json:
         run.emit(
             {
@@ -248,11 +252,11 @@ def import_traces(
         )
         return
     skipped = f", {report.skipped:,} skipped" if report.skipped else ""
-    run.print(f"{report.events:,} events of {report.nodes:,} nodes{skipped}: {out}")
+    run.print(f"{report.events:,} events from {report.nodes:,} nodes{skipped}: {out}")
 
 
 def warm(run: Invocation) -> None:
-    """Make Spark start twice as fast from now on: about a minute, 180 MB in the cache directory."""
+    """Make Spark start twice as fast. This takes about a minute and 180 MB in the cache directory."""
     from dep2p.spark_analytics.runtime import java, session
 
     try:
@@ -272,19 +276,21 @@ def cat(
     run: Invocation,
     places: Annotated[list[Path], typer.Argument(help="Trace files or directories.", metavar="FILE…")],
     kind: Annotated[
-        list[str] | None, typer.Option("--kind", "-k", metavar="KIND", help="Only these kinds (again for more).")
+        list[str] | None,
+        typer.Option("--kind", "-k", metavar="KIND", help="Print only events of this kind; may be repeated."),
     ] = None,
     node: Annotated[
-        str | None, typer.Option("--node", metavar="TEXT", help="Only nodes whose id has this in it.")
+        str | None,
+        typer.Option("--node", metavar="TEXT", help="Print only events of nodes whose id contains this text."),
     ] = None,
 ) -> None:
-    """Print the events of trace files, in their order."""
+    """Print the events of trace files, in order."""
     from dep2p.traces.files import ReadProblems, read_events, trace_files
     from dep2p.traces.schema import KINDS
 
     unknown = [name for name in kind or () if name not in KINDS]
     if unknown:
-        raise CliError(f"no kind of event: {unknown[0]}", "D1001", tries=(f"one of: {', '.join(KINDS)}",))
+        raise CliError(f"unknown event kind: {unknown[0]}", "D1001", tries=(f"one of: {', '.join(KINDS)}",))
     try:
         files = trace_files(places)
     except FileNotFoundError as error:
@@ -298,9 +304,9 @@ def cat(
             if (not kind or event.get("kind") in kind) and (node is None or node in str(event.get("node"))):
                 show(event)
         if problems.cut_bytes:
-            run.warn(f"{path} is cut: its last {problems.cut_bytes:,} bytes are no whole frame")
+            run.warn(f"{path} is truncated: its last {problems.cut_bytes:,} bytes are not a complete frame")
         if problems.bad_frames or problems.bad_lines:
-            run.warn(f"{path}: {problems.bad_frames} damaged frames, {problems.bad_lines} lines that are no event")
+            run.warn(f"{path}: {problems.bad_frames} damaged frames, {problems.bad_lines} lines that are not events")
 
 
 def _as_json(run: Invocation) -> Callable[[dict[str, object]], None]:
@@ -333,7 +339,7 @@ def _short(value: object) -> str:
 
 def register(app: typer.Typer) -> None:
     """Add the group ``trace``."""
-    sub = group(app, "trace", "Traces: of the daemon, reports, imports, what a file holds.")
+    sub = group(app, "trace", "Record, collect, import and analyze traces.")
     command(
         sub,
         "pipeline",
@@ -361,9 +367,9 @@ def register(app: typer.Typer) -> None:
             ),
         ],
         notes="""
-        Needs an extra: pip install 'dep2p[analysis]', or for Spark 'dep2p[spark]', which brings a Java runtime. Both
-        engines give the same figures. Damaged files, gaps, clocks that are off and duplicates are findings in the
-        report; all else is analysed. With --json one object is printed: the summary and the findings.
+        Needs an extra: pip install 'dep2p[analysis]', or for Spark 'dep2p[spark]', which includes a Java runtime. Both
+        engines give the same figures. Damaged files, gaps, clock skew and duplicates are listed as findings in the
+        report; the rest is analysed. With --json one object is printed: the summary and the findings.
         """,
     )(analyze)
     command(
@@ -380,7 +386,7 @@ def register(app: typer.Typer) -> None:
         sub,
         "compare",
         examples=[
-            ("dep2p trace compare report-before report-after", "what got better, what worse"),
+            ("dep2p trace compare report-before report-after", "what got better or worse"),
             ("dep2p trace compare runs-main runs-branch --fail-on 'latency_p99_ms>+10%'", "a gate in CI"),
         ],
     )(compare)
@@ -389,4 +395,4 @@ def register(app: typer.Typer) -> None:
     )
     command(sub, "warm", examples=[("dep2p trace warm", "once after an install")])(warm)
     register_live(sub)
-    command(sub, "cat", examples=[("dep2p trace cat traces --kind publish --kind reject", "read along")])(cat)
+    command(sub, "cat", examples=[("dep2p trace cat traces --kind publish --kind reject", "only these two kinds")])(cat)
