@@ -236,7 +236,7 @@ def replay(
         if run.json:
             run.emit({"replayed": replayed})
         elif replayed:
-            run.say(f"requeued {_messages(replayed)}: dep2p outbox ls")
+            run.say(f"resending {_messages(replayed)}: dep2p outbox ls")
         else:
             run.say("nothing was lost")
         return EXIT_OK if replayed else EXIT_FAILED
