@@ -51,7 +51,7 @@ _ROWS: Final = (
         "unknown configuration key",
         "A section or key of the configuration file or a --set option does not exist. "
         "This is an error because a misspelt limit would otherwise be ignored silently.",
-        "Use the nearest name that the message gives, or see all of them with `dep2p config example`.",
+        "Use the name that the message suggests, or list all keys with `dep2p config example`.",
         400,
         EXIT_USAGE,
     ),
@@ -59,15 +59,15 @@ _ROWS: Final = (
         "D1003",
         "wrong configuration value",
         "A configuration value has the wrong type, is out of range, or contradicts another one.",
-        "Change the key that the message names; `dep2p config show --origin` tells where each value comes from.",
+        "Change the key that the message names; `dep2p config show --origin` shows where each value comes from.",
         400,
         EXIT_USAGE,
     ),
     ErrorInfo(
         "D1004",
         "configuration file cannot be read",
-        "The file does not exist, may not be read, or is not TOML.",
-        "Check the path and the line that the message names; `dep2p config example` prints a file that works.",
+        "The file does not exist, is not readable, or is not valid TOML.",
+        "Check the path and the line that the message names; `dep2p config example` prints a valid file.",
         400,
         EXIT_USAGE,
     ),
@@ -83,7 +83,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D1006",
         "no such path or method in the control API",
-        "The daemon does not serve that path, or not with that method; the client may be of another version.",
+        "The daemon does not serve that path, or not with that method; the client may be a different version.",
         "Compare the versions of `dep2p status` and `dep2p --version`.",
         404,
         EXIT_FAILED,
@@ -106,8 +106,8 @@ _ROWS: Final = (
     ),
     ErrorInfo(
         "D1009",
-        "body came too slowly",
-        "A request's body did not arrive within the time that the daemon waits for it.",
+        "request body timed out",
+        "A request's body did not arrive before the daemon's timeout.",
         "Send the request again.",
         408,
         EXIT_TIMEOUT,
@@ -117,7 +117,7 @@ _ROWS: Final = (
         "the Host of the request names another machine",
         "The control API on TCP accepts only requests whose Host is localhost or a loopback address, so that no web "
         "page "
-        "reaches it through a browser.",
+        "can reach it through a browser.",
         "Call it as 127.0.0.1 or localhost; a reverse proxy has to set Host to one of them.",
         403,
         EXIT_REFUSED,
@@ -128,7 +128,7 @@ _ROWS: Final = (
         "The control API on another machine has a certificate whose fingerprint or authority is not the one that the "
         "context or the program names. No token was sent. Another node answers at that address, or the certificate "
         "was replaced.",
-        "Compare with `dep2p token show` on that machine; add the context again when its certificate was changed.",
+        "Compare with `dep2p token show` on that machine; add the context again if the certificate has changed.",
         495,
         EXIT_REFUSED,
     ),
@@ -144,8 +144,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D2002",
         "realm file or invite cannot be used",
-        "A realm file or an invite is damaged, cut off, from another version, or may not be read.",
-        "Ask for a new invite (`dep2p realm invite NAME` on a member) and paste it whole.",
+        "A realm file or an invite is damaged, truncated, from another version, or not readable.",
+        "Ask for a new invite (`dep2p realm invite NAME` on a member) and paste all of it.",
         400,
         EXIT_FAILED,
     ),
@@ -168,8 +168,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D2005",
         "realm name or passphrase cannot be used",
-        "A realm's name has 1 to 64 printable characters, and a passphrase at least 12: anyone who sees the realm id "
-        "can try guesses against it.",
+        "A realm's name must have 1 to 64 printable characters, and a passphrase at least 12: anyone who sees the "
+        "realm id can try guesses against it.",
         "Choose another name, or five or more random words; without a passphrase the secret is random.",
         400,
         EXIT_USAGE,
@@ -177,8 +177,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D3001",
         "cannot reach the daemon",
-        "Nothing answers on the control socket: no daemon runs for this data directory, it is still "
-        "starting, or it runs as "
+        "Nothing answers on the control socket: no daemon is running for this data directory, it is still "
+        "starting, or it is running as "
         "another user.",
         "Start it with `dep2p daemon`, or name another one with --data-dir or --socket.",
         503,
@@ -196,7 +196,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D3003",
         "cannot listen on an address",
-        "The port is taken by another process, the address is not one of this machine, or it is malformed.",
+        "The port is in use by another process, or the address is malformed or does not belong to this machine.",
         "Choose another with --listen, for example --listen /ip4/0.0.0.0/tcp/0 for a free port.",
         409,
         EXIT_FAILED,
@@ -221,7 +221,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D3006",
         "the daemon is draining",
-        "The daemon finishes what is in flight and takes no new work before it stops.",
+        "The daemon is finishing its work in flight before it stops, and accepts no new work.",
         "Wait, and start it again: `dep2p daemon`.",
         503,
         EXIT_REFUSED,
@@ -229,7 +229,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D3007",
         "the response is not from a dep2p daemon",
-        "Something answered on the control socket, but not as a daemon of this version does.",
+        "Something answered on the control socket, but not in the way that a daemon of this version would.",
         "Check the path or port, and compare the versions of daemon and client.",
         502,
         EXIT_UNREACHABLE,
@@ -237,7 +237,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D3008",
         "a limit of the daemon is reached",
-        "Too many control connections, subscriptions or streams are open at once; each is bounded so that "
+        "Too many control connections, subscriptions or streams are open at once; each is limited so that "
         "no client can exhaust "
         "the daemon.",
         "Close some, or retry later.",
@@ -248,7 +248,7 @@ _ROWS: Final = (
         "D3009",
         "a subscription cannot resume",
         "The daemon can no longer provide an open subscription, handler, consumer or session: "
-        "the node left the realm, the queue was deleted, the token changed, or the daemon is of another version.",
+        "the node left the realm, the queue was deleted, the token changed, or the daemon is a different version.",
         "Fix the cause that the message names, and restart the program.",
         410,
         EXIT_FAILED,
@@ -257,7 +257,7 @@ _ROWS: Final = (
         "D4001",
         "peer not found",
         "No address of the peer is known, or none of its addresses answers.",
-        "Check that it runs and name an address: `dep2p peer connect /ip4/HOST/tcp/PORT/p2p/PEER`.",
+        "Check that it is running, and give its address: `dep2p peer connect /ip4/HOST/tcp/PORT/p2p/PEER`.",
         404,
         EXIT_NOT_FOUND,
     ),
@@ -272,7 +272,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D4003",
         "this node is not in that realm",
-        "The call needs a realm that this node has not joined, or the node is in several and the call names none.",
+        "The call needs a realm that this node has not joined, or the node is in several realms and the call does not "
+        "specify one.",
         "See `dep2p realm ls`; join with `dep2p realm join`, or name one with --realm.",
         404,
         EXIT_NOT_FOUND,
@@ -280,7 +281,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D4004",
         "not a peer id or address",
-        "The text is neither a whole peer id nor a multiaddr that ends in /p2p/ and a peer id.",
+        "The text is neither a complete peer id nor a multiaddr that ends in /p2p/ and a peer id.",
         "Copy it again from `dep2p id` or `dep2p peer ls`.",
         400,
         EXIT_USAGE,
@@ -306,8 +307,8 @@ _ROWS: Final = (
         "D5002",
         "the peer's handler failed",
         "The program that answers on the other side raised an error, or found the body invalid. A text that begins "
-        "with [code=…] has that program's own code, which JSON shows as app_code.",
-        "Correct what the text names; if it names nothing, look at the peer's log.",
+        "with [code=…] carries that program's own code, which JSON shows as app_code.",
+        "Fix the problem that the message describes; if it gives no details, check the peer's log.",
         502,
         EXIT_FAILED,
     ),
@@ -322,7 +323,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D5004",
         "message too large",
-        "The body is over the size limit of this node or of the peer; nothing of the message was handled.",
+        "The body exceeds the size limit of this node or of the peer; no part of the message was handled.",
         "Use a stream (`dep2p stream send`), or raise [limits] message_bytes_max on both sides.",
         413,
         EXIT_REFUSED,
@@ -338,7 +339,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D5006",
         "the peer is overloaded",
-        "A bounded queue is full: the peer's, or this node's towards it.",
+        "A bounded queue is full: either on the peer, or this node's send queue for that peer.",
         "Retry later, with fewer requests in flight.",
         503,
         EXIT_REFUSED,
@@ -355,7 +356,7 @@ _ROWS: Final = (
         "D5008",
         "the peer failed",
         "The peer reported an error without a cause.",
-        "Look at the peer's log.",
+        "Check the peer's log.",
         502,
         EXIT_FAILED,
     ),
@@ -370,7 +371,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D5010",
         "no such topic",
-        "The peer knows no topic of that name; or neither this node nor any of its neighbours is in one.",
+        "The peer does not know a topic of that name, or neither this node nor any of its neighbours has joined it.",
         "Check the name; `dep2p topic ls` lists those of this node.",
         404,
         EXIT_NOT_FOUND,
@@ -387,7 +388,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D5012",
         "that name is taken",
-        "A program already answers requests, or accepts streams, under that name on this node.",
+        "A program is already answering requests or accepting streams under that name on this node.",
         "Stop the other one, or use another name.",
         409,
         EXIT_REFUSED,
@@ -397,15 +398,15 @@ _ROWS: Final = (
         "no peer is subscribed to the topic",
         "No neighbour of this node is subscribed, so nothing was sent. A subscriber counts once it is connected and "
         "has announced its subscription.",
-        "Start a subscriber (`dep2p subscribe TOPIC`), or let it wait for one with --on-no-peers queue.",
+        "Start a subscriber (`dep2p subscribe TOPIC`), or let the message wait for one with --on-no-peers queue.",
         404,
         EXIT_NOT_FOUND,
     ),
     ErrorInfo(
         "D5014",
         "too many topics",
-        "The node is in as many topics as [limits] pubsub_topics_max allows, over all realms.",
-        "End subscriptions that are not needed (`dep2p topic ls`), or raise the limit.",
+        "The node is in as many topics as [limits] pubsub_topics_max allows, across all realms.",
+        "Close subscriptions that are not needed (`dep2p topic ls`), or raise the limit.",
         409,
         EXIT_REFUSED,
     ),
@@ -413,14 +414,14 @@ _ROWS: Final = (
         "D5015",
         "a validator refused the publish",
         "The node has validators for this topic, and one of them did not accept the message: nothing was sent.",
-        "Publish what the topic's rule allows.",
+        "Publish a message that the topic's validators accept.",
         422,
         EXIT_REFUSED,
     ),
     ErrorInfo(
         "D5016",
         "headers, key or tags too large",
-        "Headers, key and tags of the message are over their own limit; nothing of it was handled.",
+        "The message's headers, key and tags exceed their size limit; no part of the message was handled.",
         "Shorten them, or put the rest into the body.",
         413,
         EXIT_REFUSED,
@@ -428,7 +429,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D5017",
         "no member offers the service",
-        "No member record that this node knows names the service with that group, version and schema.",
+        "No member known to this node advertises the service with that group, version and schema.",
         "List the services of the realm with `dep2p service ls`; `dep2p reply NAME --group GROUP` offers one.",
         404,
         EXIT_NOT_FOUND,
@@ -445,8 +446,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D5019",
         "no queue captures the topic",
-        "A subscription with --last, --since or --durable reads a queue that captures its topics. No member that this "
-        "node knows has one that includes all of them.",
+        "A subscription with --last, --since or --durable reads a queue that captures its topics. No member known to "
+        "this node has a queue that captures all of them.",
         "On a member that is usually up, run `dep2p queue create NAME --realm REALM --capture PATTERN`.",
         404,
         EXIT_NOT_FOUND,
@@ -454,7 +455,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D5020",
         "another subscription has taken the durable name",
-        "One subscription at a time uses a durable name for a topic or pattern. A later one goes on where it stopped.",
+        "Only one subscription at a time can use a durable name for a topic or pattern. A later one takes over and "
+        "continues from the same position.",
         "Give each subscription a name of its own. To share the messages, consume a channel of the capturing queue.",
         409,
         EXIT_REFUSED,
@@ -467,7 +469,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D6001",
         "the stream ended early",
-        "The stream or its connection was closed or reset before all was sent and received.",
+        "The stream or its connection was closed or reset before all data was sent and received.",
         "Send again; `dep2p stream send` resumes where it stopped.",
         410,
         EXIT_FAILED,
@@ -483,7 +485,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D6003",
         "malformed stream body",
-        "The body of items ended inside an item: each is a 32-bit big-endian length and that many bytes.",
+        "The body ended in the middle of an item: each item is a 32-bit big-endian length and that many bytes.",
         "Compare with docs/reference/control-api.md.",
         400,
         EXIT_FAILED,
@@ -491,7 +493,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D6004",
         "stream item too large",
-        "An item is over [limits] stream_item_bytes_max.",
+        "An item exceeds [limits] stream_item_bytes_max.",
         "Split it: a stream carries any number of items.",
         413,
         EXIT_REFUSED,
@@ -499,7 +501,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D6005",
         "the stream is in use",
-        "Another call already sends to, or receives from, this stream, or that direction has ended.",
+        "Another call is already sending to or receiving from this stream, or that direction has ended.",
         "Use one sender and one receiver for each stream.",
         409,
         EXIT_REFUSED,
@@ -523,7 +525,7 @@ _ROWS: Final = (
     ErrorInfo(
         "D6008",
         "cannot resume the transfer",
-        "The partial file belongs to another file, or the file changed meanwhile.",
+        "The partial file belongs to another file, or the file has changed since.",
         "Remove the partial file, or send without resuming.",
         409,
         EXIT_FAILED,
@@ -533,7 +535,7 @@ _ROWS: Final = (
         "the receiver refused the file",
         "The other side refused the file: it has a different file of that name, has no disk space, or accepts no "
         "files from this node.",
-        "Read the cause; the receiver's terminal says more.",
+        "Read the cause; the receiver's terminal has more details.",
         409,
         EXIT_REFUSED,
     ),
@@ -542,7 +544,7 @@ _ROWS: Final = (
         "D9001",
         "internal error",
         "This is a bug in dep2p. The daemon keeps running, and its log has the details.",
-        "Report it with the lines of the daemon's log.",
+        "Report it with the relevant lines of the daemon's log.",
         500,
         EXIT_FAILED,
     ),

@@ -8,8 +8,8 @@ DELIVERY_ROWS: Final = (
     ErrorInfo(
         "D5401",
         "a reliable message was not handled",
-        "The receiver rejected it or answered no attempt, or it was dropped on request. The cause says which.",
-        "Read the cause: a handler refused or failed, or the receiver hangs. dep2p outbox replay sends it again.",
+        "The receiver rejected it or did not answer any attempt, or it was dropped on request. The cause says which.",
+        "Read the cause: a handler refused or failed, or the receiver is stuck. Resend with `dep2p outbox replay`.",
         502,
         EXIT_FAILED,
     ),
@@ -32,7 +32,7 @@ DELIVERY_ROWS: Final = (
     ErrorInfo(
         "D5404",
         "the outcome of a reliable message is unknown",
-        "The daemon was restarted since it accepted the message, or has forgotten it among newer ones.",
+        "The daemon has restarted since it accepted the message, or has discarded its record for newer ones.",
         "If neither `dep2p outbox ls` nor `dep2p outbox ls --failed` lists it, it was acknowledged.",
         404,
         EXIT_FAILED,

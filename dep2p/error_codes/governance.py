@@ -16,7 +16,8 @@ GOVERNANCE_ROWS: Final = (
     ErrorInfo(
         "D4011",
         "the realm does not admit this node",
-        "Its invite is used, expired or withdrawn, no admin's node is up, or it was removed; the cause says which.",
+        "The invite is used up, expired or revoked, no admin's node is up, or this node was removed; the cause says "
+        "which.",
         "Join with a new invite, or give up with dep2p realm leave. A removed node needs a new identity.",
         403,
         EXIT_REFUSED,

@@ -18,33 +18,34 @@ RIGHTS_ROWS: Final = (
         "D4041",
         "no such token",
         "The daemon has issued no token of that name, or its owner has revoked it.",
-        "See the tokens with `dep2p token ls`.",
+        "List the tokens with `dep2p token ls`.",
         404,
         EXIT_NOT_FOUND,
     ),
     ErrorInfo(
         "D4042",
         "the name of the token is taken",
-        "Each token of a daemon has a name of its own, also after it has expired.",
+        "Each token of a daemon needs a unique name, and keeps it even after it has expired.",
         "Choose another name, or revoke the old token with `dep2p token revoke NAME`.",
         409,
         EXIT_REFUSED,
     ),
     ErrorInfo(
         "D4043",
-        "the file of tokens cannot be used",
+        "the tokens file cannot be used",
         "The daemon cannot read or write tokens.json in its data directory. A token whose revocation it could not "
         "write stays revoked only until the daemon restarts.",
-        "Check the file's mode and the free space, and repeat the command. Deleting the file ends all issued tokens.",
+        "Check the file's mode and the free space, and repeat the command. Deleting the file revokes all issued "
+        "tokens.",
         500,
         EXIT_FAILED,
     ),
     ErrorInfo(
         "D4044",
         "the key for a sealed payload is missing",
-        "The node's settings seal this name for a role whose present key the node does not have: its own role is "
-        "lower, or no admin has begun an epoch since the last removal. Nothing was sent.",
-        "Compare [sealed] with the node's role in `dep2p realm ledger`; `dep2p realm rotate` begins an epoch.",
+        "The node's settings seal this name for a role whose current key the node does not have: its own role is "
+        "lower, or no admin has started an epoch since the last removal. Nothing was sent.",
+        "Compare [sealed] with the node's role in `dep2p realm ledger`; `dep2p realm rotate` starts an epoch.",
         409,
         EXIT_REFUSED,
     ),

@@ -7,9 +7,8 @@ from dep2p.error_codes.model import EXIT_FAILED, EXIT_NOT_FOUND, EXIT_REFUSED, E
 SESSION_ROWS: Final = (
     ErrorInfo(
         "D5101",
-        "the ordered session is over",
-        "One end of the session has ended it, or it timed out: its client did not reconnect in time, or did not "
-        "acknowledge.",
+        "the ordered session has ended",
+        "One side closed the session, or it timed out: its client did not reconnect in time, or did not acknowledge.",
         "Open another session; the cause says which of the two it was.",
         409,
         EXIT_FAILED,
@@ -17,7 +16,7 @@ SESSION_ROWS: Final = (
     ErrorInfo(
         "D5102",
         "the ordered session is full",
-        "The session's buffer is full of pushes that the client has not handled. Nothing of this push was sent.",
+        "The session's buffer is full of pushes that the client has not handled. This push was not sent.",
         "Push again later, or wait for room; raise session_items_max or session_bytes_max in [limits].",
         429,
         EXIT_REFUSED,
@@ -25,9 +24,9 @@ SESSION_ROWS: Final = (
     ErrorInfo(
         "D5103",
         "the ordered session was reset",
-        "The server does not have what the client asked for: it was started again, the session expired, or the "
-        "pushes were acknowledged before. The missing pushes are lost.",
-        "Fetch the current state from the server, then continue; later pushes come in order again.",
+        "The server does not have what the client asked for: it has restarted, the session expired, or the "
+        "pushes were already acknowledged. The missing pushes are lost.",
+        "Fetch the current state from the server, then continue; later pushes arrive in order again.",
         409,
         EXIT_FAILED,
     ),
@@ -42,15 +41,15 @@ SESSION_ROWS: Final = (
     ErrorInfo(
         "D5105",
         "no such session",
-        "No ordered session of this node has that id: it is over, or it was never there.",
-        "See the sessions with `dep2p session ls`.",
+        "No ordered session of this node has that id: it has ended, or never existed.",
+        "List the sessions with `dep2p session ls`.",
         404,
         EXIT_NOT_FOUND,
     ),
     ErrorInfo(
         "D5106",
         "wrong session token",
-        "The token is malformed, or it belongs to a session with another server or of another name.",
+        "The token is malformed, or it belongs to a session with a different server or name.",
         "Copy the whole token, or leave it out to open a new session.",
         400,
         EXIT_USAGE,

@@ -7,28 +7,29 @@ from dep2p.error_codes.model import EXIT_FAILED, EXIT_NOT_FOUND, EXIT_REFUSED, E
 TRACE_ROWS: Final = (
     ErrorInfo(
         "D7001",
-        "no trace there",
-        "The place holds no trace files (*.ndjson.zst), no readable event, or no report to compare.",
-        "Check the path; nodes write files when [trace] says so or after `dep2p trace start`, and `dep2p simulate "
-        "--trace DIR` and `dep2p trace import` do. Each appears when it is complete: `dep2p trace stop` completes that "
-        "of a node, `dep2p trace salvage DIR` those of nodes that were killed.",
+        "no trace found",
+        "The location contains no trace files (*.ndjson.zst), no readable event, or no report to compare.",
+        "Check the path. Nodes write trace files when [trace] is enabled or after `dep2p trace start`; so do `dep2p "
+        "simulate --trace DIR` and `dep2p trace import`. A file appears once it is complete: `dep2p trace stop` "
+        "completes a running node's file, and `dep2p trace salvage DIR` recovers the files of nodes that were killed.",
         404,
         EXIT_NOT_FOUND,
     ),
     ErrorInfo(
         "D7002",
-        "no Spark here",
-        "The analysis runs on PySpark and a Java runtime, which dep2p installs only when asked for, or the Java "
+        "Spark is not available",
+        "The analysis needs PySpark and a Java runtime, which are optional. They are not installed, or the Java "
         "runtime did not start.",
-        "Install it with pip install 'dep2p[spark]'; a Java 17 or 21 is used when JAVA_HOME or PATH lead to it.",
+        "Install it with pip install 'dep2p[spark]'; an existing Java 17 or 21 is used if JAVA_HOME or PATH points to "
+        "it.",
         500,
         EXIT_USAGE,
     ),
     ErrorInfo(
         "D7003",
-        "not a trace of that kind",
-        "A file to import is neither JSON nor protobuf as the tracers of libp2p write them.",
-        "The message names the file and the place in it; leave the file out, or record it again.",
+        "unrecognised trace format",
+        "A file to import is neither JSON nor protobuf in the format of libp2p's tracers.",
+        "The message names the file and the position in it; leave the file out, or record it again.",
         400,
         EXIT_FAILED,
     ),
@@ -43,25 +44,25 @@ TRACE_ROWS: Final = (
     ErrorInfo(
         "D7005",
         "the trace cannot be written",
-        "The directory of the trace, or the place of a collector, cannot be created or written.",
-        "The message names the place and the reason. Choose another one in [trace] dir, with `dep2p trace start DIR` "
-        "or with `dep2p trace collect DIR`.",
+        "The trace directory, or a collector's destination, cannot be created or written.",
+        "The message names the location and the reason. Choose another one in [trace] dir, with `dep2p trace start "
+        "DIR` or with `dep2p trace collect DIR`.",
         500,
         EXIT_FAILED,
     ),
     ErrorInfo(
         "D7006",
-        "the node is tracing already",
+        "the node is already tracing",
         "Stop the running trace before you start another or change its settings.",
-        "See `dep2p trace status`; end it with `dep2p trace stop`.",
+        "See `dep2p trace status`; stop it with `dep2p trace stop`.",
         409,
         EXIT_REFUSED,
     ),
     ErrorInfo(
         "D7007",
-        "another collector writes there",
+        "another collector is writing there",
         "Only one `dep2p trace collect` at a time can write to a directory or a prefix of a bucket.",
-        "Stop the other collector, or collect to another place.",
+        "Stop the other collector, or collect to another location.",
         409,
         EXIT_REFUSED,
     ),
@@ -76,16 +77,16 @@ TRACE_ROWS: Final = (
     ),
     ErrorInfo(
         "D7010",
-        "another analysis writes there",
-        "One analysis at a time holds the directory of a report; the files of two would mix.",
-        "Wait for the process that the message names, end it, or give another --out.",
+        "another analysis is writing there",
+        "Only one analysis at a time can use a report directory; otherwise their files would be mixed.",
+        "Wait for the process that the message names, stop it, or give another --out.",
         409,
         EXIT_REFUSED,
     ),
     ErrorInfo(
         "D7011",
         "the report cannot be written",
-        "The disk is full, or the directory of the report or of silver cannot be written. An earlier report is kept.",
+        "The disk is full, or the report or silver directory cannot be written. An earlier report is kept.",
         "Free about twice the size of the trace files, or give another --out or --silver.",
         500,
         EXIT_FAILED,
@@ -93,14 +94,14 @@ TRACE_ROWS: Final = (
     ErrorInfo(
         "D7012",
         "the analysis was terminated",
-        "SIGTERM came before the report was complete. An earlier report is kept.",
-        "Start it again; with --follow it goes on from its last complete batch.",
+        "SIGTERM arrived before the report was complete. An earlier report is kept.",
+        "Start it again; with --follow it resumes from its last complete batch.",
         500,
         EXIT_FAILED,
     ),
     ErrorInfo(
         "D7013",
-        "a figure is beyond its bound",
+        "a figure is beyond its threshold",
         "A --fail-on rule matched. The report is complete.",
         "The message names the figures; the findings of the report may say why.",
         409,
