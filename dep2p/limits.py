@@ -35,7 +35,7 @@ class Limits:
     connections_max: int = 512
     """Total connections. One in eight is reserved for outbound dials, so that strangers cannot take every slot."""
     connections_per_peer_max: int = 4
-    """Connections to one peer; two are usual for a moment when both sides dial at once. Above it the oldest closes."""
+    """Connections to one peer; briefly two when both sides dial at once. Above it the oldest is closed."""
     connections_inbound_pending_max: int = 128
     """Inbound connections that have not finished their handshake."""
     streams_per_connection_max: int = 1_024
@@ -53,13 +53,14 @@ class Limits:
     memory_bytes_per_address_block_max: int = 33_554_432
     """Memory of the unverified connections from one IPv4 /24 or IPv6 /56; above it the largest is closed."""
     memory_bytes_per_unproven_connection_max: int = 1_048_576
-    """Memory of one unverified connection; above it the connection ends."""
+    """Memory of one unverified connection; above it the connection is closed."""
     streams_unproven_per_protocol_max: int = 1_024
     """Streams of one protocol whose peers no realm has verified; above it they are refused."""
     control_frames_per_s: float = 16_384.0
-    """Frames without data that a verified peer may send a second; above it its connection ends. 0 means no limit."""
+    """Frames without data that a verified peer may send per second; above it its connection is closed. 0 means no
+    limit."""
     control_frames_unproven_per_s: float = 512.0
-    """Frames without data that a peer that no realm has verified may send a second."""
+    """Frames without data that an unverified peer may send per second."""
     peers_known_max: int = 4_096
     """Peers whose addresses are kept, in memory and on disk."""
 
@@ -75,15 +76,15 @@ class Limits:
 
     # Links (one pooled stream per peer and protocol)
     link_out_items_max: int = 4_096
-    """Messages that wait to be sent to one peer; above it senders wait."""
+    """Messages waiting to be sent to one peer; above it senders wait."""
     link_out_bytes_max: int = 8_388_608
-    """The same in bytes."""
+    """The same limit in bytes."""
     link_in_items_max: int = 4_096
-    """Notifications from one peer that wait for their handler; above it the peer gets backpressure."""
+    """Notifications from one peer waiting for their handler; above it the peer gets backpressure."""
     link_in_bytes_max: int = 8_388_608
-    """The same in bytes."""
+    """The same limit in bytes."""
     requests_in_flight_per_peer_max: int = 4_096
-    """Requests to one peer that wait for an answer; above it further ones wait."""
+    """Requests to one peer waiting for an answer; above it further ones wait."""
     handlers_per_peer_max: int = 1_024
     """Request handlers running for one peer; above it requests get OVERLOADED."""
     answers_unread_bytes_max: int = 67_108_864
@@ -103,19 +104,19 @@ class Limits:
     pubsub_publish_burst: int = 10_000
     """Publishes allowed in a burst before ``pubsub_publish_per_s``, if it is set, delays them."""
     pubsub_topics_max: int = 1_024
-    """Topics that this node may be in at once, over all realms; at most 1,024 in one. Patterns do not count."""
+    """Topics that this node may be in at once, across all realms; at most 1,024 in one. Patterns do not count."""
     pubsub_matched_topics_max: int = 128
     """Deprecated and ignored: a pattern matches any number of topics."""
     pubsub_absent_subscriber_s: float = 3_600.0
     """Seconds for which reliable publishes still wait for a subscriber whose node went down. 0: they do not wait."""
     pubsub_out_items_max: int = 16_384
-    """Messages that wait to be sent to one peer; above it publishes wait, and other nodes' messages are dropped."""
+    """Messages waiting to be sent to one peer; above it publishes wait, and other nodes' messages are dropped."""
     pubsub_out_bytes_max: int = 16_777_216
-    """The same in bytes."""
+    """The same limit in bytes."""
     pubsub_out_control_items_max: int = 1_024
-    """Control RPCs that wait to be sent to one peer; above it they are repeated at a later heartbeat."""
+    """Control RPCs waiting to be sent to one peer; above it they are repeated at a later heartbeat."""
     pubsub_out_gossip_items_max: int = 256
-    """Gossip RPCs that wait to be sent to one peer; above it they are dropped."""
+    """Gossip RPCs waiting to be sent to one peer; above it they are dropped."""
     pubsub_slow_peer_s: float = 2.0
     """Seconds for which a peer may hold up publishes while others are idle; then no publish waits for it until it
     catches up."""
@@ -124,7 +125,7 @@ class Limits:
     pubsub_trace_items_max: int = 65_536
     """Trace events kept until they are read or written; further ones are dropped."""
     trace_items_max: int = 65_536
-    """Events of the node's trace that wait to be written; further ones are dropped, and the trace says how many."""
+    """Events of the node's trace waiting to be written; further ones are dropped, and the trace says how many."""
 
     # Ordered sessions (per realm)
     sessions_max: int = 1_024
@@ -132,9 +133,9 @@ class Limits:
     sessions_per_peer_max: int = 64
     """Sessions of one peer that this node serves at once; further ones are refused."""
     session_items_max: int = 4_096
-    """Pushes of one session that wait or are not handled yet; above it a push waits or fails."""
+    """Pushes of one session that are unsent or not yet handled; above it a push waits or fails."""
     session_bytes_max: int = 8_388_608
-    """The same in bytes."""
+    """The same limit in bytes."""
     session_retries_max: int = 3
     """Times that unacknowledged pushes are sent again; then the session fails."""
 
@@ -144,7 +145,7 @@ class Limits:
     queue_bytes_per_peer_max: int = 4_294_967_296
     """Bytes of messages in the queues that one member created here; above it members' publishes to them wait."""
     queue_consumers_per_peer_max: int = 256
-    """Consumers that one member may have here at once, over all queues."""
+    """Consumers that one member may have here at once, across all queues."""
     queue_receives_per_peer_max: int = 64
     """Concurrent receive calls of one member that may wait for a message."""
     queue_changes_per_peer_per_s: float = 20.0
@@ -156,9 +157,9 @@ class Limits:
 
     # Reliable delivery (per realm)
     delivery_queue_items_max: int = 1_000
-    """Reliable messages that wait for their acknowledgement; above it sending waits."""
+    """Reliable messages waiting for an acknowledgement; above it sending waits."""
     delivery_queue_bytes_max: int = 67_108_864
-    """The same in bytes."""
+    """The same limit in bytes."""
     delivery_ack_timeout_s: float = 5.0
     """Seconds after which a message is resent if its connected receiver has not answered."""
     delivery_retries: int = 3
@@ -168,7 +169,7 @@ class Limits:
     delivery_lost_items_max: int = 1_000
     """Lost messages (failed, expired) that are kept for inspection and replay; above it the oldest is forgotten."""
     delivery_lost_bytes_max: int = 16_777_216
-    """The same in bytes."""
+    """The same limit in bytes."""
 
     # Realm
     realms_max: int = 16
@@ -188,7 +189,7 @@ class Limits:
 
     # Times, seconds
     dial_timeout_s: float = 10.0
-    """Seconds to connect to a peer, over all its addresses together."""
+    """Seconds to connect to a peer, across all its addresses."""
     stream_open_timeout_s: float = 10.0
     """Seconds to open a stream on a connection and agree on its protocol."""
     request_timeout_s: float = 30.0

@@ -107,8 +107,8 @@ def check_context(name: str, context: Context, where: str) -> None:
     """Raises :class:`ConfigError` that starts with ``where`` for a name or a content that cannot be used."""
     if not _NAME.fullmatch(name) or name == DEFAULT:
         raise ConfigError(
-            f"{where}: {name[:80]!r} cannot name a context: use letters, digits, dots, dashes and underscores, at most "
-            f'64; "{DEFAULT}" stands for the default data directory.'
+            f"{where}: {name[:80]!r} is not a valid context name: use letters, digits, dots, dashes and underscores, "
+            f'at most 64; "{DEFAULT}" stands for the default data directory.'
         )
     if sum(map(bool, (context.data_dir, context.socket, context.addr))) != 1:
         raise ConfigError(f"{where}: context {name} must have one of data_dir, socket and addr.")
@@ -172,7 +172,7 @@ class ContextsFile:
         if found is None:
             known = ", ".join([DEFAULT, *self._load().contexts])
             raise ConfigError(
-                f"{origin}: there is no context {name[:80]!r} in {self.path}; there is: {known}. Choose one "
+                f"{origin}: there is no context {name[:80]!r} in {self.path}; available: {known}. Choose one "
                 "of these, or add it: `dep2p context add`."
             )
         return found
@@ -182,7 +182,7 @@ class ContextsFile:
         check_context(name, context, "context add")
         with self._changed() as stored:
             if name in stored.contexts and not replace:
-                raise ConfigError(f"there is a context {name} already: choose another name, or --replace.")
+                raise ConfigError(f"the context {name} already exists: choose another name, or use --replace.")
             if len(stored.contexts) >= CONTEXTS_MAX:
                 raise ConfigError(f"{self.path} holds {CONTEXTS_MAX} contexts, which is the limit: remove some.")
             stored.contexts[name] = context
@@ -210,9 +210,11 @@ class ContextsFile:
         try:
             found = self.path.stat()
             if found.st_size > FILE_BYTES_MAX:
-                raise ConfigError(f"{self.path}: {found.st_size} bytes are not a list of contexts: move the file away.")
+                raise ConfigError(
+                    f"{self.path}: {found.st_size} bytes is too large for a contexts file: move the file away."
+                )
             if is_open_to_others(found.st_mode):
-                raise ConfigError(f"{self.path}: others may read it, and it holds tokens: chmod 600 it.")
+                raise ConfigError(f"{self.path}: other users can read it, and it holds tokens: chmod 600 it.")
             content = read_bytes(self.path, FILE_BYTES_MAX)
         except (FileNotFoundError, NotADirectoryError):
             return _Stored(), {}

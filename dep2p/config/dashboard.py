@@ -15,13 +15,13 @@ class DashboardConfig:
     """[dashboard]: the web pages that `dep2p dashboard` opens."""
 
     enabled: bool = True
-    """Whether the daemon serves the dashboard when it is asked to."""
+    """Whether the daemon serves the dashboard on request."""
     listen: str = "auto"
-    """Loopback HOST:PORT, listened on from the daemon's start. "auto" takes a free port at the first `dep2p dashboard`,
-    and the same one after a restart while a login lasts."""
+    """Loopback HOST:PORT to listen on from startup. "auto" picks a free port at the first `dep2p dashboard`,
+    and reuses it after a restart while a login is still valid."""
     url: str = ""
-    """The address at which a reverse proxy of yours shows the dashboard, as "https://ops.example.org/dep2p/"; it needs
-    a fixed listen. "" allows the names of this machine's loopback only."""
+    """The address at which your reverse proxy serves the dashboard, such as "https://ops.example.org/dep2p/"; it needs
+    a fixed address in listen. "" allows only loopback host names."""
     login_ttl_s: float = 43_200.0
     """Seconds after which a browser needs a new link."""
 
@@ -30,8 +30,8 @@ def check_url(value: object, where: str) -> None:
     """Raises :class:`ConfigError` for an address that is not plain HTTPS."""
     if value and not _URL.fullmatch(str(value)):
         raise ConfigError(
-            f'{where}: "{SecretText(value).shown[:200]}" is not an HTTPS address with a host in lower case. '
-            'A login must not cross a network in the clear. Write it like "https://ops.example.org/dep2p/".'
+            f'{where}: "{SecretText(value).shown[:200]}" is not an HTTPS address with a lower-case host. '
+            'A login must not cross a network unencrypted. Write it like "https://ops.example.org/dep2p/".'
         )
 
 

@@ -41,38 +41,40 @@ class NodeConfig:
     """Directory of the key, realms, peer store, lock and control socket; mode 0700. The default is
     $XDG_DATA_HOME/dep2p, or ~/.local/share/dep2p. Change it to run several daemons on one machine."""
     key_file: str = "auto"
-    """File with the node's private key; made on the first start. "auto" is <data_dir>/node.key."""
+    """File with the node's private key; created on first start. "auto" is <data_dir>/node.key."""
     invite_file: str = ""
-    """File with an invite by which the node joins a realm at start, unless it is a member already. The file may appear
-    later, and may be deleted once the node is admitted. "" uses none."""
+    """File with an invite that the node uses to join a realm at startup, unless it is already a member. The file may
+    appear later, and may be deleted once the node is admitted. "" uses none."""
     member_name: str = ""
     """The name that the node proposes when its invite gives none; it gets a suffix if it is in use. "auto" is the
     machine's host name, and "" proposes none."""
     listen: tuple[str, ...] = ("/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/4001")
-    """Addresses to listen on. Port 0 takes any free port; then addresses change with every start. [] only dials. A
-    machine without IPv6 skips /ip6/::. Other transports: /udp/4001/quic-v1, /tcp/80/ws and /tcp/443/tls/ws."""
+    """Addresses to listen on. Port 0 picks any free port, so the addresses change with every start. With [] the node
+    only dials out. A machine without IPv6 skips /ip6/::. Other transports: /udp/4001/quic-v1, /tcp/80/ws and
+    /tcp/443/tls/ws."""
     advertise: tuple[str, ...] = ()
     """Addresses to announce to peers besides those listened on: set it behind a forwarded port or a public name."""
     bootstrap: tuple[str, ...] = ()
-    """Peers to dial at start, each address ending in /p2p/PEER. A realm's own addresses need not be here."""
+    """Peers to dial at startup, each address ending in /p2p/PEER. A realm's own addresses need not be here."""
     mdns: bool = False
     """Find peers on the local network by multicast, and be found."""
     dht: bool = False
     """Find peers through the Kademlia DHT; needs bootstrap peers."""
     rendezvous: tuple[str, ...] = ()
-    """Rendezvous servers to register with and ask, each address ending in /p2p/PEER."""
+    """Rendezvous servers to register with and query, each address ending in /p2p/PEER."""
     relay: Literal["auto", "off", "client", "server", "open"] = "auto"
-    """"auto": a node with a public address relays for the members of its realms, and any other is reached through two
-    such members. "client" always uses relays, also those of no realm. "server" always relays for members, "open" for
-    all peers. "off" neither uses relays nor is one."""
+    """"auto": a node with a public address relays for the members of its realms, and other nodes are reached through
+    two such members. "client" always uses relays, including those outside its realms. "server" always relays for
+    members, "open" for all peers. "off" neither uses relays nor acts as one."""
     port_mapping: Literal["auto", "off"] = "auto"
-    """"auto" asks the router of this machine to pass connections from the internet on to the ports in listen (PCP,
-    NAT-PMP, UPnP), unless the machine has a public address itself; "off" asks for nothing."""
+    """"auto" asks this machine's router to forward connections from the internet to the ports in listen (PCP,
+    NAT-PMP, UPnP), unless the machine has a public address itself; "off" disables this."""
     lossy_paths: Literal["auto", "off"] = "auto"
     """"auto" moves the traffic with a member from TCP to QUIC while their path loses packets. A node without QUIC in
-    listen then opens the numbers of its TCP ports for UDP, too. "off" opens no further port and moves nothing."""
+    listen then also opens UDP ports with the same numbers as its TCP ports. "off" opens no extra ports and moves no
+    traffic."""
     proxy: str = "auto"
-    """Proxy for dials to public addresses: http://, https:// or socks5://, then [USER:PASSWORD@]HOST:PORT. "auto" takes
+    """Proxy for dials to public addresses: http://, https:// or socks5://, then [USER:PASSWORD@]HOST:PORT. "auto" reads
     HTTPS_PROXY or ALL_PROXY from the environment, with NO_PROXY. "off" uses no proxy."""
     no_proxy: tuple[str, ...] = ()
     """Domains, IP addresses and networks that are always dialed directly, as in NO_PROXY."""
@@ -95,20 +97,22 @@ class ControlConfig:
     """[control]: where programs and the command line reach the daemon."""
 
     socket: str = "auto"
-    """Path of the Unix socket (mode 0600). "auto" is <data_dir>/control.sock, or a name below $XDG_RUNTIME_DIR/dep2p
-    when that path is longer than the 107 bytes that a socket may have."""
+    """Path of the Unix socket (mode 0600). "auto" is <data_dir>/control.sock, or a path under $XDG_RUNTIME_DIR/dep2p
+    when that path is longer than the 107-byte limit for socket paths."""
     tcp: str = ""
-    """Also listen on this loopback HOST:PORT, for programs that cannot use the socket; "" does not. Needs the token."""
+    """Also listen on this loopback HOST:PORT, for programs that cannot use the socket; "" disables it. Needs the
+    token."""
     tls: str = ""
-    """Also listen on this HOST:PORT with TLS 1.3, for programs on other machines; "" does not. HOST is an address of
+    """Also listen on this HOST:PORT with TLS 1.3, for programs on other machines; "" disables it. HOST is an address of
     this machine, or 0.0.0.0 or [::] for all. Needs the token, which gives full control of the node."""
     tls_cert_file: str = "auto"
-    """PEM file with the certificate for tls, and those of its authorities. "auto" is <data_dir>/control.crt, made at
-    the first start; programs then know it by its fingerprint."""
+    """PEM file with the certificate for tls, and its chain. "auto" is <data_dir>/control.crt, created on
+    first start; programs then verify it by its fingerprint."""
     tls_key_file: str = "auto"
     """PEM file with the certificate's private key (mode 0600). "auto" is <data_dir>/control.key."""
     token_file: str = "auto"
-    """File with the bearer token for tcp and tls (mode 0600); made when missing. "auto" is <data_dir>/control.token."""
+    """File with the bearer token for tcp and tls (mode 0600); created if missing. "auto" is
+    <data_dir>/control.token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,17 +129,17 @@ class LogConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PubSubConfig:
-    """[pubsub]: publish/subscribe. Every joined realm has it; its bounds are in [limits]."""
+    """[pubsub]: publish/subscribe. Every joined realm has it; its limits are in [limits]."""
 
     public: bool = False
     """Also speak libp2p's GossipSub (/meshsub/1.1.0 and 1.2.0) with every peer that is connected, member or not, as
     go-libp2p and js-libp2p do. Topics there are reached with --public."""
     public_signing: Literal["strict_sign", "strict_no_sign"] = "strict_sign"
-    """On that public network: sign, and take signed messages only; or neither sign nor take signed ones. All nodes of
-    a network must agree."""
+    """On that public network: either sign messages and accept only signed ones, or neither sign them nor accept signed
+    ones. All nodes of a network must agree."""
     public_message_ids: Literal["auto", "go", "js", "rust", "sha256"] = "auto"
-    """How messages are named on that public network: all nodes of a network must agree. "auto" is go's way, or
-    "sha256" of the content where nothing is signed. Take "js" among nodes with js-libp2p's defaults."""
+    """How message ids are computed on that public network: all nodes of a network must agree. "auto" follows go-libp2p,
+    or uses "sha256" of the content if messages are unsigned. Use "js" with nodes that have js-libp2p's defaults."""
     d: int = 6
     """Target number of peers in a topic's mesh. A higher value means fewer hops and more duplicates."""
     d_lo: int = 4
@@ -149,13 +153,13 @@ class PubSubConfig:
     fanout_ttl_s: float = 60.0
     """Seconds after the last publish for which the peers of a topic that the node has not joined are kept."""
     history_length: int = 5
-    """Heartbeats for which a message can be asked for."""
+    """Heartbeats for which a message stays cached, so that peers can request it."""
     history_gossip: int = 3
     """Heartbeats for which a message is announced to neighbours."""
     flood_publish: bool = False
-    """Send own publishes to every subscribed neighbour, not just to d of them: faster, and more upload."""
+    """Send this node's messages to every subscribed neighbour, not just d of them. Faster, but uploads more."""
     trace_json: str = ""
-    """File to which the router's trace events are appended, as NDJSON in the form of libp2p's JSON tracer. It grows
+    """File to which the router's trace events are appended, as NDJSON in the format of libp2p's JSON tracer. It grows
     with each message. "" writes none."""
 
 
@@ -365,8 +369,8 @@ def example_toml() -> str:
     """A file with every key at its default, commented out, each under its documentation."""
     lines = [
         "# dep2p daemon configuration. Put it at <data_dir>/config.toml, or name it with `dep2p daemon --config FILE`.",
-        "# Flags come before DEP2P_* variables, these before this file, this before the defaults shown here.",
-        '# Times are seconds (_s), sizes bytes (_bytes), or texts like "1h" and "2MiB". An unknown key is an error.',
+        "# Flags override DEP2P_* variables, which override this file, which overrides the defaults shown here.",
+        '# Times are seconds (_s), sizes bytes (_bytes), or strings like "1h" and "2MiB". An unknown key is an error.',
     ]
     for section, keys in KEYS.items():
         lines += ["", f"[{section}]"]
@@ -463,7 +467,7 @@ def _read_file(file: Path, warnings: list[str]) -> dict[str, object]:
     except ValueError as error:  # tomllib's own, or one for a number of thousands of digits
         raise ConfigError(f"{file}: not TOML: {error}{_toml_hint(text, str(error))}", "D1004") from None
     except RecursionError:
-        raise ConfigError(f"{file}: not TOML that can be used: it is nested too deeply", "D1004") from None
+        raise ConfigError(f"{file}: cannot parse the TOML: it is nested too deeply", "D1004") from None
     except OSError as error:
         raise ConfigError(f"{file}: cannot read the configuration: {error.strerror or error}", "D1004") from None
     values: dict[str, object] = {}
@@ -494,14 +498,14 @@ def _toml_hint(text: str, error: str) -> str:
     if re.search(r'= *"[^"]*\\', line):
         return ". Write a path with backslashes in single quotes"
     if "overwrite" not in error and re.match(r"\s*[\w.]+\s*=\s*[\w/~.]", line):
-        return '. Put a text, or a number with a unit, in double quotes, like "info" or "2MiB"; true is lower case'
+        return '. Put a string, or a number with a unit, in double quotes, like "info" or "2MiB"; true is lower case'
     return ""
 
 
 def _nearest_key(section: str, name: str) -> str:
     for other, keys in KEYS.items():
         if other != section and name in keys:
-            return f"it belongs into [{other}]"
+            return f"it belongs in [{other}]"
     return nearest(name, KEYS[section])
 
 
@@ -531,8 +535,8 @@ def _check_relations(config: Config) -> None:
             which = name if origins[f"limits.{name}"] != "default" else "message_bytes_max"
             raise ConfigError(
                 f"{origins[f'limits.{which}']}: [limits] {which}: {name} ({getattr(limits, name)}) is smaller than "
-                f"message_bytes_max ({limits.message_bytes_max}), so that no such message could pass. Raise {name}, "
-                "or lower message_bytes_max."
+                f"message_bytes_max ({limits.message_bytes_max}), so a message of that size could never be sent. "
+                f"Raise {name}, or lower message_bytes_max."
             )
     if config.node.dht and not config.node.bootstrap:
         raise ConfigError(

@@ -61,8 +61,8 @@ def check_router_keys(keys: RouterKeys, origins: Mapping[str, str]) -> None:
     if keys.history_length * keys.heartbeat_s > SEEN_S:
         refuse(
             ("history_length", "heartbeat_s"),
-            f"{keys.history_length} heartbeats of {keys.heartbeat_s:g} s are more than the {SEEN_S:g} s for which a "
-            "message is recognised: peers would send again what was seen. Lower one of the two.",
+            f"{keys.history_length} heartbeats of {keys.heartbeat_s:g} s exceed the {SEEN_S:g} s for which a "
+            "message is recognised: peers would resend messages that were already seen. Lower one of the two.",
         )
 
 

@@ -12,12 +12,13 @@ class SealedConfig:
     """[sealed]: the names whose payloads this node seals when it sends, in all its realms: docs/howto/sealing.md."""
 
     topics: tuple[str, ...] = ()
-    """Patterns of topics. Readers, members and admins open the payload; with "=member" behind a pattern only the last
-    two, with "=admin" only admins."""
+    """Patterns of topics. Readers, members and admins can decrypt the payload. Append "=member" to a pattern to allow
+    only members and admins, or "=admin" to allow only admins."""
     messages: tuple[str, ...] = ()
-    """Patterns of the names of reliable messages, written as for topics."""
+    """Patterns of the names of reliable messages, in the same format as topics."""
     queues: tuple[str, ...] = ()
-    """Patterns of queues of realms, written as for topics. As their broker, the node also refuses plain payloads."""
+    """Patterns of queues of realms, in the same format as topics. As their broker, the node also refuses unsealed
+    payloads."""
 
 
 def check_sealed(sealed: SealedConfig, nsq: NsqConfig, origins: Mapping[str, str]) -> None:

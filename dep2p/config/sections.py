@@ -22,14 +22,14 @@ class QueuesConfig:
     failure, but not a crash of the daemon, may lose the last messages ("interval" syncs at most once a second, with a
     later commit, so the operating system decides when the last writes before a pause are synced)."""
     standby: bool = False
-    """Whether this node shares the store, which must be in PostgreSQL, with other nodes that set this, too. One of them
-    is the broker of the queues. When it is gone, or silent for its lease, another one takes over
+    """Whether this node shares the store, which must be in PostgreSQL, with other nodes that also set this. One of them
+    is the broker of the queues. When it stops, or its lease expires, another one takes over
     (docs/howto/failover.md)."""
     standby_lease_s: float = 5.0
     """Seconds of silence after which another node takes over, from 1 to 300."""
     replicas: int = 0
-    """Further servers of PostgreSQL or Redis that must have a commit before it is acknowledged. With fewer of them the
-    queues wait (docs/howto/replicated-stores.md)."""
+    """Number of PostgreSQL or Redis replicas that must have a commit before it is acknowledged. While fewer are
+    available, the queues wait (docs/howto/replicated-stores.md)."""
     msg_timeout_s: float = 60.0
     """Seconds after which a message that its consumer has not settled or touched goes to another one (NSQ: 60 s)."""
     max_attempts: int = 5
@@ -37,19 +37,19 @@ class QueuesConfig:
     items_max: int = 10_000_000
     """Messages that one queue may hold; then publishers wait."""
     bytes_max: int = 17_179_869_184
-    """The same in bytes of bodies."""
+    """The same limit in bytes of message bodies."""
     create: str = "members"
-    """The peers that may make queues of a realm on this node: "members", "owner" (programs of this machine alone), or
-    peer ids with commas between them."""
+    """The peers that may create a realm's queues on this node: "members", "owner" (only programs on this machine), or
+    comma-separated peer ids."""
     publish: str = "members"
-    """The peers that may publish to a queue of a realm unless its creator says otherwise; written as for create."""
+    """The peers that may publish to a queue of a realm unless its creator says otherwise; same format as create."""
     consume: str = "members"
-    """The peers that may consume from it."""
+    """The peers that may consume from such a queue."""
     administer: str = "members"
-    """The peers that may pause, empty or delete it, and replay its dead letters."""
+    """The peers that may pause, empty or delete such a queue, and replay its dead letters."""
     removed_members_messages: Literal["keep", "drop"] = "keep"
-    """Whether consumers still get the messages that a member has put into this node's queues before its removal.
-    "drop" also holds for earlier removals (docs/howto/realms.md)."""
+    """Whether consumers still get the messages that a member published to this node's queues before its removal.
+    "drop" also applies to earlier removals (docs/howto/realms.md)."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "store", SecretText(self.store))
@@ -73,16 +73,16 @@ def check_standby(chosen: QueuesConfig, origins: Mapping[str, str]) -> None:
     """Raises :class:`ConfigError` when nodes shall take turns with a store that they cannot share, or wait for
     replicas that it cannot have."""
     if not 1 <= chosen.standby_lease_s <= 300:
-        raise ConfigError(f"{origins['queues.standby_lease_s']}: [queues] standby_lease_s: write 1 to 300 seconds.")
+        raise ConfigError(f"{origins['queues.standby_lease_s']}: [queues] standby_lease_s: must be 1 to 300 seconds.")
     can_replicate = chosen.store.startswith(("postgres", "redis")) and "://" in chosen.store
     if chosen.replicas and (not can_replicate or chosen.sync != "always" or chosen.replicas > 7):
         raise ConfigError(
-            f"{origins['queues.replicas']}: [queues] replicas: write at most 7, with a store in PostgreSQL or Redis "
-            'and sync = "always"; or 0.'
+            f"{origins['queues.replicas']}: [queues] replicas: must be 0, or at most 7 with a store in "
+            'PostgreSQL or Redis and sync = "always".'
         )
     if chosen.standby and not chosen.store.startswith(("postgresql://", "postgres://")):
         raise ConfigError(
-            f"{origins['queues.standby']}: [queues] standby: nodes that stand by for each other share a store in "
+            f"{origins['queues.standby']}: [queues] standby: the nodes of a failover group must share a store in "
             'PostgreSQL. Set store = "postgresql://USER:PASSWORD@HOST/NAME" in [queues], the same on each of them, or '
             "standby = false."
         )
@@ -96,7 +96,7 @@ def check_who(value: object, where: str) -> None:
             for peer in text.split(","):
                 parse_peer_id(peer.strip())
     except ValueError as error:
-        raise ConfigError(f'{where}: write "members", "owner", or peer ids with commas between them: {error}') from None
+        raise ConfigError(f'{where}: write "members", "owner", or comma-separated peer ids: {error}') from None
 
 
 def check_timeout(value: object, where: str) -> None:

@@ -88,7 +88,7 @@ def _check_arguments(given: TargetArguments) -> None:
     for name in ("socket", "data_dir", "tcp", "token", "fingerprint", "ca_file", "context"):
         value = getattr(given, name)
         if value is not None and not str(value):
-            raise ConfigError(f"argument {name}: the text is empty. Leave it out, or give it a value.")
+            raise ConfigError(f"argument {name}: the value is empty. Leave it out, or give it a value.")
     choices = [name for name in ("socket", "tcp", "context") if getattr(given, name) is not None]
     if given.data_dir is not None and ("tcp" in choices or "context" in choices):
         choices.insert(0, "data_dir")
@@ -122,8 +122,8 @@ def _context_of(given: TargetArguments, environ: Mapping[str, str]) -> tuple[str
     if name is not None:
         if here:
             raise ConfigError(
-                f"environment {environment.CONTEXT} is {name}, and environment {here[0]} is {environ[here[0]]}: each "
-                "says which daemon is meant. Unset one of them."
+                f"environment {environment.CONTEXT} is {name}, and environment {here[0]} is {environ[here[0]]}: both "
+                "select a daemon. Unset one of them."
             )
         return name, f"environment {environment.CONTEXT}"
     if here:

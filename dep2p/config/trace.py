@@ -15,28 +15,30 @@ class TraceConfig:
     enabled: bool = False
     """Start tracing when the daemon starts. `dep2p trace start` and `dep2p trace stop` do it while the daemon runs."""
     dir: str = "auto"
-    """Directory of the files; it is made, and several nodes may share it. "auto" is <data_dir>/trace."""
+    """Directory of the trace files. It is created if missing, and several nodes may share it. "auto" is
+    <data_dir>/trace."""
     rpcs: bool = False
     """Record every pub/sub RPC, not only dropped ones. This at least doubles the cost.
     Without them, reports say nothing about IWANT, IDONTWANT and the cost of control messages."""
     sample: float = 1.0
-    """The share of messages whose events are written, above 0 to 1: of pub/sub, reliable delivery and queues, by a hash
-    of their ids, so that all nodes with the same share write the same messages. All else is written whole."""
+    """The fraction of pub/sub, reliable and queue messages whose events are recorded: above 0 and at most 1. Messages
+    are chosen by a hash of their ids, so nodes with the same fraction record the same messages. All other events are
+    always recorded."""
     roll_bytes: int = 67_108_864
     """Size at which a file is closed and becomes visible to readers."""
     roll_s: float = 900.0
-    """Seconds after which a file is complete. A file is also complete when the trace stops."""
+    """Seconds after which a file is closed. A file is also closed when the trace stops."""
     disk_bytes_max: int = 4_294_967_296
-    """Bytes of all trace files of this node in the directory at most: the oldest are removed. At least twice
+    """Maximum total size of this node's trace files in the directory; above it the oldest are removed. At least twice
     roll_bytes."""
     age_max_s: float = 0.0
-    """Seconds after which complete files are removed, too; 0 keeps them."""
+    """Seconds after which closed files are removed; 0 keeps them."""
     snapshot_s: float = 5.0
-    """Seconds between two snapshots of meshes, scores, queues and round trips; 0 takes none. Reports take a node that
-    wrote nothing for over ten seconds as stopped: keep it well below that."""
+    """Seconds between two snapshots of meshes, scores, queues and round trips; 0 disables them. Reports treat a node
+    that wrote nothing for over ten seconds as stopped, so keep this well below that."""
     clock_s: float = 60.0
     """Seconds between two readings of the clocks of the connected members, by which reports correct the times of nodes;
-    0 takes none."""
+    0 disables them."""
     share: Literal["auto", "always", "never"] = "auto"
     """Whether members with the right `trace` may start, stop and collect this node's trace, which holds names and sizes
     but no payloads. A trace covers all realms of the node, so "auto" allows it only while the node is in one realm."""
@@ -51,7 +53,7 @@ def _check_range(least: float, text: str, value: object, where: str) -> None:
 
 def _check_dir(value: object, where: str) -> None:
     if not value:
-        raise ConfigError(f'{where}: the text is empty. Write a directory, or "auto".')
+        raise ConfigError(f'{where}: the value is empty. Write a directory, or "auto".')
 
 
 def _check_sample(value: object, where: str) -> None:

@@ -77,7 +77,7 @@ def _check_peers(value: object, where: str) -> None:
         _check_address(addr, where)
         if "/p2p/" not in addr:
             raise ConfigError(
-                f'{where}: "{addr}" does not say which peer is there. It must end in /p2p/PEER: copy it whole from '
+                f'{where}: "{addr}" has no peer id. It must end in /p2p/PEER: copy the full address from '
                 "`dep2p id` on that node."
             )
 
@@ -98,7 +98,7 @@ def _check_address(addr: str, where: str) -> None:
         if not port.isdecimal() or int(port) > 65_535:
             raise ConfigError(f'{where}: "{addr}": {port or "nothing"} is not a port. Write 0 to 65535.')
     elif parts[1] != "dnsaddr":
-        raise ConfigError(f'{where}: "{addr}" names no port. Write it like "/ip4/0.0.0.0/tcp/4001".')
+        raise ConfigError(f'{where}: "{addr}" has no port. Write it like "/ip4/0.0.0.0/tcp/4001".')
     try:
         direct_transport(re.split("/p2p/|/ipfs/", addr)[0].rstrip("/"))
     except ValueError as error:
@@ -111,12 +111,12 @@ def _near(start: str) -> str:
 
 def _check_filled(value: object, where: str) -> None:
     if not value:
-        raise ConfigError(f'{where}: the text is empty. Write a path, or "auto".')
+        raise ConfigError(f'{where}: the value is empty. Write a path, or "auto".')
 
 
 def _check_tcp(value: object, where: str) -> None:
     if value:
-        split_loopback(str(value), where, instead="or set [control] tls to be reached from other machines")
+        split_loopback(str(value), where, instead="or set [control] tls to accept connections from other machines")
 
 
 def _check_tls(value: object, where: str) -> None:
@@ -174,7 +174,7 @@ def split_address(text: str, where: str, *, port: int = 4781) -> tuple[str, int]
     return host, int(given)
 
 
-_BY_PROXY: Final = "and reach it from other machines through ssh or a reverse proxy of yours"
+_BY_PROXY: Final = "and reach it from other machines through ssh or your own reverse proxy"
 _API: Final = "the control API without TLS"
 
 
@@ -194,7 +194,7 @@ def split_loopback(
         loopback = False
     if not loopback:
         raise ConfigError(
-            f"{where}: {host} is not a loopback address, and {what} is never on a network. Write "
+            f"{where}: {host} is not a loopback address, and {what} is never exposed to a network. Write "
             f'"127.0.0.1:{port}", {instead}.'
         )
     return host, number

@@ -63,7 +63,7 @@ class ConfigKey(Struct, frozen=True):
         if get_origin(self.kind) is Literal:
             return "one of " + ", ".join(f'"{choice}"' for choice in get_args(self.kind))
         if get_origin(self.kind) is tuple:
-            return "a list of texts"
+            return "a list of strings"
         return _WORDS[self.kind] + _UNITS.get(self.unit, "")
 
     @property
@@ -111,7 +111,7 @@ def nearest(wrong: str, right: Iterable[str]) -> str:
     close = difflib.get_close_matches(wrong, names, n=1, cutoff=0.5)
     if close:
         return f'did you mean "{close[0]}"?'
-    return "there is: " + ", ".join(names)
+    return "choose from: " + ", ".join(names)
 
 
 def from_toml(key: ConfigKey, value: object, where: str) -> object:
@@ -162,7 +162,7 @@ def _check_representable(value: object, where: str) -> None:
         if isinstance(item, str | Path):
             text = str(item)
             if "\0" in text or any("\ud800" <= character <= "\udfff" for character in text):
-                raise ConfigError(f"{where}: the text holds a NUL character, or bytes that are not UTF-8")
+                raise ConfigError(f"{where}: the value contains a NUL character, or bytes that are not UTF-8")
             if text.startswith("~") and os.path.expanduser(text) == text:
                 raise ConfigError(f"{where}: no user of that name has a home directory here")
 
