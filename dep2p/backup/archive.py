@@ -85,14 +85,14 @@ def unpack_archive(path: Path, folder: Path) -> BackupManifest:
         with tarfile.open(path, "r:") as archive:
             digests = _unpack_members(archive, path.stat().st_size, folder)
         if digests.pop(MANIFEST, None) is None:
-            raise ValueError("its list of files is missing, so it is truncated or was made by another program")
+            raise ValueError("its file list is missing, so it is truncated or was created by another program")
         manifest = _read_manifest(folder / MANIFEST, path)
         for name in sorted(digests.keys() | manifest.files.keys()):
             if digests.get(name) != manifest.files.get(name):
                 raise ValueError(f"{name!r} fails its checksum")
     except (tarfile.TarError, ValueError, RecursionError, OverflowError, MemoryError) as error:
         raise StoreError(
-            f"{path} is not a complete file of `dep2p backup`: {printable(str(error))[:300]}. Use another copy"
+            f"{path} is not a complete `dep2p backup` archive: {printable(str(error))[:300]}. Use another copy"
         ) from None
     (folder / MANIFEST).unlink()
     for each, _folders, _files in os.walk(folder):
@@ -110,7 +110,7 @@ def _unpack_members(archive: tarfile.TarFile, room_bytes: int, folder: Path) -> 
             raise ValueError(f"{name!r} is not the name of a node's file")
         room_bytes -= member.size
         if member.size < 0 or room_bytes < 0:
-            raise ValueError(f"it ends inside {name!r}")
+            raise ValueError(f"it is truncated in {name!r}")
         if len(digests) > _FILES_MAX:
             raise ValueError(f"it has more than {_FILES_MAX:,} files")
         try:

@@ -62,7 +62,7 @@ def state_files(data_dir: Path) -> list[str]:
 def require_data_dir(path: Path) -> None:
     """Raise StoreError unless a node has used this directory."""
     if not any((path / name).exists() for name in (KEY, LOCK, OUTBOX, QUEUES, "realms", "config.toml")):
-        raise StoreError(f"{path} is not a data directory of dep2p: it has none of its files. Check --data-dir")
+        raise StoreError(f"{path} is not a dep2p data directory: it contains no dep2p files. Check --data-dir")
 
 
 def require_restored(data_dir: Path) -> None:

@@ -342,7 +342,7 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         path, call = f"/v1/peers/{_part(peer)}/ping", PingPeer(timeout_s=timeout_s)
         (rtt_ms,) = (await self._transport.ask("POST", path, PingTimes, call, timeout_s=_longer(timeout_s))).rtts_ms
         if rtt_ms is None:
-            raise RequestTimeoutError(f"no answer of {peer} to a ping within {timeout_s:g} s")
+            raise RequestTimeoutError(f"no answer from {peer} to a ping within {timeout_s:g} s")
         return rtt_ms / 1000
 
     # Realms
@@ -395,10 +395,10 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         if text is None:
             joined = await self.realms()
             if not joined:
-                raise NotInRealmError("this node is in no realm: join one first (`dep2p realm join`)")
+                raise NotInRealmError("this node has not joined a realm: join one first (`dep2p realm join`)")
             if len(joined) > 1:
                 names = ", ".join(each.name for each in joined)
-                raise NotInRealmError(f"this node is in {len(joined)} realms ({names}): say which one")
+                raise NotInRealmError(f"this node is in {len(joined)} realms ({names}): specify one")
             text = joined[0].realm_id
         return f"/v1/realms/{_part(text)}"
 
@@ -615,7 +615,9 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         that is not reliable raises the same errors as :meth:`notify`.
         """
         if unknown := options.keys() - SendOptions.__annotations__.keys():
-            raise TypeError(f"send takes no {', '.join(sorted(unknown))}: its options are headers, wait and ttl_s")
+            raise TypeError(
+                f"send does not accept {', '.join(sorted(unknown))}: its options are headers, wait and ttl_s"
+            )
         body = encode_with_options(body, options)
         headers, ttl_s = options.get("headers"), options.get("ttl_s")
         if not reliable:

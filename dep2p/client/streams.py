@@ -193,7 +193,7 @@ class ClientStream:
         if not piece:
             self._ended = True
             if self._splitter.is_inside_item:
-                raise StreamClosedError("the stream ended inside an item")
+                raise StreamClosedError("the stream ended in the middle of an item")
             return
         self._items.extend(self._splitter.feed(piece))
         if self._splitter.aborted and not self._splitter.is_inside_item and self._items:

@@ -134,7 +134,9 @@ async def publish_from(
     if headers:
         params["headers"] = json.dumps(encode_headers(headers), separators=(",", ":"))
         if len(quote(params["headers"])) > _QUERY_HEADERS_BYTES_MAX:
-            raise ValueError("headers of a stream of messages may have 8 KiB: publish messages one by one for more")
+            raise ValueError(
+                "headers of a stream of messages are limited to 8 KiB: for larger ones, publish messages one by one"
+            )
     async with anyio.create_task_group() as group:
         group.start_soon(batches.fill)
         try:

@@ -202,7 +202,7 @@ class Transport:
         if not self._is_bridged:
             self._is_bridged = True
             _logger.warning(
-                "the daemon at %s is of release 0.2.0 or earlier, or a proxy in front of it drops the Upgrade header: "
+                "the daemon at %s is release 0.2.0 or earlier, or a proxy in front of it drops the Upgrade header: "
                 "calls are slow, and new ones are missing, until it is restarted with release %s",
                 one_line(self.where),
                 __version__,
@@ -431,7 +431,7 @@ def _encoded(op: Op, link: LinkShell) -> bytes:
         return payload
     size = len(getattr(op, "body", payload))
     what = "the encoded call" if isinstance(op, RouteOp) else "the data"
-    raise MessageTooLargeError(f"{what} has {size} bytes; a message has at most {welcome.message_bytes_max}")
+    raise MessageTooLargeError(f"{what} has {size} bytes; a message may have at most {welcome.message_bytes_max}")
 
 
 def _route(

@@ -100,7 +100,7 @@ class InviteToRealm(Call, frozen=True, kw_only=True):
 
 
 class SetFields(Call, frozen=True, kw_only=True):
-    """POST /v1/fields: say these things about this node; null removes a field."""
+    """POST /v1/fields: set these fields of this node; null removes a field."""
 
     fields: dict[str, str | None]
     realm: str | None = None
@@ -127,7 +127,7 @@ class RequestMember(MessageMember, frozen=True, kw_only=True):
 
 
 class ServeRequests(Call, frozen=True, kw_only=True):
-    """POST /v1/replies: take the requests of a name."""
+    """POST /v1/replies: handle the requests of a name."""
 
     name: str
     realm: str | None = None
@@ -214,7 +214,7 @@ class PublishedLine(PayloadCall, frozen=True, kw_only=True):
 
 
 class OpenSessionCall(OptionalPayloadCall, frozen=True, kw_only=True):
-    """POST /v1/sessions: open a session, or go on with one by its token."""
+    """POST /v1/sessions: open a session, or resume one with its token."""
 
     peer: str
     name: str
@@ -225,7 +225,7 @@ class OpenSessionCall(OptionalPayloadCall, frozen=True, kw_only=True):
 
 
 class TakePushes(Call, frozen=True, kw_only=True):
-    """POST /v1/sessions/{id}/take: all up to ``after`` are handled; give the next ones."""
+    """POST /v1/sessions/{id}/take: confirm the pushes up to ``after``, and get the next ones."""
 
     after: Annotated[int, Meta(ge=0)] = 0
     items_max: Annotated[int, Meta(ge=1, le=TAKE_ITEMS_MAX)] = 256
@@ -307,7 +307,7 @@ class ReplayLost(Call, frozen=True, kw_only=True):
 
 
 class StartTrace(Call, frozen=True, kw_only=True):
-    """POST /v1/trace/start; settings that are left out are those of [trace]."""
+    """POST /v1/trace/start; omitted settings default to those in [trace]."""
 
     dir: str | None = None
     """Absolute, on the daemon's machine."""

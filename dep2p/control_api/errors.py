@@ -130,7 +130,7 @@ class FeedEndedError(ControlError):
                 "code": info.code,
                 "title": info.title,
                 "status": info.http_status,
-                "detail": f"{feed} cannot go on: {reason}",
+                "detail": f"{feed} cannot continue: {reason}",
                 "try": info.what_to_try,
             }
         )
@@ -142,7 +142,7 @@ class FeedEndedError(ControlError):
 
 def unexpected_answer(detail: str) -> ControlError:
     """Return the error of an answer that is not that of a daemon of this version."""
-    return ControlError({"code": "D3007", "status": 502, "detail": f"not the answer that was expected: {detail}"})
+    return ControlError({"code": "D3007", "status": 502, "detail": f"unexpected response: {detail}"})
 
 
 def too_late(detail: str) -> ControlError:
@@ -246,7 +246,7 @@ def error_from_problem(problem: Mapping[str, object], status: int = 0) -> Dep2pE
     """Return the exception for a problem: the library's own where there is one, else :class:`ControlError`."""
     code = str(problem.get("code", ""))
     if find(code) is None:
-        problem = {"code": "D3007", "status": status, "detail": f"not a dep2p problem: {str(problem)[:200]}"}
+        problem = {"code": "D3007", "status": status, "detail": f"not a dep2p error response: {str(problem)[:200]}"}
         return ControlError(problem)
     kind = _EXCEPTIONS.get(code)
     if code == "D3006":  # a daemon that stops and one that was killed are the same to a program

@@ -149,7 +149,7 @@ class ServiceRow(PeerBoundRow, frozen=True, kw_only=True, tag="service"):
 
 
 class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
-    """A queue that this node keeps, summed over its channels; ``realm`` is empty for a queue of this machine."""
+    """A queue that this node hosts, summed over its channels; ``realm`` is empty for a queue of this machine."""
 
     name: Annotated[str, _column("Queue")]
     realm: Annotated[str, _column("Realm")]

@@ -73,7 +73,7 @@ class BatchMessage(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class OutboxQueueMessage(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A message that waits in the outbox until its queue's host has taken it."""
+    """A message that waits in the outbox until its queue's host has accepted it."""
 
     message: BatchMessage
     host: str | None = None
@@ -83,7 +83,7 @@ class OutboxQueueMessage(Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class NewQueueBatch(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Messages with attributes of their own that are published all or none, once if they have a publisher's number."""
+    """Messages with their own attributes, published atomically, and only once if they have a sequence number."""
 
     messages: Annotated[tuple[BatchMessage, ...], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
     publisher: Annotated[str, Meta(pattern="^[0-9a-f]{32}$")] | None = None
@@ -107,7 +107,7 @@ class PublishedBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class FindDestinations(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Asks where messages with these keys go, of a queue on several nodes."""
+    """A request for the destinations of messages with these keys in a distributed queue."""
 
     keys: Annotated[tuple[str, ...], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
     """The key of each message; empty: none."""
@@ -193,7 +193,7 @@ class DeliveredMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ConsumerLoss(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A line of a consumer that asked for losses: messages that it got are not, or not for long, its own."""
+    """A line of a consumer that asked for losses: it has lost, or is about to lose, messages that it received."""
 
     loss: Literal["revoked", "connection"]
     """``revoked``: the partition goes to another consumer, or has gone there; begin nothing more of it.

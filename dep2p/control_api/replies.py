@@ -92,7 +92,7 @@ class StoreCheckSummary(Reply, frozen=True, kw_only=True):
 
 
 class StoreOwnershipSummary(Reply, frozen=True, kw_only=True):
-    """The broker of the queues. All but the first four are of a store that several nodes share."""
+    """The broker of the queues. All but the first four fields apply only to a store that several nodes share."""
 
     shared: bool
     role: str
@@ -528,7 +528,7 @@ class TopicList(Reply, frozen=True, kw_only=True):
 
 
 class TopicJoined(Reply, frozen=True, kw_only=True):
-    """GET /v1/topics/{topic}/handle: the first line; the handle is there while the connection is."""
+    """GET /v1/topics/{topic}/handle: the first line; the handle lasts as long as the connection."""
 
     topic: str
     realm_id: RealmId | None
@@ -668,7 +668,7 @@ class TakenPushes(Reply, frozen=True, kw_only=True):
 
 
 class SessionTokenReply(Reply, frozen=True, kw_only=True):
-    """DELETE /v1/sessions/{id}: the place of a session that is left."""
+    """DELETE /v1/sessions/{id}: the position of a detached session."""
 
     token: str
 

@@ -33,7 +33,7 @@ class Lifecycle:
     def require_running(self) -> None:
         """Raises :class:`Problem` D3006 when the daemon takes no new work."""
         if self.state != "running":
-            raise Problem("D3006", "the daemon is draining and takes no new work")
+            raise Problem("D3006", "the daemon is draining and accepts no new work")
 
     def work(self) -> AbstractContextManager[None]:
         """Count a piece of work that a drain waits for. Raises :class:`Problem` D3006 when the daemon takes no new

@@ -39,7 +39,9 @@ def prepare_data_dir(path: Path) -> None:
     if names and not any(name in _OURS for name in names):
         # It holds other files: closing it is not ours to do.
         mode = stat.S_IMODE(found.st_mode)
-        raise Problem("D3004", f"others may enter {path} (mode {mode:04o}): chmod 700 it, or choose another directory")
+        raise Problem(
+            "D3004", f"other users can access {path} (mode {mode:04o}): chmod 700 it, or choose another directory"
+        )
     try:
         path.chmod(0o700)
     except OSError as error:
@@ -64,7 +66,7 @@ def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None,
             holder = os.pread(descriptor, 64, 0).decode("ascii", "replace").split()
             pid = holder[0] if holder else "unknown"
             who = "a program's embedded node" if EMBEDDED_MARK in holder else "a daemon"
-            raise Problem("D3002", f"{who} with pid {pid} runs on {path.parent}") from None
+            raise Problem("D3002", f"{who} with pid {pid} is running on {path.parent}") from None
         try:
             os.ftruncate(descriptor, 0)
             os.pwrite(descriptor, (f"{own} {EMBEDDED_MARK}\n" if is_embedded else f"{own}\n").encode("ascii"), 0)

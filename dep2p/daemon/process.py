@@ -249,7 +249,7 @@ def _open_remote(
     token = load_token(config.token_file)
     listener = open_tls(config.control.tls)
     _logger.info(
-        "the control API listens with TLS for programs on other machines",
+        "the control API is listening with TLS for programs on other machines",
         extra={"address": config.control.tls, "fingerprint": certificate_fingerprint(cert_file)},
     )
 

@@ -41,8 +41,8 @@ class RealmFiles:
             try:
                 realm = Realm.from_psk_file(path)
             except RealmFileError as error:
-                problems.append(f"a realm is not joined: {error}")
-                _logger.error("a realm is not joined", extra={"reason": str(error)})
+                problems.append(f"cannot join a realm: {error}")
+                _logger.error("cannot join a realm", extra={"reason": str(error)})
             else:
                 realms.setdefault(realm.realm_id, realm)
         return list(realms.values()), problems

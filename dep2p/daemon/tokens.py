@@ -144,14 +144,14 @@ class TokenTable:
         """Issue and store a token; return it and its secret. Raises :class:`Problem` D1005, D3008, D4042, D4043."""
         if not _NAME.fullmatch(name):
             rule = "1 to 64 letters, digits, dots, dashes and underscores, a letter or digit first"
-            raise Problem("D1005", f"the name of a token has {rule}", field="name")
+            raise Problem("D1005", f"the name of a token must have {rule}", field="name")
         if rights == NO_RIGHTS:
             raise Problem("D1005", "a token needs at least one right", field="rights")
         if member is not None and not self._is_member(member):
             raise Problem("D1005", f"{member} is not a member in any ledger: see `dep2p realm ledger`", field="member")
         async with self._changing:
             if any(each.name == name for each in self._by_hash.values()):
-                raise Problem("D4042", f"there is a token {name!r} already")
+                raise Problem("D4042", f"the token {name!r} already exists")
             if len(self._by_hash) >= TOKENS_MAX:
                 raise Problem("D3008", f"there are {TOKENS_MAX} tokens, the most allowed: revoke some")
             secret, now_s = SECRET_PREFIX + secrets.token_urlsafe(32), self._clock()

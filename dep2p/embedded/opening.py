@@ -29,7 +29,7 @@ async def embedded_client(
 ) -> AsyncGenerator[Client, None]:
     """See `Client.embedded`."""
     for name in options.keys() - EmbeddedOptions.__annotations__.keys():
-        raise TypeError(f"Client.embedded() takes no {name}; {nearest(name, EmbeddedOptions.__annotations__)}")
+        raise TypeError(f"Client.embedded() has no option {name}; {nearest(name, EmbeddedOptions.__annotations__)}")
     of_node = dict(options)
     bounds = reconnect_bounds(**{name: of_node.pop(name) for name in ReconnectOptions.__annotations__.keys() & options})
     block = anyio.CancelScope()

@@ -112,7 +112,7 @@ class PublishHandOver:
                     await self.move()
         finally:
             if self._messages:
-                _logger.warning("%d buffered messages were not published: the client ended", len(self._messages))
+                _logger.warning("%d buffered messages were not published: the client was closed", len(self._messages))
             for error in self._errors:
                 _logger.warning("buffered messages were not published: %s", one_line(str(error)))
 

@@ -67,7 +67,9 @@ class HandlerThreads:
             jobs = _Jobs()
             threading.Thread(target=_work, args=(jobs,), name="dep2p-handler", daemon=True).start()
         else:
-            raise OverloadedError(f"{THREADS_MAX} handlers of this client still run: give their own waits a timeout")
+            raise OverloadedError(
+                f"{THREADS_MAX} handlers of this client are still running: add timeouts to their blocking calls"
+            )
         self._busy.add(jobs)
         return jobs
 

@@ -33,7 +33,7 @@ def timeout(seconds: float) -> Generator[None, None, None]:
 
 def timed_out() -> TimeoutError:
     """Return the error of a wait that `timeout` ends."""
-    return TimeoutError("the time of dep2p.sync.timeout() is over")
+    return TimeoutError("dep2p.sync.timeout() has expired")
 
 
 class ThreadLatch:
@@ -116,4 +116,4 @@ class HandlerRun:
     def check(self) -> None:
         """Raises ``asyncio.CancelledError`` when the handler is cancelled."""
         if self.is_cancelled:
-            raise asyncio.CancelledError("the handler is cancelled: it timed out, or its client has ended")
+            raise asyncio.CancelledError("the handler was cancelled: it timed out, or its client was closed")

@@ -40,7 +40,7 @@ class Blocking:
     _thread: LoopThread
 
     def __init__(self, *_arguments: object, **_keywords: object) -> None:
-        raise TypeError(f"{type(self).__name__} objects are made by the calls of a dep2p.sync.Client")
+        raise TypeError(f"{type(self).__name__} objects can only be created through a dep2p.sync.Client")
 
     def __class_getitem__(cls, item: object) -> GenericAlias:
         return GenericAlias(cls, item)
@@ -50,7 +50,8 @@ class Blocking:
         if self._thread.is_inherited:
             if self._again is None:
                 raise RuntimeError(
-                    f"this {type(self).__name__} belongs to the process that made it: make another one after the fork"
+                    f"this {type(self).__name__} belongs to the process that created it: create another one after the "
+                    "fork"
                 )
             fresh = self._again()
             self._target, self._block = fresh._target, None

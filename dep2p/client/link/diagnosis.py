@@ -19,7 +19,7 @@ def unreachable(where: str, socket: Path | None, error: OSError, *, was_sent: bo
         detail = f"cannot reach the daemon at {where}: Windows has no Unix sockets"
         return DaemonUnreachableError(detail, hint, was_sent=False)
     if isinstance(error, LinkLostError):
-        return DaemonUnreachableError(f"the daemon at {where} went away during the call", was_sent=was_sent)
+        return DaemonUnreachableError(f"the daemon at {where} disconnected during the call", was_sent=was_sent)
     if isinstance(error, TimeoutError) and error.errno is None:
         cause, hint = _silence(socket)
         return DaemonUnreachableError(f"the daemon at {where} does not answer: {cause}", hint, was_sent=was_sent)
@@ -32,9 +32,9 @@ def _cause(socket: Path | None, error: BaseException) -> str:
         found = first_error(found.__cause__ or found.__context__ or found)
     number = found.errno if isinstance(found, OSError) else None
     if socket is not None and not os.path.exists(socket):
-        return "no such socket; no daemon runs for that data directory" + _lock_holder(socket)
+        return "no such socket; no daemon is running for that data directory" + _lock_holder(socket)
     if number == errno.ECONNREFUSED:
-        return "nothing listens there any more" + _lock_holder(socket)
+        return "nothing is listening there any more" + _lock_holder(socket)
     if number in (errno.EACCES, errno.EPERM):
         return "it belongs to another user"
     return str(found)
@@ -45,12 +45,12 @@ def _silence(socket: Path | None) -> tuple[str, str]:
     do."""
     pid = _lock_pid(socket)
     if pid is None:
-        return "it took the call and gave no answer in time", "Try again; if it stays so, look at the daemon's log."
+        return "it accepted the call but did not answer in time", "Try again; if this persists, check the daemon's log."
     if _process_state(pid) in ("T", "t"):
-        return f"its process {pid} is stopped (SIGSTOP or a debugger)", f"Let it go on: kill -CONT {pid}"
+        return f"its process {pid} is stopped (SIGSTOP or a debugger)", f"Resume it: kill -CONT {pid}"
     return (
-        f"its process {pid} runs, but gave no answer in time",
-        f"Try again and look at its log; if it hangs: kill -9 {pid}, and start it again.",
+        f"its process {pid} is running, but did not answer in time",
+        f"Try again and check its log; if it hangs: kill -9 {pid}, and start it again.",
     )
 
 
@@ -81,8 +81,8 @@ def _lock_holder(socket: Path | None) -> str:
     if _process_state(pid) == "Z":
         return f" (stale lock of pid {pid}, which has ended)"
     if EMBEDDED_MARK in _lock_words(socket):
-        return f" (the program with pid {pid} has an embedded node there, which takes no commands)"
-    return f" (the lock names pid {pid}, which runs: it may still be starting or stopping)"
+        return f" (the program with pid {pid} has an embedded node there, which accepts no commands)"
+    return f" (the lock names pid {pid}, which is running: it may still be starting or stopping)"
 
 
 def _process_state(pid: int) -> str:

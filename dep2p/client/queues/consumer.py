@@ -485,5 +485,5 @@ def keep_partitions(feed: Feed, opened: ConsumerOpened) -> None:
 def _not_held(message_id: str) -> NotInFlightError:
     return NotInFlightError(
         f"the message {message_id} is not held here any more: the connection to the daemon was lost. Unless an earlier "
-        "result of it arrived, it is delivered again"
+        "result for it arrived, it is delivered again"
     )

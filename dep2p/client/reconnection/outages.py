@@ -77,7 +77,7 @@ def reconnect_bounds(**options: Unpack[ReconnectOptions]) -> ReconnectBounds:
     """Return the bounds of these options. Raises ValueError, and TypeError for other options."""
     if unknown := options.keys() - ReconnectOptions.__annotations__.keys():
         known = " and ".join(ReconnectOptions.__annotations__)
-        raise TypeError(f"Client.open() takes no {', '.join(sorted(unknown))}: its further options are {known}")
+        raise TypeError(f"Client.open() does not accept {', '.join(sorted(unknown))}: its other options are {known}")
     return ReconnectBounds(options.get("reconnect_s", math.inf), options.get("call_reconnect_s", 0.0))
 
 
@@ -97,7 +97,7 @@ class DaemonWatch:
         """Note that the daemon answers."""
         if self._lost_s is not None:
             away_s, self._lost_s = anyio.current_time() - self._lost_s, None
-            _logger.warning("the daemon at %s answers again, after %.1f s", one_line(self._where), away_s)
+            _logger.warning("the daemon at %s is responding again after %.1f s", one_line(self._where), away_s)
             if self._back is not None:
                 self._back.set()
                 self._back = None

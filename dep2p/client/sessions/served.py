@@ -28,7 +28,7 @@ logger: logging.Logger = logging.getLogger("dep2p.client")
 _CALL_TIMEOUT_S: Final = 60.0
 _PUSH_TIMEOUT_S: Final = 3_600.0
 """Seconds for a push, which waits while the session is full."""
-_LOST: Final = "the daemon that served it went away"
+_LOST: Final = "the daemon that served it has disconnected"
 _ENDED_EARLY: Final = "the connection to the daemon has ended"
 
 Place = Literal["before", "after"]

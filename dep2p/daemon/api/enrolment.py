@@ -67,7 +67,7 @@ async def follow_invite_file(
             if not is_done and text != used:
                 await join_and_keep(control, realm)
                 used = text
-                _logger.info("joining by the invite file", extra={"realm": realm.name, "file": str(path)})
+                _logger.info("joining with the invite file", extra={"realm": realm.name, "file": str(path)})
         except OSError as error:
             # The file holds a secret, so it may have been deleted after its use.
             is_done = isinstance(error, FileNotFoundError) and any(
@@ -75,11 +75,11 @@ async def follow_invite_file(
             )
             problem = "" if is_done else f"[node] invite_file: cannot read {path}: {error.strerror}"
         except Dep2pError as error:
-            problem = f"[node] invite_file: cannot join by {path}: {error}"
+            problem = f"[node] invite_file: cannot join with {path}: {error}"
         if problem != before:
             control.problems[:] = [each for each in (*control.problems, problem) if each not in ("", before)]
             if problem:
-                _logger.error("the invite file is not used yet", extra={"reason": problem})
+                _logger.error("cannot use the invite file yet", extra={"reason": problem})
         task_status.started()
         task_status = trio.TASK_STATUS_IGNORED
         if is_done:

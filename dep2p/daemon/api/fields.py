@@ -215,7 +215,7 @@ class Fields:
                 raise self.wrong(name, "is missing")
             return default
         if not isinstance(value, str):
-            raise self.wrong(name, f"is not a text but {_kind(value)}")
+            raise self.wrong(name, f"is not a string but {_kind(value)}")
         try:
             size = len(value.encode("utf-8"))
         except UnicodeEncodeError:
@@ -295,7 +295,7 @@ class Fields:
         for name in self._values:
             if name not in known:
                 hint = nearest(name, known) if known else "there are none"
-                raise self.wrong(name[:80], f"is not known here; {hint}")
+                raise self.wrong(name[:80], f"is unknown; {hint}")
 
 
 def field_problem(error: FieldError) -> Problem:

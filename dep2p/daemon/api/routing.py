@@ -97,7 +97,7 @@ def find_route(routes: Iterable[ApiRoute], method: str, path: str) -> tuple[ApiR
                 return route, parts
             allowed += route.methods
     if allow := ", ".join(dict.fromkeys(allowed)):
-        raise Problem("D1006", f"this path takes {allow}", status=405, allow=allow)
+        raise Problem("D1006", f"this path accepts only {allow}", status=405, allow=allow)
     raise Problem("D1006", "there is no such path")
 
 

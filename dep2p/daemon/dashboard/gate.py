@@ -144,7 +144,7 @@ class DashboardGate:
         if not (_READ_ONLY if login.read_only else _OPERATOR).fullmatch(call):
             raise Problem("D6022", "this login is read-only" if login.read_only else "the dashboard has no such call")
         if login.read_only and {"log", "settings"} & {value for name, value in request.query() if name == "table"}:
-            raise Problem("D6022", "a read-only login sees neither the log nor the configuration")
+            raise Problem("D6022", "a read-only login cannot see the log or the configuration")
         if method != "GET":
             _logger.info("a call from the dashboard", extra={"login": login.digest[:8], "call": call[:200]})
         # A reverse proxy may ask for a password of its own, which is no token of the control API.

@@ -89,7 +89,7 @@ class DashboardLogins:
         """Use a link up; return the login with its cookie and its key. Raises :class:`Problem` D6021."""
         link = self._links.pop(_digest(token), None)
         if link is None or link.expires_s <= self._clock():
-            raise Problem("D6021", "this link was used before, or is older than five minutes")
+            raise Problem("D6021", "this link was already used, or is older than five minutes")
         cookie, key = secrets.token_urlsafe(24), secrets.token_urlsafe(24)
         if len(self._logins) >= LOGINS_MAX:
             self._end(next(iter(self._logins)))
@@ -105,7 +105,7 @@ class DashboardLogins:
         """Return the login of a request. Raises :class:`Problem` D6021."""
         login = self._logins.get(_digest(cookie, key))
         if login is None or login.expires_s <= self._clock():
-            raise Problem("D6021", "the login has ended, or there was none")
+            raise Problem("D6021", "not logged in, or the login has ended")
         return login
 
     @contextmanager

@@ -69,7 +69,7 @@ class DashboardServer:
             self._url = (self._config.url or own).rstrip("/") + "/"
             gate = DashboardGate(self._api, self._logins, self._config, files, self._counts, self._peer_id[-8:])
             self._nursery.start_soon(self._server.serve, gate, [listener])
-            _logger.info("the dashboard listens", extra={"address": own})
+            _logger.info("the dashboard is listening", extra={"address": own})
 
     async def _open(self) -> trio.SocketListener:
         is_auto = self._config.listen == "auto"

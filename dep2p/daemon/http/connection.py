@@ -102,7 +102,7 @@ def _split_target(request: h11.Request) -> tuple[bytes, bytes | None]:
     end = min((at for mark in b"/?#" if (at := rest.find(mark)) >= 0), default=len(rest))
     authority, target = rest[:end], rest[end:].partition(b"#")[0]
     if not authority or b"@" in authority:
-        raise RefusedRequestError(400, "the target's URL names no host, or a user")
+        raise RefusedRequestError(400, "the target's URL has no host, or includes a user name")
     return (target if target.startswith(b"/") else b"/" + target), authority
 
 

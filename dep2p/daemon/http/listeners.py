@@ -55,7 +55,7 @@ def _remove_stale(path: Path) -> None:
             return
         except BlockingIOError:
             pass  # a daemon listens there, and is busy
-    raise Problem("D3005", f"another program listens on {path}: give each daemon a [control] socket of its own")
+    raise Problem("D3005", f"another program is listening on {path}: give each daemon a [control] socket of its own")
 
 
 def open_tcp(text: str) -> trio.SocketListener:
@@ -100,9 +100,9 @@ def load_token(path: Path) -> str:
         except FileExistsError:
             token = read_text(path).strip()
             if stat.S_IMODE(path.stat().st_mode) & 0o077:
-                raise Problem("D3005", f"others may read the token file {path}: chmod 600 it") from None
+                raise Problem("D3005", f"other users can read the token file {path}: chmod 600 it") from None
             if len(token) < 16 or not token.isascii() or not token.isprintable() or " " in token:
-                raise Problem("D3005", f"{path} holds no token (16 characters or more): delete it") from None
+                raise Problem("D3005", f"{path} does not contain a token (16 characters or more): delete it") from None
             return token
         token = secrets.token_urlsafe(32)
         with os.fdopen(descriptor, "w", encoding="ascii") as file:

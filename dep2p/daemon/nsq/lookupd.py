@@ -96,7 +96,7 @@ class LookupdRegistration:
                 await _ask(stream, PING)
             with self._pause:
                 await stream.receive_some(1)  # it never speaks first
-                raise ProtocolError("it has closed the connection")
+                raise ProtocolError("it closed the connection")
 
     def look_soon(self) -> None:
         """Look for changes at once, unless there are so many topics that a look is costly."""
@@ -119,7 +119,7 @@ class LookupdRegistration:
         except (*_FAILURES, RecursionError) as error:
             self._counts["lookupd_failures"] += 1
             fields = {"address": self.address, "topic": topic, "reason": repr(error)}
-            _logger.warning("an nsqlookupd did not name the channels of a new topic", extra=fields)
+            _logger.warning("an nsqlookupd did not list the channels of a new topic", extra=fields)
             return []
 
 
@@ -172,6 +172,6 @@ async def _read(stream: trio.SocketStream, size: int) -> bytes:
     while len(data) < size:
         more = await stream.receive_some(size - len(data))
         if not more:
-            raise ProtocolError("it has closed the connection")
+            raise ProtocolError("it closed the connection")
         data += more
     return data

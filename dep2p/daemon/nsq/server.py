@@ -163,7 +163,7 @@ class NsqServer:
         if sum(1 for of, _ in self.engine.registry.queues if of == namespace) >= most:
             self.counts["topics_refused"] += 1
             raise QueueFullError(
-                f"there are {most} topics, the most that NSQ clients may make: delete some, or raise topics_max in "
+                f"there are {most} topics, the most that NSQ clients may create: delete some, or raise topics_max in "
                 "[nsq]"
             )
         if rate is None:
@@ -339,7 +339,7 @@ def nsq_server(config: NsqConfig, node: NodeInterface, tokens: TokenTable, data_
     if config.tls_client_ca_file and not config.https:
         raise ConfigError("[nsq] tls_client_ca_file is for clients of https. Set https, too.")
     if (config.tls_cert_file == "auto") != (config.tls_key_file == "auto"):
-        raise ConfigError("[nsq] tls_cert_file and tls_key_file go together. Set both, or neither.")
+        raise ConfigError("[nsq] tls_cert_file and tls_key_file must be set together. Set both, or neither.")
     listeners = open_listeners(config)
     if not listeners:
         return None

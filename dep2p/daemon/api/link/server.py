@@ -180,7 +180,7 @@ class ControlLink:
         """End the link as soon as no call is open: the daemon stops."""
         self._is_ending = True
         if not self._calls:
-            self._say_goodbye(Problem("D3006", "the daemon stops"))
+            self._say_goodbye(Problem("D3006", "the daemon is stopping"))
 
     def _say_goodbye(self, why: Problem) -> None:
         self._goodbye = self._goodbye or why
@@ -206,7 +206,7 @@ class ControlLink:
                 except ProtocolError as error:
                     self._control.counts["link_protocol_errors"] += 1
                     _logger.warning("a client broke the protocol of its link: %s", one_line(str(error)))
-                    self._goodbye = Problem("D1005", f"the link ends: {error}")
+                    self._goodbye = Problem("D1005", f"the link is closing: {error}")
                 finally:
                     for call in list(self._calls.values()):
                         self._forget(call)  # the goodbye answers all of them
@@ -219,7 +219,7 @@ class ControlLink:
             reads, was_idle = self._reads, not self._calls
             await trio.sleep(self._control.bounds.keep_alive_timeout_s)
             if was_idle and reads == self._reads:
-                self._say_goodbye(Problem("D3006", "the daemon closed a link without calls"))
+                self._say_goodbye(Problem("D3006", "the daemon closed an idle link"))
 
     # Frames of the client
 
@@ -238,7 +238,7 @@ class ControlLink:
 
     def _begin(self, number: int, payload: bytes) -> None:
         if number in self._calls:
-            raise ProtocolError(f"call {number} is open already")
+            raise ProtocolError(f"call {number} is already open")
         try:
             op: Op = _DECODE(payload)
         except (msgspec.ValidationError, UnicodeError) as error:

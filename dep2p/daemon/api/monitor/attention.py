@@ -64,26 +64,28 @@ def _label(member: MemberRow) -> str:
 
 def _process(node: NodeCondition) -> Iterator[Attention]:
     if node.state != "running":
-        yield _fail("draining", f"The daemon is {node.state} and takes no new work", "Restart it to go on.", "log")
+        yield _fail("draining", f"The daemon is {node.state} and accepts no new work", "Restart it to resume.", "log")
     if node.store_problem:
-        yield _fail("store", f"The queue store fails: {node.store_problem}", "Check its disk or its server.", "log")
+        yield _fail(
+            "store", f"The queue store is failing: {node.store_problem}", "Check its disk or its server.", "log"
+        )
     for each in node.store_checks:
         if each.state != "ok":
             kind: AttentionKind = "store_unchecked" if each.state == "unknown" else "store_setup"
-            yield _warn(kind, f"The server of the queues: {each.text}", f"{each.todo}.", "log")
+            yield _warn(kind, f"The queue store's server: {each.text}", f"{each.todo}.", "log")
     for loss in node.losses:
         yield _fail(
-            "data_loss", loss, "Check the disk, send again what is missing, then `dep2p losses --acknowledge`.", "log"
+            "data_loss", loss, "Check the disk, resend what is missing, then run `dep2p losses --acknowledge`.", "log"
         )
     if node.free_bytes is not None and node.free_bytes < _FREE_BYTES_WARN:
         judge = _fail if node.free_bytes < _FREE_BYTES_FAIL else _warn
         text = f"The data directory's disk has {node.free_bytes // 1_000_000} MB free"
-        yield judge("disk", text, "Make room: on a full disk, queues refuse messages.", "queues")
+        yield judge("disk", text, "Free some space: on a full disk, queues refuse messages.", "queues")
     for problem in node.problems[:_PROBLEMS_SHOWN]:
-        yield _warn("problem", problem, "`dep2p doctor` says more.", "log")
+        yield _warn("problem", problem, "Run `dep2p doctor` for details.", "log")
     if node.loop_delay_ms >= _LOOP_BLOCKED_MS:
-        text = f"The node stood still for {node.loop_delay_ms / 1000:.1f} s in the last minute"
-        yield _warn("loop_blocked", text, "Check whether the machine is overloaded or swaps.", "log")
+        text = f"The node stalled for {node.loop_delay_ms / 1000:.1f} s in the last minute"
+        yield _warn("loop_blocked", text, "Check whether the machine is overloaded or swapping.", "log")
 
 
 def _last_seen(members: Sequence[MemberRow]) -> list[str]:
@@ -104,7 +106,7 @@ def _members(node: NodeCondition) -> Iterator[Attention]:
     cut_off = dict.fromkeys(member.realm for member in down if member.realm not in reached)
     for realm in cut_off:
         absent = _some(_last_seen([member for member in down if member.realm == realm]))
-        todo = f"`dep2p netcheck` finds out why. {_FORGET}"
+        todo = f"Run `dep2p netcheck` to find out why. {_FORGET}"
         yield _fail("cut_off", f"No member of the realm {realm} is up: {absent}", todo, "members")
     for realm in dict.fromkeys(member.realm for member in node.members):
         if realm not in reached and realm not in cut_off:
@@ -112,11 +114,11 @@ def _members(node: NodeCondition) -> Iterator[Attention]:
             yield _warn("cut_off", f"All other members have left the realm {realm}", todo, "members")
     if names := _last_seen([member for member in down if member.realm in reached]):
         text = f"{_counted(len(names), 'member is', 'members are')} down: {_some(names)}"
-        todo = f"Check that the daemon runs there, then `dep2p netcheck`. {_FORGET}"
+        todo = f"Check that the daemon is running there, then run `dep2p netcheck`. {_FORGET}"
         yield _warn("members_down", text, todo, "members", "down")
     if names := [_label(member) for member in node.members if member.path == "limited relay"]:
-        text = f"Only a limited relay reaches {_some(names)}: no pub/sub passes"
-        yield _warn("limited_relay", text, "Let a member with a public address relay.", "peers", "limited")
+        text = f"Only a limited relay reaches {_some(names)}: it does not carry pub/sub"
+        yield _warn("limited_relay", text, "Use a member with a public address as a relay.", "peers", "limited")
 
 
 def _messages(node: NodeCondition) -> Iterator[Attention]:
@@ -124,11 +126,15 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         text = f"{_counted(node.figures.dead, 'dead letter', 'dead letters')} in {_some(names)}"
         yield _warn("dead_letters", text, "Read the reasons, fix the consumer, then replay them.", "dead-letters")
     if names := [queue.name for queue in node.queues if queue.state == "no consumer" and not queue.out_per_s]:
-        text = f"Messages wait without a consumer in {_some(names)}"
+        text = f"Messages are waiting without a consumer in {_some(names)}"
         yield _warn("no_consumer", text, "Start a consumer, or delete the channel.", "queues", "no consumer")
     if names := [queue.name for queue in node.queues if queue.state == "paused" and queue.waiting]:
         yield _warn(
-            "paused", f"Delivery is paused while messages wait in {_some(names)}", "Resume it.", "queues", "paused"
+            "paused",
+            f"Delivery is paused while messages are waiting in {_some(names)}",
+            "Resume it.",
+            "queues",
+            "paused",
         )
     own = {(each.realm_id, each.name) for each in node.hosted if each.is_here}
     if twins := [each for each in node.hosted if not each.is_here and (each.realm_id, each.name) in own]:
@@ -137,5 +143,5 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         yield _warn("queue_twins", text, "Export one of each pair, import it into the other, and delete it.", "queues")
     if node.figures.failed:
         text = f"{_counted(node.figures.failed, 'reliable message has', 'reliable messages have')} failed"
-        yield _warn("failed", text, "Read the errors, then send again or forget.", "failed")
+        yield _warn("failed", text, "Read the errors, then replay or drop the messages.", "failed")
     yield from node.drops

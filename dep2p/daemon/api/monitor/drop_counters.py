@@ -52,7 +52,7 @@ SHOWN: Final = (
     ShownCounters(
         "captures_gaps captures_messages_refused", "drops", "topics",
         "A subscription has found messages missing or not authentic in the captured history",
-        "The subscription got the reason. Raise the queue's retention_s, or the TTL of reliable publishes.",
+        "The subscription was told the reason. Raise the queue's retention_s, or the TTL of reliable publishes.",
     ),
     ShownCounters(
         "captures_reads_failed captures_saves_failed", "delays", "topics",
@@ -62,24 +62,24 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "*pubsub_publishes_delayed_rate", "delays", "topics",
-        "The rate limit delays this node's publishes",
+        "The rate limit is delaying this node's publishes",
         "Raise limits.pubsub_publish_per_s (0 means no limit) or limits.pubsub_publish_burst.",
     ),
     ShownCounters(
         "*pubsub_publishes_refused_rate", "refusals", "topics",
-        "The rate limit refuses this node's publishes",
+        "The rate limit is refusing this node's publishes",
         "Raise limits.pubsub_publish_per_s (0 means no limit) or limits.pubsub_publish_burst.",
     ),
     ShownCounters(
         "pubsub_publishes_delayed_full_queue", "delays", "topics",
-        "Publishes wait for neighbours that read too slowly",
+        "Publishes are waiting for neighbours that read too slowly",
         "Publish less, or check the neighbours' load and links. For bursts, raise limits.pubsub_out_items_max and "
         "limits.pubsub_out_bytes_max.",
         only_if_lasting=True,
     ),
     ShownCounters(
         "*pubsub_publishes_delayed_local_reader *pubsub_receiving_paused", "delays", "topics",
-        "A slow subscriber on this node holds up its topics",
+        "A slow subscriber on this node is holding up its topics",
         "Make that program read faster, give its subscription a larger buffer, or let it drop messages (on_full).",
         only_if_lasting=True,
     ),
@@ -95,7 +95,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "pubsub_messages_dropped_peer_over_share", "drops", "topics",
-        "Topic messages were dropped because too many wait for validation",
+        "Topic messages were dropped because too many are waiting for validation",
         "Make the validators faster, or raise limits.pubsub_validating_max.",
     ),
     ShownCounters(
@@ -128,7 +128,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "pubsub_router_drop_subscription_over_the_cap pubsub_router_drop_too_many_peers", "drops", "topics",
-        "The router ignores members or their subscriptions because there are too many",
+        "The router is ignoring members or their subscriptions because there are too many",
         "Use fewer topics on that member; GossipParams has topics_per_peer_max and peers_max.",
     ),
     ShownCounters(
@@ -144,12 +144,12 @@ SHOWN: Final = (
     # Requests, notifies, streams and sessions
     ShownCounters(
         "quota_refused_requests_at_work", "refusals", "members",
-        "Requests were refused because too many of one member are being handled",
+        "Requests were refused because too many from one member are being handled",
         "Make the handlers faster, or raise limits.handlers_per_peer_max.",
     ),
     ShownCounters(
         "quota_refused_request_bytes", "refusals", "members",
-        "Requests were refused because those of one member hold too much memory",
+        "Requests were refused because those from one member hold too much memory",
         "Make the handlers faster, or raise limits.link_in_bytes_max.",
     ),
     ShownCounters(
@@ -159,12 +159,12 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "quota_refused_request_rate quota_refused_stream_rate", "refusals", "members",
-        "A rate limit refuses a member's requests or streams",
+        "A rate limit is refusing a member's requests or streams",
         "Raise limits.requests_per_peer_per_s or the handler's rate_per_s. `dep2p status` names the member.",
     ),
     ShownCounters(
         "messaging_notifies_delayed_rate", "delays", "members",
-        "A rate limit delays a member's notifies",
+        "A rate limit is delaying a member's notifies",
         "Raise limits.notifies_per_peer_per_s or the handler's rate_per_s.",
     ),
     ShownCounters(
@@ -206,13 +206,13 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "delivery_senders_forgotten host_keep_connected_refused_peers_known_max", "drops", "members",
-        "This node forgets peers that it needs, so it may not redial them or recognise their repeated messages",
+        "This node is forgetting peers that it needs, so it may not redial them or recognise their repeated messages",
         "Raise limits.peers_known_max.",
     ),
     # Queues
     ShownCounters(
         "queue_refused_full", "delays", "queues",
-        "Publishes wait or are refused because a queue is full",
+        "Publishes are waiting or being refused because a queue is full",
         "Add consumers, or raise the queue's items_max and bytes_max.",
     ),
     ShownCounters(
@@ -228,7 +228,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "queue_dropped_attempts_used_up", "drops", "queues",
-        "Queued messages failed for good and were dropped, because their queue keeps no dead letters",
+        "Queued messages failed permanently and were dropped, because their queue keeps no dead letters",
         "Fix the consumer, or turn on the queue's dead_letters.",
     ),
     ShownCounters(
@@ -253,7 +253,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "queue_timed_out control_queue_consumers_stalled", "delays", "queues",
-        "Consumers do not finish their messages in time, so these are delivered again",
+        "Consumers are not finishing their messages in time, so the messages are redelivered",
         "Fix the consumer, let it touch long jobs, or raise the queue's msg_timeout_s.",
         only_if_lasting=True,
     ),
@@ -264,7 +264,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "quota_refused_queue_bytes", "delays", "queues",
-        "Publishes wait because the queues of one member hold too many bytes",
+        "Publishes are waiting because the queues of one member hold too many bytes",
         "Add consumers, or raise limits.queue_bytes_per_peer_max.",
     ),
     ShownCounters(
@@ -274,12 +274,12 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "quota_refused_queue_messages quota_refused_queue_changes", "delays", "queues",
-        "A rate limit holds back a member's publishes to queues, or its changes of queues",
+        "A rate limit is delaying a member's publishes to queues, or its changes to queues",
         "Raise limits.queue_messages_per_peer_per_s or limits.queue_changes_per_peer_per_s.",
     ),
     ShownCounters(
         "quota_refused_queue_publish* quota_refused_queue_administration", "delays", "queues",
-        "A member sends more than the store of the queues can commit",
+        "A member is sending more than the queue store can commit",
         "Use a faster disk, or distribute the queue over several members.",
         only_if_lasting=True,
     ),
@@ -302,7 +302,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "realm_record_owner_rate realm_record_conflict", "refusals", "members",
-        "Member records are refused because a member issues them too fast, or two with one number",
+        "Member records are refused because a member issues them too fast, or two with the same sequence number",
         "Look for a member that restarts in a loop, or whose data directory was copied.",
         only_if_lasting=True,
     ),
@@ -313,7 +313,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "host_inbound_refused_connections_max", "refusals", "peers",
-        "Peers, and so members too, cannot connect because this node has too many connections",
+        "Peers, including members, cannot connect because this node has too many connections",
         "Raise limits.connections_max.",
         only_if_lasting=True,  # a stranger's connection soon makes room
     ),
@@ -334,12 +334,12 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "host_resources_ended_system host_resources_refused_system", "drops", "peers",
-        "Connections or streams were ended because unread data takes too much memory",
+        "Connections or streams were closed because unread data takes too much memory",
         "Make the receiving programs read faster, or raise limits.memory_bytes_max.",
     ),
     ShownCounters(
         "host_relay_members_refused_*_max", "refusals", "peers",
-        "This relay refuses members because it is full",
+        "This relay is refusing members because it is full",
         "Raise limits.relay_reservations_max and limits.relay_circuits_max, or add a relay.",
     ),
     # The daemon and its programs
@@ -376,7 +376,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "traces_collector_writes_failed", "delays", "log",
-        "The collector of traces cannot write its files",
+        "The trace collector cannot write its files",
         "`dep2p trace collect` prints the cause. It catches up once its disk or object store works again.",
     ),
     ShownCounters(
@@ -391,12 +391,12 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "nsq_messages_waited nsq_topics_waited", "delays", "queues",
-        "A rate limit delays NSQ clients",
+        "A rate limit is delaying NSQ clients",
         "Raise nsq.messages_per_s or nsq.topics_per_s.",
     ),
     ShownCounters(
         "nsq_memory_waited nsq_memory_refused nsq_publishes_waited_share", "delays", "queues",
-        "NSQ clients wait because too many of their messages are not on disk yet",
+        "NSQ clients are waiting because too many of their messages are not on disk yet",
         "Use a faster disk, or raise nsq.memory_bytes_max and nsq.publishes_pending_max.",
         only_if_lasting=True,
     ),

@@ -287,7 +287,7 @@ def _channels(at: TableReading) -> Iterator[AnyRow]:
         each for each in _kept_queues(at.control) if not at.subject or (each[0], each[1].name) == (at.realm, at.subject)
     ]
     if at.subject and not found:
-        raise QueueNotFoundError(f"this node keeps no queue {at.subject[:80]!r}")
+        raise QueueNotFoundError(f"this node hosts no queue {at.subject[:80]!r}")
     for realm, queue in found:
         if queue.is_loaded:
             yield from [_channel(at, realm, queue, channel) for channel in queue.channels.values()]

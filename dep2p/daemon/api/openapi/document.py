@@ -37,7 +37,8 @@ class ProblemDetails(msgspec.Struct):
 
 
 class FeedLoss(msgspec.Struct, forbid_unknown_fields=True):
-    """A line of any feed: its reader was too slow for `lagged` lines, or the daemon ends it for an `error`."""
+    """A line of any feed: its reader was too slow and missed `lagged` lines, or the daemon is closing it because of
+    `error`."""
 
     lagged: int | msgspec.UnsetType = msgspec.UNSET
     reason: str | msgspec.UnsetType = msgspec.UNSET

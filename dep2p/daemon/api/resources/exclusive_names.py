@@ -38,7 +38,7 @@ class ExclusiveNames:
             while (released := self._released.get(name)) is not None:
                 await released.wait()
         if name in self._released:
-            raise Problem("D5012", f"a program {self._activity} {name!r} already")
+            raise Problem("D5012", f"a program already {self._activity} {name!r}")
         mine = self._released[name] = trio.Event()
         return partial(self._free, name, mine)
 

@@ -214,7 +214,7 @@ class NotifyFeed:
         """Note that a program has handled a reliable message, or rejects it. Raises :class:`Problem` D5011."""
         message = self._in_hand.pop(message_id, None)
         if message is None or message.ended.is_set():
-            raise Problem("D5011", f"no reliable message {message_id[:40]!r} waits to be confirmed")
+            raise Problem("D5011", f"no reliable message {message_id[:40]!r} is waiting to be confirmed")
         message.error = error
         message.ended.set()
 
@@ -267,7 +267,7 @@ class NotifyFeed:
             return
         fields = {"peer": notify.peer}
         _logger.warning(
-            "a program has not confirmed a reliable message %r for %g s: later messages from its sender wait",
+            "a program has not confirmed a reliable message %r for %g s: later messages from its sender are waiting",
             one_line(notify.name),
             bounds.confirm_warn_s,
             extra=fields,
@@ -276,7 +276,7 @@ class NotifyFeed:
             await message.ended.wait()
             return
         _logger.warning(
-            "a reliable message %r was not confirmed for %g s: its program's subscription ends, and the message "
+            "a reliable message %r was not confirmed for %g s: its program's subscription is closed, and the message "
             "stays pending",
             one_line(notify.name),
             bounds.confirm_timeout_s,

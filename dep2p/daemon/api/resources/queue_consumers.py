@@ -124,7 +124,7 @@ class ConsumerTable:
 def _not_held(partition: int, seq: int, code: int) -> NotInFlightError:
     kind = LockLostError if code == QueueCode.LOCK_LOST else NotInFlightError
     return kind(
-        f"the message {message_id(partition, seq)} is not held here any more: its time was over, it was settled, or "
+        f"the message {message_id(partition, seq)} is not held here any more: it timed out, it was settled, or "
         "the connection to its node was lost"
     )
 
@@ -263,7 +263,7 @@ class ConsumerLines:
         self._counts["queue_consumers_stalled"] += 1
         text = (
             f"a consumer of {watched.consumer.queue!r}, channel {watched.consumer.channel!r}, let messages time out "
-            f"unread: {released} went back without an attempt, and it gets more when it connects again"
+            f"unread: {released} were released without counting an attempt, and it gets more when it reconnects"
         )
         fields = {"queue": watched.consumer.queue, "channel": watched.consumer.channel, "released": released}
         _logger.warning("a consumer let messages time out unread", extra=fields)

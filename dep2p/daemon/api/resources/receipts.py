@@ -38,7 +38,7 @@ class ReceiptTable:
         receipt = self._waiting.get(message_id) or self._ended.get(message_id)
         if receipt is None:
             raise DeliveryUnknownError(
-                f"this daemon does not know how the message {message_id[:120]!r} ended: it did not accept it since its "
-                "start, or has forgotten it"
+                f"this daemon does not know how the message {message_id[:120]!r} ended: it has not accepted it since "
+                "it started, or has forgotten it"
             )
         return receipt

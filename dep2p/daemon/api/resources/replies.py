@@ -20,7 +20,7 @@ from dep2p.messaging.handlers import HandlerGoneError
 from dep2p.messaging.offered_services import OfferedService
 
 _DEADLINE_MS_MAX = 86_400_000
-_GONE = "the program that answers went away"
+_GONE = "the program that answers has disconnected"
 
 
 @dataclass(slots=True, eq=False)
@@ -138,5 +138,5 @@ class PendingReplies:
         """Give the answer of a request, or the text of an error. Raises :class:`Problem` D5011."""
         pending = self._pending.pop(request_id, None)
         if pending is None:
-            raise Problem("D5011", f"no request {request_id[:40]!r} waits for an answer")
+            raise Problem("D5011", f"no request {request_id[:40]!r} is waiting for an answer")
         trio.lowlevel.reschedule(pending[1], Value(data) if error is None else Error(HandlerError(error)))

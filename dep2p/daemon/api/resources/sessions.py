@@ -184,14 +184,14 @@ class SessionRegistry:
             if free():
                 unregister()
                 for session in self._node.sessions.served(name):
-                    session.end("the program that serves it went away")
+                    session.end("the program that serves it has disconnected")
 
         return queue, end
 
     async def _handle(self, queue: LineQueue, session: Session) -> None:
         line = partial(SessionLine, session=session.id, peer=session.peer, name=session.name)
         if not _notify(queue, line(event="opened", data=session.body, encoding="base64")):
-            raise HandlerError("the program that serves is too slow")
+            raise HandlerError("the serving program is too slow")
         try:
             async for request in session:
                 left_s = max(0.0, request.deadline_s - trio.current_time())
@@ -203,7 +203,7 @@ class SessionRegistry:
                     deadline_ms=int(left_s * 1_000),
                 )
                 if not _notify(queue, event):
-                    await request.fail("the program that serves is too slow")
+                    await request.fail("the serving program is too slow")
         finally:
             _notify(queue, line(event="closed", reason=session.close_reason or ""))
 
@@ -217,7 +217,7 @@ class SessionRegistry:
             except SessionFullError:
                 full.append(session.id)
             except SessionClosedError:
-                _logger.debug("session %s is over", session.id)
+                _logger.debug("session %s has ended", session.id)
         return PushedToSessions(pushed=len(sessions) - len(full), full=tuple(full))
 
     def counts(self) -> dict[str, int]:

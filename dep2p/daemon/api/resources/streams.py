@@ -214,7 +214,7 @@ class StreamTable:
                     queue.put(line)
                 else:
                     self._counts["streams_refused_acceptor_slow"] += 1
-                    entry.abort(StreamClosedError("the program that accepts is too slow"))
+                    entry.abort(StreamClosedError("the accepting program is too slow"))
                 await self._until_done(entry)
 
         return messaging.on_stream(name, serve, concurrency=self._bounds.streams_max)

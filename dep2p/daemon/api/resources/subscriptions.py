@@ -155,7 +155,7 @@ class SubscriptionRegistry:
         """Return a queue for a new reader. Raises :class:`Problem` D3008 when there are too many, D3006 when the daemon
         stops."""
         if self._is_over:
-            raise Problem("D3006", "the daemon stops")
+            raise Problem("D3006", "the daemon is stopping")
         if len(self._open) >= self._bounds.subscriptions_max:
             self._counts["subscriptions_refused"] += 1
             raise Problem("D3008", f"{len(self._open)} subscriptions are open, which is the limit: close some")
@@ -181,7 +181,7 @@ class SubscriptionRegistry:
         """End all subscriptions, and take no new ones: the daemon stops."""
         self._is_over = True
         for queue in list(self._open):
-            queue.close(queue.form.encode({"error": problem_of(Problem("D3006", "the daemon stops"))}))
+            queue.close(queue.form.encode({"error": problem_of(Problem("D3006", "the daemon is stopping"))}))
 
 
 class LinesResponse:

@@ -88,7 +88,7 @@ class TopicTable:
     def confirm(self, reader: str, handled: int) -> None:
         """Note that a reader has handled its first ``handled`` messages. Raises :class:`Problem` D5011, D1005."""
         if reader not in self.unconfirmed:
-            raise Problem("D5011", f"no subscription {reader[:40]!r} waits for a confirmation: it may have ended")
+            raise Problem("D5011", f"no subscription {reader[:40]!r} is waiting for a confirmation: it may have ended")
         try:
             self.unconfirmed[reader].confirm(handled)
         except ValueError as error:

@@ -125,7 +125,7 @@ async def publish_reliably(control: Control, topic: str, data: bytes, call: Publ
 
 
 async def outbox(control: Control, request: HttpRequest) -> ASGIApp:
-    """List the messages that wait in the outbox, or with ``failed`` those that were lost."""
+    """List the messages waiting in the outbox, or with ``failed`` those that were lost."""
     query = query_fields(request)
     realm, failed = query.optional_text("realm"), query.choice("failed", ("0", "1")) == "1"
     query.finish()
@@ -133,7 +133,7 @@ async def outbox(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def flush(control: Control, request: HttpRequest) -> ASGIApp:
-    """Try every receiver again at once. Wait until all messages have ended, or the time is over."""
+    """Retry every receiver immediately. Wait until all messages have an outcome, or the timeout expires."""
     call = await read_call(request, control.bounds, FlushOutbox)
     wait_s = _wait_s(control, call.wait_s)
     return json_response(OutboxLeft(left=await control.node.outbox.flush(timeout_s=wait_s, realm=call.realm)))
@@ -159,12 +159,12 @@ async def replay(control: Control, request: HttpRequest) -> ASGIApp:
 def _chosen_peer(control: Control, call: DropFromOutbox | ReplayLost) -> PeerId | None:
     """Return the peer that a call chooses messages by. Raises :class:`Problem` unless it chooses in one way."""
     if sum((call.id is not None, call.peer is not None, call.all)) != 1:
-        raise wrong_field("id", "must be the only one given of id, peer and all")
+        raise wrong_field("id", "give exactly one of id, peer and all")
     return None if call.peer is None else control.peer(call.peer, call.realm)
 
 
 async def follow(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send changes of state, from now on."""
+    """Stream the state changes of reliable messages."""
     query = query_fields(request)
     realm = query.optional_text("realm")
     query.finish()

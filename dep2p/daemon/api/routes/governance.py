@@ -45,7 +45,7 @@ async def remove(control: Control, request: HttpRequest) -> Reply:
 
 
 async def rotate(control: Control, request: HttpRequest) -> Reply:
-    """Begin an epoch."""
+    """Start a new epoch."""
     call = await read_call(request, control.bounds, RotateRealm)
     return await _governance(control, request).rotate(without=call.without, authority=_key(call.authority_seed))
 
@@ -57,7 +57,7 @@ async def admit(control: Control, request: HttpRequest) -> Reply:
 
 
 async def invite(control: Control, request: HttpRequest) -> Reply:
-    """Make an invite with limits."""
+    """Create an invite with limits."""
     call = await read_call(request, control.bounds, CreateInvite)
     check_invite_addrs(call.addrs)
     expires_in_s = INVITE_LIFE_S if call.expires_in_s is None else call.expires_in_s
@@ -70,7 +70,7 @@ async def invite(control: Control, request: HttpRequest) -> Reply:
 
 
 async def withdraw(control: Control, request: HttpRequest) -> Reply:
-    """End an invite."""
+    """Revoke an invite."""
     return await _governance(control, request).withdraw(path_text(request, "invite"))
 
 

@@ -70,7 +70,7 @@ async def request_member(control: Control, op: RequestOp) -> bytes:
 
 
 async def request(control: Control, incoming: HttpRequest) -> ASGIApp:
-    """Ask one member, or all of them."""
+    """Send a request to one member, or to all of them."""
     call = await read_call(incoming, control.bounds, RequestMember)
     peer, data = _target(control, call), payload_of(call, control.config.limits.message_bytes_max)
     if peer is not None:
@@ -103,7 +103,7 @@ async def notify_member(control: Control, op: NotifyOp) -> None:
 
 
 async def notify(control: Control, incoming: HttpRequest) -> ASGIApp:
-    """Send to one member, or to all of them, without an answer."""
+    """Send a one-way message to one member, or to all of them."""
     call = await read_call(incoming, control.bounds, MessageMember)
     peer, data = _target(control, call), payload_of(call, control.config.limits.message_bytes_max)
     if peer is not None:
@@ -130,7 +130,7 @@ def _broadcast(results: Mapping[PeerId, bytes | Dep2pError | None]) -> Broadcast
 
 
 async def listen(control: Control, incoming: HttpRequest) -> ASGIApp:
-    """Send notifies to the client, from now on."""
+    """Stream incoming notifies to the client."""
     query = query_fields(incoming)
     name, realm = query.name(), query.optional_text("realm")
     rate_per_s, confirms = _rate(query), query.flag("confirm")
@@ -167,7 +167,7 @@ def _rate(query: Fields) -> float:
 
 
 async def reply(control: Control, incoming: HttpRequest) -> ASGIApp:
-    """Send requests to the client, from now on, which it answers one by one."""
+    """Stream incoming requests to the client, which answers each one."""
     call = await read_call(incoming, control.bounds, ServeRequests)
     name, most = checked_name(call.name), control.bounds.replies_concurrency_max
     if call.concurrency > most:
@@ -196,14 +196,16 @@ def _service(name: str, call: ServeRequests) -> OfferedService | None:
 
 
 def give_reply(control: Control, op: ReplyOp) -> None:
-    """Answer one request, or fail it with an error. This also works while draining, since it ends work in flight."""
+    """Answer one request, or fail it with an error. This also works while draining, since it completes work in
+    flight."""
     if op.error is not None:
         _check_error(op.error)
     control.replies.answer(op.id, checked_size(op.body, control.config.limits.message_bytes_max), op.error)
 
 
 async def answer(control: Control, incoming: HttpRequest) -> ASGIApp:
-    """Answer one request, or fail it with an error. This also works while draining, since it ends work in flight."""
+    """Answer one request, or fail it with an error. This also works while draining, since it completes work in
+    flight."""
     call = await read_call(incoming, control.bounds, GiveReply)
     data = b""
     if call.error is None:

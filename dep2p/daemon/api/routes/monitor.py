@@ -108,7 +108,7 @@ async def open_dashboard(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def close_dashboard(control: Control, request: HttpRequest) -> ASGIApp:
-    """End every login and every unused link."""
+    """Revoke every login and every unused link."""
     query_fields(request).finish()
     return json_response(DashboardClosed(logins=0 if control.dashboard is None else await control.dashboard.close()))
 

@@ -44,7 +44,7 @@ _LIMITED_SHOWN: Final = 16
 
 
 async def healthz(control: Control, _request: HttpRequest) -> ASGIApp:
-    """Answer whether the node runs."""
+    """Report whether the node is running."""
     state = control.lifecycle.state
     alive = state != "stopping"
     listening = bool(control.node.listen_addrs())
@@ -53,12 +53,12 @@ async def healthz(control: Control, _request: HttpRequest) -> ASGIApp:
 
 
 async def readyz(control: Control, _request: HttpRequest) -> ASGIApp:
-    """Answer whether the node takes work; if not, the reasons."""
+    """Report whether the node accepts work, and the reasons if it does not."""
     reasons: list[str] = []
     if control.lifecycle.state != "running":
         reasons.append(f"the daemon is {control.lifecycle.state}")
     if control.config.node.listen and not control.node.listen_addrs():
-        reasons.append("the node listens on none of its addresses")
+        reasons.append("the node is not listening on any of its addresses")
     return json_response(Readiness(ready=not reasons, reasons=tuple(reasons)), 503 if reasons else 200)
 
 
@@ -130,13 +130,13 @@ async def configuration(control: Control, _request: HttpRequest) -> ASGIApp:
 
 
 async def limits(control: Control, _request: HttpRequest) -> ASGIApp:
-    """Return every bound of the node and of the control API."""
+    """Return every limit of the node and of the control API."""
     node, bounds = dataclasses.asdict(control.node.limits), dataclasses.asdict(control.bounds)
     return json_response(LimitsSummary(node=node, control=bounds))
 
 
 async def events(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send events, from now on."""
+    """Stream new events."""
     query = query_fields(request)
     types, realm = query.text("types", ""), query.optional_text("realm")
     query.finish()
@@ -149,7 +149,7 @@ async def events(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def drain(control: Control, request: HttpRequest) -> ASGIApp:
-    """Take no new work; answer when all work is done or the drain timeout is over."""
+    """Stop accepting work; respond when all work is done or the drain timeout expires."""
     await read_call(request, control.bounds, EmptyCall)
     if control.lifecycle.state == "running":
         # In a task of its own: it must go on when the caller hangs up.
@@ -159,7 +159,7 @@ async def drain(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def shutdown(control: Control, request: HttpRequest) -> ASGIApp:
-    """Drain and stop; answer at once."""
+    """Drain and stop; respond immediately."""
     await read_call(request, control.bounds, EmptyCall)
     control.lifecycle.stop_requested.set()
     return json_response(ShutdownState(state="stopping"), 202)

@@ -35,7 +35,7 @@ async def listing(control: Control, _request: HttpRequest) -> ASGIApp:
 
 
 async def join(control: Control, request: HttpRequest) -> ASGIApp:
-    """Join by a realm file or an invite, now and at every start. Joining again adds the invite's addresses."""
+    """Join with a realm file or an invite, now and at every start. Joining again adds the invite's addresses."""
     call = await read_call(request, control.bounds, JoinRealm)
     if (call.realm is None) == (call.invite is None):
         raise wrong_field("invite", "give either realm or invite")
@@ -118,7 +118,7 @@ def check_invite_addrs(addrs: tuple[str, ...]) -> None:
 
 
 async def invite(control: Control, request: HttpRequest) -> ASGIApp:
-    """Make an invite: a text that lets its reader join."""
+    """Create an invite: a string that lets its holder join."""
     call = await read_call(request, control.bounds, InviteToRealm)
     check_invite_addrs(call.addrs)
     realm = control.node.realm(path_text(request, "realm"))

@@ -21,10 +21,10 @@ from dep2p.protocols.rights.right_set import RightSet
 
 
 async def create_token(control: Control, request: HttpRequest) -> ASGIApp:
-    """Issue a token, and show its secret this once."""
+    """Issue a token, and return its secret, which is shown only once."""
     call = await read_call(request, control.bounds, CreateToken)
     if control.config.kept_in is None:
-        raise Problem("D4043", "this node has no data directory in which to keep a token")
+        raise Problem("D4043", "this node has no data directory in which to store a token")
     try:
         rights = RightSet.parse(call.rights)
     except ValueError as error:
@@ -40,7 +40,7 @@ async def list_tokens(control: Control, _request: HttpRequest) -> ASGIApp:
 
 
 async def revoke_token(control: Control, request: HttpRequest) -> ASGIApp:
-    """End a token and its open calls."""
+    """Revoke a token and abort its open calls."""
     return json_response(await control.tokens.revoke(path_text(request, "name")))
 
 
@@ -59,7 +59,7 @@ async def list_blocked(control: Control, _request: HttpRequest) -> ASGIApp:
 
 
 async def unblock(control: Control, request: HttpRequest) -> ASGIApp:
-    """Let a peer connect again."""
+    """Unblock a peer."""
     peer = control.peer(path_text(request, "peer"))
     return json_response(PeerUnblocked(peer=peer, was_blocked=await control.node.blocks.remove(peer)))
 

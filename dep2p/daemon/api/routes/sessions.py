@@ -35,7 +35,7 @@ _TAKE_WAIT_MAX_S = 60.0
 
 
 async def open_session(control: Control, request: HttpRequest) -> ASGIApp:
-    """Open a session with a member, or go on with one by its token."""
+    """Open a session with a member, or resume one with its token."""
     call = await read_call(request, control.bounds, OpenSessionCall)
     peer, name = control.peer(call.peer, call.realm), checked_name(call.name)
     data = payload_of(call, control.config.limits.message_bytes_max)
@@ -78,7 +78,7 @@ async def ask(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def close(control: Control, request: HttpRequest) -> ASGIApp:
-    """End an open session, or leave it with a token to go on with."""
+    """Close an open session, or detach from it and get a resume token."""
     query = query_fields(request)
     keep = query.text("keep", "0")
     query.finish()
@@ -122,7 +122,7 @@ async def respond(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def end(control: Control, request: HttpRequest) -> ASGIApp:
-    """End a session that is served here: its client gets the pushes under way, then the end."""
+    """Close a session that is served here, after its client has received the pushes in flight."""
     call = await read_call(request, control.bounds, EndSession)
     session = control.node.sessions.find(path_text(request, "id"))
     session.end(call.reason)

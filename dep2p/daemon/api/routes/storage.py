@@ -33,13 +33,13 @@ def sqlite_response(file: BinaryIO) -> ASGIApp:
 
 
 async def back_up_outbox(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send a copy of the store of reliable delivery."""
+    """Download a copy of the reliable delivery store."""
     query_fields(request).finish()
     return sqlite_response(await control.node.journal.stage_backup())
 
 
 async def acknowledge_losses(control: Control, request: HttpRequest) -> ASGIApp:
-    """Stop reporting the losses of stored data, and list them a last time."""
+    """Stop reporting the losses of stored data, and list them one last time."""
     query_fields(request).finish()
     return json_response(DataLosses(losses=await trio.to_thread.run_sync(control.node.losses.acknowledge)))
 

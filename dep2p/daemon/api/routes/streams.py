@@ -33,7 +33,7 @@ async def open_stream(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def accept(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send the streams that members open, from now on."""
+    """Report each new stream that a member opens."""
     query = query_fields(request)
     name, realm = query.name("accept"), query.optional_text("realm")
     query.finish()
@@ -52,7 +52,7 @@ async def _attached(control: Control, entry: ControlStream, direction: str) -> A
         entry.abort(error)
         raise
     except BaseException:
-        entry.leave(StreamClosedError("the control client went away"))
+        entry.leave(StreamClosedError("the control client disconnected"))
         raise
     finally:
         control.streams.detach(entry, direction)
@@ -61,7 +61,7 @@ async def _attached(control: Control, entry: ControlStream, direction: str) -> A
 
 
 async def send_items(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send items from the body, as fast as the peer takes them."""
+    """Send items from the body, as fast as the peer reads them."""
     entry = control.streams.get(path_text(request, "id"))
     query = query_fields(request)
     eof = query.text("eof", "0")
@@ -80,7 +80,7 @@ async def send_items(control: Control, request: HttpRequest) -> ASGIApp:
             if stalled.cancelled_caught:
                 raise Problem("D1009", f"the rest of an item did not arrive within {stall_s:g} s")
             if message.get("type") != "http.request":
-                raise StreamClosedError("the control client went away")
+                raise StreamClosedError("the control client disconnected")
             try:
                 complete = splitter.feed(body_piece(message))
             except ItemTooLargeError as error:
@@ -94,7 +94,7 @@ async def send_items(control: Control, request: HttpRequest) -> ASGIApp:
             items += len(complete)
             more = bool(message.get("more_body", False))
         if splitter.is_inside_item:
-            raise Problem("D6003", "the body ended inside an item")
+            raise Problem("D6003", "the body ended in the middle of an item")
         if eof == "1":
             await entry.stream.send_eof()
             entry.end_direction("send")
@@ -125,7 +125,7 @@ class _ItemsResponse:
 
 
 async def receive_items(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send the peer's items to the client, as fast as it takes them."""
+    """Send the peer's items to the client, as fast as it reads them."""
     entry = control.streams.get(path_text(request, "id"))
     query_fields(request).finish()
     if "receive" in entry.scopes or "receive" in entry.ended:
@@ -134,7 +134,7 @@ async def receive_items(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def close(control: Control, request: HttpRequest) -> ASGIApp:
-    """End a stream now. A whole upload still arrives; a partial one is reset."""
+    """Close a stream now. A complete upload still arrives; a partial one is reset."""
     entry = control.streams.get(path_text(request, "id"))
     entry.leave(StreamClosedError("the control client closed the stream"))
     return json_response(StreamClosed(id=entry.id))

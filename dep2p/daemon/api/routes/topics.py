@@ -216,7 +216,7 @@ class _Items:
         if self._splitter.aborted:
             raise StreamClosedError("the control client disconnected")
         if last and self._splitter.is_inside_item:
-            raise Problem("D6003", "the body ended inside an item")
+            raise Problem("D6003", "the body ended in the middle of an item")
         return [(item, self._headers) for item in items]
 
 
@@ -360,7 +360,7 @@ def _check_group(topic: str, group: str | None, public: bool) -> None:
 
 
 async def hold(control: Control, request: HttpRequest) -> ASGIApp:
-    """Join a topic for a client's handle, and stay in it while the connection is there."""
+    """Join a topic for a client's handle, and stay in it while the connection is open."""
     topic = _topic(control, request, _DETAIL_SEGMENTS + 1)
     query = query_fields(request)
     handle = query.text("handle", bytes_max=_HANDLE_BYTES_MAX)

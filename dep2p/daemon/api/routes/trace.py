@@ -36,13 +36,13 @@ async def look(control: Control, _request: HttpRequest) -> ASGIApp:
 
 
 async def start(control: Control, request: HttpRequest) -> ASGIApp:
-    """Begin a trace; settings that the call leaves out are those of [trace]."""
+    """Start a trace; omitted settings default to those in [trace]."""
     call = await read_call(request, control.bounds, StartTrace)
     if call.dir is None and control.config.kept_in is None:
         raise Problem("D1005", "dir: this node has no data directory: name a directory for the trace")
     directory = control.config.trace_dir if call.dir is None else Path(call.dir)
     if not directory.is_absolute():
-        raise Problem("D1005", f"dir: {call.dir} is relative: give the whole path on the daemon's machine")
+        raise Problem("D1005", f"dir: {call.dir} is relative: give an absolute path on the daemon's machine")
     settings = _settings(call, trace_settings(control.config.trace))
     with control.lifecycle.work():
         return json_response(_state(await control.node.tracer.start(directory, settings)), 201)
@@ -58,7 +58,7 @@ def _settings(call: StartTrace, usual: TraceSettings) -> TraceSettings:
 
 
 async def stop(control: Control, request: HttpRequest) -> ASGIApp:
-    """End the trace: its file is complete when this answers. Nothing happens when there is none."""
+    """Stop the trace, if one is running. Its file is complete when this call returns."""
     await read_call(request, control.bounds, EmptyCall)
     return json_response(_state(await control.node.tracer.stop(_STOPPED_BY_CALL)))
 

@@ -46,7 +46,7 @@ _KINDS: Final[dict[Do, Settle]] = {
 
 
 async def consume(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send deliveries to this client, until it hangs up."""
+    """Send deliveries to this client, until it disconnects."""
     query = query_alone(request)
     queues = chosen_queues(control, query)
     in_flight = query.integer_text("max_in_flight", 1, low=1, high=IN_FLIGHT_MAX)
@@ -105,7 +105,7 @@ async def results(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def keep_alive(control: Control, request: HttpRequest) -> ASGIApp:
-    """Keep the partitions of an exclusive consumer from others until its lease ends, while its program is busy."""
+    """Reserve an exclusive consumer's partitions until its lease expires, while its program is busy."""
     await trio.lowlevel.checkpoint()
     control.node.queues.ownership.consumers.keep_alive(path_text(request, "id"))
     return json_response({})
@@ -114,7 +114,7 @@ async def keep_alive(control: Control, request: HttpRequest) -> ASGIApp:
 def finish(control: Control, op: FinishOp) -> None:
     """Finish deliveries. Raises NotInFlightError for the first that is not held; the others are finished."""
     if len(op.ids) > RESULTS_MAX or (op.read or 0) < 0:
-        raise Problem("D1005", f"a call finishes at most {RESULTS_MAX} messages, and 'read' is not negative")
+        raise Problem("D1005", f"a call may finish at most {RESULTS_MAX} messages, and 'read' must not be negative")
     control.queue_consumers.finish(
         op.consumer, [_result(MessageResult(id=each, do="finish")) for each in op.ids], op.read
     )

@@ -58,7 +58,7 @@ class _ExportLines:
 
 
 async def export(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send the whole log."""
+    """Export the whole log."""
     query = query_alone(request)
     queues = chosen_queues(control, query)
     query.finish()
@@ -66,7 +66,7 @@ async def export(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def backup(control: Control, request: HttpRequest) -> ASGIApp:
-    """Send a copy of the embedded store."""
+    """Download a copy of the embedded store."""
     query_alone(request).finish()
     return sqlite_response(await stage_backup(control.node.queues.ownership.engine))
 

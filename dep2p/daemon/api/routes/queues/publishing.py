@@ -54,7 +54,7 @@ def _has_items(request: HttpRequest) -> bool:
 
 def _check_batch_size(items: int) -> None:
     if items > BATCH_ITEMS_MAX:
-        raise Problem("D1005", f"a batch has at most {BATCH_ITEMS_MAX} messages", field="messages")
+        raise Problem("D1005", f"a batch may have at most {BATCH_ITEMS_MAX} messages", field="messages")
 
 
 async def _with_bodies(control: Control, request: HttpRequest) -> tuple[Queues, Fields, list[bytes]]:
@@ -124,7 +124,7 @@ async def publish(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def publish_batch(control: Control, request: HttpRequest) -> ASGIApp:
-    """Publish some messages, all or none."""
+    """Publish a batch of messages atomically."""
     queues, fields = await broker_and_body(control, request)
     given = fields.struct(NewQueueMessages, "messages")
     attributes = _attributes(given)
@@ -136,7 +136,7 @@ async def publish_batch(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def publish_own(control: Control, request: HttpRequest) -> ASGIApp:
-    """Publish messages with their own attributes, atomically; a repeated publisher's number stores nothing."""
+    """Publish messages with their own attributes, atomically; a repeated sequence number stores nothing."""
     queues, fields, bodies = await _with_bodies(control, request)
     batch = fields.struct(NewQueueBatch, "messages")
     _check_batch_size(len(batch.messages) + len(bodies))
@@ -278,7 +278,7 @@ def _items(splitter: ItemSplitter, piece: bytes, *, last: bool) -> list[bytes]:
     if splitter.aborted:
         raise StreamClosedError("the control client disconnected")
     if last and splitter.is_inside_item:
-        raise Problem("D6003", "the body ended inside an item")
+        raise Problem("D6003", "the body ended in the middle of an item")
     return items
 
 
