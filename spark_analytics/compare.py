@@ -67,7 +67,7 @@ def load_summary(place: Path) -> Json:
     """Read the figures of a report directory, or of a ``summary.json``. Raises ``OSError``, ``ValueError``."""
     path = place / "summary.json" if place.is_dir() else place
     if not path.exists():
-        raise FileNotFoundError(f"no report in {place}: {path.name} is missing (make one with `dep2p trace analyze`)")
+        raise FileNotFoundError(f"no report in {place}: {path.name} is missing (create one with `dep2p trace analyze`)")
     try:
         value: Json = json.loads(read_text(path, STATE_FILE_BYTES_MAX))
     except RecursionError:
@@ -185,7 +185,7 @@ class FailRule:
             raise ValueError(f"{text} is not a rule: write 'latency_p99_ms>200' or 'reliability<99.9%', in quotes")
         figure, comparison, sign, number, percent = found.groups()
         if sign and percent and not may_be_relative:
-            raise ValueError(f"{text} is about a change: that takes two reports, and `dep2p trace compare`")
+            raise ValueError(f"{text} is about a change: that needs two reports, and `dep2p trace compare`")
         return cls(figure, comparison, float(sign + number + ("e-2" if percent else "")), bool(sign and percent))
 
     def holds(self, value: float) -> bool:

@@ -170,7 +170,7 @@ def _in_words(error: BaseException, request: AnalysisRequest) -> JobError | None
         extra = "pyspark[connect]" if request.remote else "dep2p[spark]"
         return JobError(f"a library is missing: {error}", "D7002", f"pip install '{extra}'")
     if isinstance(error, UnreachableError):
-        advice = "check --remote, and that the server runs: $SPARK_HOME/sbin/start-connect-server.sh"
+        advice = "check --remote, and that the server is running: $SPARK_HOME/sbin/start-connect-server.sh"
         return JobError(str(error), "D7004", advice)
     if isinstance(error, PlaceError):
         return JobError(str(error), "D1001")

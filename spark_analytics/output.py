@@ -102,7 +102,7 @@ def _locked(out: Path) -> int:
         except BlockingIOError:
             holder = os.read(lock, 20).decode("ascii", "replace") or "unknown"
             os.close(lock)
-            raise JobError(f"another analysis (process {holder}) writes to {out}", "D7010") from None
+            raise JobError(f"another analysis (process {holder}) is writing to {out}", "D7010") from None
         if os.fstat(lock).st_nlink:  # else its holder removed the file between the opening and the lock
             return lock
         os.close(lock)

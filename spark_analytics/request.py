@@ -64,36 +64,48 @@ class AnalysisRequest:
     """The options of ``dep2p trace analyze`` under their names there. Raises `JobError` when they contradict."""
 
     places: Sequence[str]
-    out: Path = _option(Path("report"), "Where the report goes.", "DIR", short="-o")  # noqa: RUF009  a field
+    out: Path = _option(Path("report"), "The directory to write the report to.", "DIR", short="-o")  # noqa: RUF009  a field
     topic: Sequence[str] = _option((), "Only this topic (may be repeated).", "NAME")
-    node: Sequence[str] = _option((), "Only events at this node; a part of its id will do.", "ID")
+    node: Sequence[str] = _option((), "Only events at this node; part of its id is enough.", "ID")
     peer: Sequence[str] = _option((), "Only events that name this peer.", "ID")
-    since: str | None = _option(None, "From 2026-01-31T12:00 (UTC), second 90, or -60 before the end.", "TIME")
-    until: str | None = _option(None, "Up to this time.", "TIME")
-    fail_on: Sequence[str] = _option((), "Exit 1 when it holds: 'latency_p99_ms>200' (may be repeated).", "RULE")
-    query: Sequence[str] = _option(
-        (), "A card of the report, and figures for --fail-on: NAME=SQL, or FILE.sql (may be repeated).", "QUERY"
+    since: str | None = _option(
+        None, "Start at a time (2026-01-31T12:00, UTC), or at seconds from the start (90) or the end (-60).", "TIME"
     )
-    csv: bool = _option(False, "Write the tables as CSV, too.")
+    until: str | None = _option(None, "End at this time, written as for --since.", "TIME")
+    fail_on: Sequence[str] = _option(
+        (), "Exit with 1 if this condition holds: 'latency_p99_ms>200' (may be repeated).", "RULE"
+    )
+    query: Sequence[str] = _option(
+        (),
+        "Add a query's result to the report and to the figures for --fail-on: NAME=SQL, or FILE.sql (may be repeated).",
+        "QUERY",
+    )
+    csv: bool = _option(False, "Also write the tables as CSV.")
     engine: EngineName = _option(  # noqa: RUF009  a field
         EngineName.AUTO, "local needs no JVM; auto takes it up to 256 MB of files, then spark."
     )
     master: str | None = _option(None, "Spark's master: local[2], spark://host:7077, …")
-    remote: str | None = _option(None, "A Spark Connect server (sc://…) instead.", "URL")
-    memory: str | None = _option(None, "Heap of the JVM started here (4g).", "SIZE")
-    settle: float = _option(3.0, "Seconds a node must stay subscribed to count for a message.", lowest=0)
+    remote: str | None = _option(None, "Use a Spark Connect server (sc://…) instead of a master.", "URL")
+    memory: str | None = _option(None, "The heap size of the local JVM, such as 4g.", "SIZE")
+    settle: float = _option(
+        3.0, "Seconds a node must stay subscribed to count as an expected receiver of a message.", lowest=0
+    )
     message: str | None = _option(None, "The message (base64) whose tree is drawn.", "ID")
     title: str | None = _option(None, "The title of the report.")
-    silver: str | None = _option(None, "Keep the compacted tables here (on a cluster: shared).", "PLACE")
-    conf: Sequence[str] = _option((), "A setting of Spark's (may be repeated), such as jars or executors.", "KEY=VALUE")
+    silver: str | None = _option(None, "Keep the compacted tables here (on a cluster, use shared storage).", "PLACE")
+    conf: Sequence[str] = _option((), "A Spark setting (may be repeated), such as jars or executors.", "KEY=VALUE")
     no_clocks: bool = _option(False, "Do not correct clocks.")
-    follow: bool = _option(False, "Keep analyzing new files until Ctrl-C; a restart resumes.", short="-f")
-    once: bool = _option(False, "When following: take what is new, then end.")
+    follow: bool = _option(
+        False, "Keep analyzing new files until you press Ctrl-C; a restart resumes where it stopped.", short="-f"
+    )
+    once: bool = _option(False, "When following: process the new files, then exit.")
     every: float = _option(30.0, "When following: seconds between reports.", lowest=1)
-    files_per_batch: int = _option(200, "When following: files that are committed together.", lowest=1)
-    keep_days: int = _option(0, "When following: days that the table keeps; 0 keeps all.", "DAYS", lowest=0)
+    files_per_batch: int = _option(200, "When following: how many files to commit in one batch.", lowest=1)
+    keep_days: int = _option(0, "When following: days of events to keep in the table; 0 keeps all.", "DAYS", lowest=0)
     upload: str | None = _option(None, "Copy each report to s3://BUCKET/PREFIX, or to a directory.", "URL")
-    rows_max: int = _option(ROWS_MAX, "Rows of a table that the report holds in memory; it names longer ones.")
+    rows_max: int = _option(
+        ROWS_MAX, "The maximum rows per table to hold in memory; the report lists truncated tables."
+    )
     verbose: bool = _option(False, "Show Spark's own log.")
 
     @classmethod
@@ -109,7 +121,7 @@ class AnalysisRequest:
     def __post_init__(self) -> None:
         settings = self.spark_settings()
         for is_wrong, text, advice in (
-            (self.once and not self.follow, "--once goes with --follow", "dep2p trace analyze DIR --follow --once"),
+            (self.once and not self.follow, "--once requires --follow", "dep2p trace analyze DIR --follow --once"),
             (
                 self.follow and self.remote,
                 "--follow runs where Spark's driver is, not over Spark Connect",
@@ -120,25 +132,25 @@ class AnalysisRequest:
                 "--silver cannot be used with --follow, which keeps silver in its --out",
                 "leave it out",
             ),
-            (self.keep_days and not self.follow, "--keep-days goes with --follow", "leave it out"),
-            (self.keep_days < 0, "--keep-days is 0 or more", "--keep-days 30"),
+            (self.keep_days and not self.follow, "--keep-days requires --follow", "leave it out"),
+            (self.keep_days < 0, "--keep-days must be 0 or more", "--keep-days 30"),
             (self.follow and self.fail_on and not self.once, "--fail-on needs a run that ends", "add --once"),
             (
                 not all(key.startswith("spark.") and value for key, value in settings.items()),
-                "--conf wants spark.KEY=VALUE",
+                "--conf expects spark.KEY=VALUE",
                 "--conf spark.executor.memory=4g",
             ),
-            ("spark.master" in settings, "--conf spark.master would say what --master says", "--master URL"),
+            ("spark.master" in settings, "--conf spark.master is not allowed: use --master", "--master URL"),
             (
                 self.engine == "local" and self.needs_spark(),
                 f"{self.needs_spark()} needs Spark, not --engine local",
                 "leave out --engine",
             ),
-            (self.rows_max < 100_000, "--rows-max is 100000 or more", "--rows-max 20000000"),
-            (not 0 <= self.settle < 1e9, "--settle is seconds, from 0 on", "--settle 3"),
+            (self.rows_max < 100_000, "--rows-max must be 100000 or more", "--rows-max 20000000"),
+            (not 0 <= self.settle < 1e9, "--settle must be 0 seconds or more", "--settle 3"),
             (
                 not (1 <= self.every < 1e9 and self.files_per_batch >= 1),
-                "--every and --files-per-batch are 1 or more",
+                "--every and --files-per-batch must be 1 or more",
                 "--every 30",
             ),
         ):

@@ -146,14 +146,23 @@ def sync(path: str | Path) -> None:
 def foreign_in(place: str) -> str:
     """Name in words the foreign files at a place for silver, which would be lost; "" when there are none."""
     if not os.path.isdir(place):
-        return f"{place} is no directory: silver needs one of its own" if os.path.lexists(place) else ""
+        return (
+            f"{place} is not a directory: the silver table needs a directory of its own"
+            if os.path.lexists(place)
+            else ""
+        )
     return foreign_of(place, [name for name in os.listdir(place) if not _OWN.fullmatch(name)])
 
 
 def foreign_of(place: str, names: list[str]) -> str:
     """Name in words the foreign files among names that were found; "" when there are none."""
     shown = ", ".join(sorted(names)[:3]) + (", …" if len(names) > 3 else "")
-    return f"{place} holds what is no silver ({shown}), which would be lost: give another place" if names else ""
+    return (
+        f"{place} contains files that are not part of a silver table ({shown}), which would be lost: choose another "
+        "location"
+        if names
+        else ""
+    )
 
 
 _OWN = re.compile(r"part=\w+|_survey|\.?_SUCCESS(\.crc)?")

@@ -226,7 +226,8 @@ def write_silver(files: RawFiles, place: str) -> None:
         shutil.rmtree(scratch, ignore_errors=True)
     if missing:
         raise OSError(
-            f"workers wrote {len(missing)} files below {place} that others do not see: give one that all reach"
+            f"workers wrote {len(missing)} files below {place} that others cannot see: use a location that all "
+            "workers share"
         )
 
 

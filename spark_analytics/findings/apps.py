@@ -24,7 +24,7 @@ def _lost_messages(found: Analysis, figures: Figures) -> list[Finding]:
         Finding(
             "bad",
             "lost-messages",
-            f"{delivery['lost']:,} of {delivery['messages']:,} reliable messages were given up (failed "
+            f"{delivery['lost']:,} of {delivery['messages']:,} reliable messages were lost (failed "
             f"{delivery['failed']:,}, expired {delivery['expired']:,}, dropped {delivery['dropped']:,}); most from "
             f"{found.label(worst['node'])} to {found.label(worst['peer'])}: {int(worst['lost']):,}",
             evidence={
@@ -57,7 +57,7 @@ def _of_queue(queue: QueueFigures) -> list[Finding]:
             Finding(
                 "bad",
                 "order",
-                f"{name}: {queue['order_violations']:,} messages were handed out after a later one of the same key",
+                f"{name}: {queue['order_violations']:,} messages were delivered after a later one of the same key",
                 name,
                 evidence={"violations": queue["order_violations"]},
             )
@@ -67,7 +67,7 @@ def _of_queue(queue: QueueFigures) -> list[Finding]:
             Finding(
                 "look",
                 "redelivery",
-                f"{name}: {queue['redelivered_share']:.1%} of the messages were handed out "
+                f"{name}: {queue['redelivered_share']:.1%} of the messages were delivered "
                 f"more than once ({queue['timeouts']:,} timeouts, {queue['requeues']:,} requeues)",
                 name,
                 evidence={"share": queue["redelivered_share"]},

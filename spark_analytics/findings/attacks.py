@@ -36,14 +36,14 @@ _CHANCE_MAX: Final = 1e-4
 _NAMED_MAX: Final = 20
 _ACTS: Final = {
     "graft-flood": "sent more GRAFTs than the shortest backoff allows",
-    "prune-flood": "sent more PRUNEs than there was cause for",
-    "ihave-flood": "announced more than a router takes in a heartbeat",
-    "iwant-flood": "asked for more than a router takes in a heartbeat",
+    "prune-flood": "sent more PRUNEs than expected",
+    "ihave-flood": "announced more than a router accepts in a heartbeat",
+    "iwant-flood": "asked for more than a router accepts in a heartbeat",
     "misbehaving": "sent messages that nodes rejected",
     "broken-promises": "announced messages and did not send them when asked",
-    "withholding": "stayed connected and passed nothing on (they attack, hang, or get everything last)",
-    "censorship": "passed on the messages of all publishers but one",
-    "surrounding": "crowd around one node that is under attack, and gave it no message",
+    "withholding": "stayed connected and forwarded nothing (they are attacking, hung, or always last to receive)",
+    "censorship": "forwarded the messages of all publishers but one",
+    "surrounding": "surround one node that is under attack, and sent it no messages",
 }
 _Suspect = tuple[str, str, int, str]
 """(peer, act, how often, the evidence in words)."""
@@ -111,7 +111,7 @@ def _shared_addresses(found: Analysis) -> Iterator[Finding]:
     for address, peers, attackers, share in totals.sort_values("peers", ascending=False, kind="stable").itertuples():
         text = (
             f"{peers:,} of {known:,} peers came from {address} (one machine, NAT or relay), "
-            f"{attackers:,} of them named for an act; {share:.0%} of all mesh links"
+            f"{attackers:,} of them flagged for misbehaviour; {share:.0%} of all mesh links"
         )
         evidence = {"n": peers, "suspects": attackers, "mesh_share": share}
         yield Finding("look", "shared-address", text, address, evidence=evidence)
@@ -170,7 +170,7 @@ def _broken_promises(found: Analysis) -> Iterator[_Suspect]:
         20, 0.9 * rows["asked"]
     )
     for peer, asked, broken in rows[never | mostly].itertuples():
-        yield peer, "broken-promises", broken, f"{broken:,} of {asked:,} that it was asked for never came"
+        yield peer, "broken-promises", broken, f"{broken:,} of {asked:,} requested from it never arrived"
 
 
 def _withholding(found: Analysis) -> Iterator[_Suspect]:

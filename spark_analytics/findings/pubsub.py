@@ -55,7 +55,7 @@ def _runs(found: Analysis) -> list[Finding]:
             else:
                 seen = f"; its peers lost it at {clock_time(run.linked_t)}" if run.is_gone else ""
                 text = (
-                    f"the trace of {found.label(node)} ends without a stop at {clock_time(last_t)}, "
+                    f"the trace of {found.label(node)} ends without a clean shutdown at {clock_time(last_t)}, "
                     f"{early_s:.0f} s before the others{seen}: it was killed, crashed or cut off, or its last file is "
                     "missing"
                 )
@@ -140,7 +140,7 @@ def _islands(found: Analysis) -> list[Finding]:
                     "partition",
                     f"the mesh of {topic} was in {int(worst['parts'])} parts from about {clock_time(begin_us)} for "
                     f"{max(1, (end_us - begin_us) / 1e6):.0f} s: {outside} of {int(worst['nodes'])} nodes outside the "
-                    f"largest; {lost:,} of the topic's {int(missed.sum()):,} missing deliveries are of that time",
+                    f"largest; {lost:,} of the topic's {int(missed.sum()):,} missing deliveries are from that period",
                     str(topic),
                     int(begin_us),
                     {
@@ -290,7 +290,8 @@ def _mesh(found: Analysis, figures: Figures) -> list[Finding]:
             Finding(
                 "look",
                 "no-mesh",
-                f"{topic}: subscribed nodes have no mesh peer at {row['alone'] / row['nodes']:.1%} of all times",
+                f"{topic}: subscribed nodes have no mesh peer at {row['alone'] / row['nodes']:.1%} of the sampled "
+                "times",
                 str(topic),
                 evidence={"share": float(row["alone"] / row["nodes"])},
             )
@@ -305,7 +306,7 @@ def _without_witness(figures: Figures) -> list[Finding]:
             "note",
             "delivery-unknown",
             f"{topic['topic']}: it is not known whether its {topic['messages']:,} messages were delivered; that "
-            "takes the traces of a publisher and of a subscriber",
+            "needs the traces of a publisher and of a subscriber",
             topic["topic"],
         )
         for topic in figures["topics"]
@@ -328,8 +329,8 @@ def _drops(found: Analysis, figures: Figures) -> list[Finding]:
         Finding(
             "bad" if share is None or share > 0.001 else "look",
             "dropped-rpcs",
-            f"{rpcs['dropped']:,} RPCs{of_all} found the queue of their peer full, most of them "
-            f"({int(worst.iloc[0]):,}) that of {found.label(worst.index[0])}",
+            f"{rpcs['dropped']:,} RPCs{of_all} were dropped because a peer's queue was full, most of them "
+            f"({int(worst.iloc[0]):,}) for {found.label(worst.index[0])}",
             str(worst.index[0]),
             evidence={"dropped": rpcs["dropped"], "ratio": share},
         )

@@ -26,7 +26,7 @@ def of_trace(found: Analysis, figures: Figures) -> list[Finding]:
         *_lost_events(found),
         *_files(found),
         *_versions(found),
-        *capped(_rejected_lines(found), "kinds of lines: the table rejected_lines has all"),
+        *capped(_rejected_lines(found), "kinds of lines: the table rejected_lines lists them all"),
         *_key_clashes(found),
     ]
 
@@ -36,8 +36,9 @@ def _cut_tables(found: Analysis) -> list[Finding]:
         return []
     tables, rows = sorted(found.cut_tables), max(found.cut_tables.values())
     text = (
-        f"the tables {', '.join(tables)} are cut at {rows:,} rows, so figures and findings of them are incomplete: the "
-        "network is very large, or peers invent ids and topics. Raise --rows-max, or analyse fewer files"
+        f"the tables {', '.join(tables)} are truncated at {rows:,} rows, so the figures and findings based on them "
+        "are incomplete: the network is very large, or peers invent ids and topics. Raise --rows-max, or analyse "
+        "fewer files"
     )
     return [Finding("bad", "tables-cut", text, evidence={"tables": tables, "rows": rows})]
 
@@ -92,7 +93,7 @@ def _gaps(found: Analysis) -> list[Finding]:
         Finding(
             "note",
             "gap",
-            f"{int(row.missing):,} events of {found.label(row.node)} are missing (cut, lost, or not copied yet)",
+            f"{int(row.missing):,} events of {found.label(row.node)} are missing (truncated, lost, or not copied yet)",
             str(row.node),
             evidence={"missing": int(row.missing), "run": int(row.run)},
         )
@@ -120,10 +121,10 @@ def _samples(found: Analysis, estimated: Estimates | None) -> list[Finding]:
         Finding(
             "note",
             "sampled",
-            f"the nodes traced {estimated['share']:.3g} of the messages, the same ones everywhere. Of those alone "
-            "are all counts of published, reliable and queued messages, their deliveries, copies, rejects, order "
-            f"violations and RPCs{_totals(estimated)}. Latencies, ratios, hops, meshes, requests, streams and "
-            "sessions are not changed by it",
+            f"the nodes traced {estimated['share']:.3g} of the messages, the same ones everywhere. Only that sample "
+            "is included in the counts of published, reliable and queued messages, their deliveries, copies, "
+            f"rejects, order violations and RPCs{_totals(estimated)}. Latencies, ratios, hops, meshes, requests, "
+            "streams and sessions are not affected by sampling",
             evidence={"share": estimated["share"]},
         )
     ]
@@ -152,7 +153,7 @@ def _files(found: Analysis) -> list[Finding]:
         Finding("note", "duplicate-file", f"counted once, left out: {path}", path) for path in found.duplicate_sources
     ]
     strays = [
-        Finding("look", "stray-file", f"far from all others in time, left out (--since DATE takes it): {path}", path)
+        Finding("look", "stray-file", f"far from all others in time, left out (--since DATE includes it): {path}", path)
         for path in found.stray_sources
     ]
     return capped(doubled, "files") + capped(strays, "files")
@@ -168,7 +169,7 @@ def _versions(found: Analysis) -> list[Finding]:
                 "note",
                 "newer-schema",
                 f"{len(newer)} runs wrote schema version {int(newer['version'].max())}, this "
-                f"program knows {SCHEMA_VERSION}: what it knows of them is counted",
+                f"program knows {SCHEMA_VERSION}: only the events and fields that it knows are counted",
                 str(newer.iloc[0]["node"]),
                 evidence={"versions": sorted({int(v) for v in runs["version"]}), "nodes": newer["node"].tolist()[:20]},
             )

@@ -21,7 +21,7 @@ _RELIABLE_STEPS: Final = {
     "created": "accepted for {peer}",
     "sending": "sent to {peer}, attempt {attempt}",
     "received": "given to the program's handler, from {peer}",
-    "repeated": "came again from {peer}, and was recognised",
+    "repeated": "received again from {peer}, and recognised as a duplicate",
     "acknowledged": "acknowledged by {peer}",
 }
 _STEPS: Final = {

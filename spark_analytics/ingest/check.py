@@ -21,13 +21,16 @@ class FileError:
 
 def unfinished_files(places: Iterable[Path]) -> list[FileError]:
     """Name the files that a node still writes or that a killed node left, and links that lead to no file."""
-    advice = "is not complete and not read: `dep2p trace stop` completes it, after a kill `dep2p trace salvage`"
+    advice = (
+        "is incomplete and was skipped: complete it with `dep2p trace stop`, "
+        "or with `dep2p trace salvage` if the node was killed"
+    )
     found: list[FileError] = []
     for path in sorted(path for place in places for path in files_below(place)):
         if path.name.startswith("."):
             found.append(FileError(str(path), "unfinished", f"{path} {advice}", is_lost=True))
         elif path.is_symlink() and not path.exists():
-            found.append(FileError(str(path), "unreadable", f"{path} is a link to no file", is_lost=True))
+            found.append(FileError(str(path), "unreadable", f"{path} is a broken symbolic link", is_lost=True))
     return found
 
 

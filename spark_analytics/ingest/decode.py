@@ -178,7 +178,9 @@ def frames(file: BinaryIO, faults: dict[str, str], span: _Span = (0, None)) -> I
         is_skippable = len(head) == 8 and head[1:4] == _SKIPPABLE and head[0] >> 4 == 5
         end = at + 8 + int.from_bytes(head[4:], "little") if is_skippable else _frame_end(file, at, head)
         if end is None or end > size:
-            faults["cut"] = f"is cut: its last {size - at:,} bytes are no whole frame; {whole} are"
+            faults["cut"] = (
+                f"is truncated: its last {size - at:,} bytes are not a complete frame; {whole} frames are intact"
+            )
             return
         if not is_skippable:
             yield at, end

@@ -74,7 +74,7 @@ def parse_time(text: str) -> datetime | float:
     try:
         return seconds if abs(seconds) < 1e12 else datetime.fromisoformat(text)
     except ValueError:
-        raise SelectionError(f"{text} is no time: give seconds (90, -60) or a time like 2026-01-31T12:00") from None
+        raise SelectionError(f"{text} is not a time: give seconds (90, -60) or a time like 2026-01-31T12:00") from None
 
 
 def short(name: object) -> str:
@@ -92,6 +92,6 @@ def matching(what: str, wanted: Sequence[str], names: Mapping[int, str]) -> list
         keys = keys or [key for key, name in names.items() if name.startswith(head) and tail in name]
         if len(keys) != 1:
             some = ", ".join(sorted(names[key] for key in keys or names)[:5]) or "none"
-            raise SelectionError(f"{len(keys) or 'no'} {what}s of the trace fit {text}; it has, for example: {some}")
+            raise SelectionError(f"{len(keys) or 'no'} {what}s in the trace match {text}; it has, for example: {some}")
         found += keys
     return found

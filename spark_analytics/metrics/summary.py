@@ -349,7 +349,7 @@ def input_figures(found: Analysis, topics: list[TopicFigures], rpcs: RpcFigures 
         f"the realms of {', '.join(found.mixed_topics[:5])}: several have that topic, and nodes before 0.3.0 write no "
         "realm, so their messages are counted together": found.mixed_topics,
         f"the meshes of {blind:,} nodes after a file that is missing": blind,
-        "which peers attack: that takes the whole trace, without a selection": bool(found.selection),
+        "which peers are attacking: that needs the whole trace, without a selection": bool(found.selection),
     }
     return {
         "files": found.files,

@@ -113,9 +113,9 @@ class DetailPages:
         ]
         return [
             self._delivered(self._rows("node_coverage", "node", name)),
-            _listed("Runs", ("from", "for", "events", "stopped in order"), runs)
+            _listed("Runs", ("from", "for", "events", "stopped cleanly"), runs)
             + _listed("Validation", ("messages", "mean time"), checks),
-            _copies(self._found, "Copies that it got", "peer", self._rows("copies", "node", name)),
+            _copies(self._found, "Copies received", "peer", self._rows("copies", "node", name)),
         ]
 
     def _peer(self, name: str) -> list[str]:
@@ -140,7 +140,7 @@ class DetailPages:
                     f"{_totals(control, 'peer', column).total():,} {what}, at most {peak:,} in a second to one node"
                 )
         return [
-            _copies(self._found, "Copies that it sent", "node", self._rows("copies", "peer", name)),
+            _copies(self._found, "Copies sent", "node", self._rows("copies", "peer", name)),
             _listed("As its peers see it", ("",), [(fact,) for fact in facts]),
         ]
 

@@ -82,7 +82,9 @@ def _answer(figures: Figures, findings: Sequence[Finding]) -> str:
         )
     else:
         head = (
-            "No published message was due at a traced node." if messages else "No message of a topic is in the trace."
+            "No traced node was expected to receive a published message."
+            if messages
+            else "The trace contains no topic messages."
         )
     alarms = [item for item in findings if item.level != "note"]
     rest = f"{len(alarms):,} finding{'s' * (len(alarms) > 1)}, first: {alarms[0].text}." if alarms else "No finding."

@@ -90,10 +90,10 @@ def propagation(found: Analysis, figures: Figures) -> list[tuple[str, str, str]]
                 svg.Axes("ms", "share of deliveries", y_range=(0, 1), log_x=True),
             ),
         ),
-        ("Latency over time", "percentiles of first deliveries, by the time of the publish", _latency_steps(found)),
+        ("Latency over time", "percentiles of first deliveries, by publish time", _latency_steps(found)),
         (
             "Delivered",
-            "by the time of the publish: of all that should have got it",
+            "share of expected deliveries, by publish time",
             svg.plot(
                 [Series("all", mean), Series("worst node", worst)],
                 svg.Axes("UTC", "share delivered", x_text=text, y_range=(0, 1.02)),
@@ -101,13 +101,13 @@ def propagation(found: Analysis, figures: Figures) -> list[tuple[str, str, str]]
         ),
         (
             "Who got what, when",
-            "a row is a node, worst on top; red: messages that it should have had and did not"
+            "one row per node, worst first; red marks messages that the node missed"
             + shown_of(_CELLS, single["node"].nunique()),
             _coverage_map(found),
         ),
         (
             "Hops",
-            "from the publisher, over the peers that were first",
+            "from the publisher, along the path of first deliveries",
             svg.bars([(str(n), float(count)) for n, count in by_hops.items()], x_label="hops", y_label="deliveries"),
         ),
         ("Tree of a message", _tree_words(tables["tree"]), _tree_plot(found)),
@@ -117,7 +117,7 @@ def propagation(found: Analysis, figures: Figures) -> list[tuple[str, str, str]]
             + shown_of(_CELLS, tables["links"]["receiver"].nunique()),
             _delay_map(found),
         ),
-        ("Duplicates", "further copies for each first delivery", _duplicates(found)),
+        ("Duplicates", "extra copies per first delivery", _duplicates(found)),
         (
             "Who is first",
             "share of first deliveries among all copies that a peer sends",
@@ -175,7 +175,7 @@ def _tree_words(tree: pd.DataFrame) -> str:
     if not len(tree):
         return "none was published in the trace"
     return (
-        f"message {tree['msg'].iloc[0]}: {len(tree) - 1} nodes; the slowest one unless another was asked for"
+        f"message {tree['msg'].iloc[0]}: {len(tree) - 1} nodes; the slowest one unless another was requested"
         + shown_of(_TREE_NODES, len(tree))
     )
 
@@ -315,7 +315,7 @@ def load(found: Analysis) -> list[tuple[str, str, str]]:
                 (seconds_at(found, row.bucket), float(row.items)) for row in places.get_group((node, name)).itertuples()
             ]
             lines.append(Series(f"{found.label(name)} at {found.label(node)}", points))
-        words = "messages that wait in queues, in outboxes and for peers" + shown_of(len(lines), len(places))
+        words = "messages waiting in queues, in outboxes and for peers" + shown_of(len(lines), len(places))
         cards.append(("Backlog", words, svg.plot(lines, svg.Axes("UTC", "messages", x_text=time_axis(found)))))
     if len(trips):
         bars = [(found.label(row.peer), row.p50_us / 1000) for row in trips.nlargest(60, "p50_us").itertuples()]
@@ -343,14 +343,14 @@ def losses(found: Analysis) -> list[tuple[str, str, str]]:
     return [
         (
             "Parts of the mesh",
-            "1 is whole; more is a partition",
+            "1 means connected; more means a partition",
             svg.plot(
                 [Series("", parts, steps=True)] if islands.max() > 1 else [], svg.Axes("UTC", "parts", x_text=text)
             ),
         ),
         (
             "Rejected",
-            "messages that were not taken, by reason",
+            "messages that were not accepted, by reason",
             svg.bars(
                 [(reason or "(no reason)", float(n)) for reason, n in reasons.head(12).items()],
                 x_label="reason",
@@ -397,7 +397,7 @@ def apps(found: Analysis) -> list[tuple[str, str, str]]:
         cards.append(
             (
                 "Queues",
-                "wait before the first hand-out, and service time",
+                "wait before the first delivery, and service time",
                 svg.plot(lines, svg.Axes("ms", "share of messages", y_range=(0, 1), log_x=True)),
             )
         )
@@ -409,7 +409,7 @@ def apps(found: Analysis) -> list[tuple[str, str, str]]:
         cards.append(
             (
                 "Requests",
-                "duration of those that were answered",
+                "duration of answered requests",
                 svg.plot(lines, svg.Axes("ms", "share of requests", y_range=(0, 1), log_x=True)),
             )
         )

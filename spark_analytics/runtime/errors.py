@@ -75,19 +75,19 @@ _PYTHON: Final = "set PYSPARK_PYTHON to a Python that all workers have, of this 
 _KNOWN: Final[tuple[tuple[str, Callable[[re.Match[str]], str], str], ...]] = (
     (
         r"Class org\.apache\.hadoop\.fs\.(\w+)\.\S+ not found|No FileSystem for scheme \"([^\"]+)\"",
-        lambda found: f"Spark lacks the jars for {found[1] or found[2]}:// places",
+        lambda found: f"Spark lacks the jars for {found[1] or found[2]}:// URLs",
         "give them with --conf spark.jars.packages=… or --conf spark.jars=… (for s3a:// on PySpark's Hadoop: "
         "org.apache.hadoop:hadoop-aws:HADOOP), or to spark-submit or the Spark Connect server when it starts",
     ),
     (
         r"PATH_NOT_FOUND\][^\n]*",
-        lambda found: "Spark does not find a place",
+        lambda found: "Spark cannot find a path",
         "check the path, as workers see it",
     ),
     (r"PACKAGE_NOT_INSTALLED\][^\n]*", lambda found: "a library is missing", "pip install 'pyspark[connect]'"),
     (r"No module named '([^']+)'", lambda found: f"the workers' Python has no {found[1]}", _PYTHON),
     (r"Cannot run program \"([^\"]+)\"", lambda found: f"workers have no {found[1]}", _PYTHON),
-    (r"PYTHON_VERSION_MISMATCH", lambda found: "the workers' Python is of another version", _PYTHON),
+    (r"PYTHON_VERSION_MISMATCH", lambda found: "the workers' Python is a different version", _PYTHON),
     (
         r"All masters are unresponsive|Invalid master URL|Could not parse Master URL|"
         "Cannot call methods on a stopped SparkContext",

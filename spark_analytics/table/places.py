@@ -17,7 +17,7 @@ def table_root(path: str) -> str:
     if visible and not any(name.startswith(("part=", "batch=")) for name in visible):
         found = "holds trace files, not a table" if any(root.rglob(GLOB)) else "holds no trace table"
         raise InputError(
-            f"{path} {found}: make one with `dep2p trace analyze TRACES --silver TABLE`, or give the --out of "
+            f"{path} {found}: create one with `dep2p trace analyze TRACES --silver TABLE`, or give the --out of "
             "`dep2p trace pipeline`"
         )
     return str(root)

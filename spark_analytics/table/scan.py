@@ -41,7 +41,7 @@ class TraceTable:
             places = places_in(root)
         else:
             if not (places := places_behind(spark, path)):
-                raise InputError(f"{path} holds no table: make one with `dep2p trace analyze TRACES --silver URL`")
+                raise InputError(f"{path} holds no table: create one with `dep2p trace analyze TRACES --silver URL`")
             root = _parent(places[0])
         table = cls.of_places(spark, places, options)
         if not streaming:
