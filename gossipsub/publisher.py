@@ -71,7 +71,7 @@ class Publisher:
         core = self._core
         routes = self._routes(event.topic)
         if event.headers is not NO_HEADERS and self._compose_with_headers is None:
-            raise NotInRealmError("headers need a realm: a message of libp2p's public network has no place for them")
+            raise NotInRealmError("headers need a realm: messages on libp2p's public network cannot carry them")
         size = len(event.data) + event.headers.size_bytes
         if size > core.params.message_bytes_max:
             with_headers = f" with {event.headers.size_bytes} bytes of headers" if event.headers.size_bytes else ""

@@ -364,7 +364,7 @@ class Router:
         if not core.has_patterns:
             raise ValueError(f"{event.pattern[:80]!r}: topics of this network have no patterns")
         if self._would_exceed(event.pattern, PATTERNS_PER_PEER_MAX):
-            raise TooManyTopicsError(f"this node has {PATTERNS_PER_PEER_MAX} patterns already: end one")
+            raise TooManyTopicsError(f"this node has {PATTERNS_PER_PEER_MAX} patterns already: unsubscribe from one")
         self._join(event.pattern, True, now)
 
     def _would_exceed(self, name: str, most: int) -> bool:

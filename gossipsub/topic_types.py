@@ -66,7 +66,7 @@ def check_unacknowledged(options: AcknowledgementOptions) -> None:
 
 def _check_known(options: AcknowledgementOptions) -> None:
     if unknown := options.keys() - AcknowledgementOptions.__annotations__.keys():
-        raise TypeError(f"publish takes no {', '.join(sorted(unknown))}")
+        raise TypeError(f"publish does not accept {', '.join(sorted(unknown))}")
 
 
 BUFFER_ITEMS = 16_384
@@ -109,14 +109,14 @@ class TopicMessage(Generic[BodyT]):
         Raises ``ValueError`` when the author does not expect an answer, or for headers that are not allowed;
         MessageTooLargeError, and what a request to the author raises: PeerNotFoundError, RequestTimeoutError and so on.
         """
-        raise ValueError("the author of this message waits for no answer: it was published, not gathered")
+        raise ValueError("the author of this message is not waiting for an answer: it was published, not gathered")
 
     async def fail(self, text: str) -> AnswerOutcome:
         """Tell the author that this program cannot answer. The text is truncated to 1,024 bytes.
 
         The result and errors are those of `reply`.
         """
-        raise ValueError("the author of this message waits for no answer: it was published, not gathered")
+        raise ValueError("the author of this message is not waiting for an answer: it was published, not gathered")
 
 
 GiveAnswer = Callable[[PeerId, ReplyWanted, bytes, Mapping[str, object] | None, str | None], Awaitable[AnswerOutcome]]
@@ -205,7 +205,7 @@ class CatchUp(Struct, frozen=True):
 def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> CatchUp | None:
     """Check the options of a subscription; return None without history. Raises ``ValueError``, ``TypeError``."""
     if unknown := options.keys() - HistoryOptions.__annotations__.keys():
-        raise TypeError(f"subscribe takes no {', '.join(sorted(unknown))}")
+        raise TypeError(f"subscribe does not accept {', '.join(sorted(unknown))}")
     last, since_s, durable = options.get("last", False), options.get("since_s"), options.get("durable")
     if not last and since_s is None and durable is None:
         return None

@@ -276,7 +276,7 @@ class LinkCaller:
         elif kind == _ERROR:
             self._end(exchange, self._error_of(_PROBLEM.decode(payload)))
         elif kind == _CANCEL:
-            self._end(exchange, LinkLostError("the daemon broke the call off"))
+            self._end(exchange, LinkLostError("the daemon aborted the call"))
         else:
             raise ProtocolError(f"a frame of type 0x{kind:02x} that the call does not expect")
 

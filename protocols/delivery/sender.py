@@ -24,9 +24,9 @@ SETTLED_STEP: Final = 1_024
 PRESUMED_IDLE_S: Final = 30.0
 """Seconds without a result after which a receiver that cannot report `Ack.is_idle` counts as idle."""
 
-RETRIES_USED_UP: Final = "no acknowledgement: all tries are used up"
+RETRIES_USED_UP: Final = "no acknowledgement: all attempts are used up"
 TOO_OLD: Final = "it was not acknowledged within the age allowed"
-NOT_TAKEN: Final = "the receiver had it, and no program there took it within the age allowed"
+NOT_TAKEN: Final = "the receiver got it, but no program there accepted it within the age allowed"
 
 
 class DeliveryPolicy(msgspec.Struct, frozen=True, kw_only=True):

@@ -56,7 +56,9 @@ def raise_unless_acknowledged(state: DeliveryState, peer: str, reason: str, *, m
     if state is DeliveryState.EXPIRED:
         raise DeliveryExpiredError(f"{peer} did not acknowledge the message: {reason}{but}")
     if state not in ENDS:
-        raise StreamClosedError("this node has stopped: the message is kept in its outbox, and sent when it runs again")
+        raise StreamClosedError(
+            "this node has stopped: the message is kept in its outbox, and will be sent when the node restarts"
+        )
     if state is not DeliveryState.ACKNOWLEDGED:
         raise DeliveryFailedError(
             f"{peer} did not {'acknowledge' if may_have_been_taken else 'take'} the message: {reason or state}{but}"

@@ -160,7 +160,7 @@ class PeerLoad:
         if wait_s:
             self._ledger.refuse(self._peer, "request_rate")
             retry_ms = int(wait_s * 1000) + 1
-            text = f"requests {name!r} of this peer come faster than is allowed: send more after {retry_ms} ms"
+            text = f"requests {name!r} from this peer exceed the rate limit: send more after {retry_ms} ms"
             return Refusal(ErrorCode.RATE_LIMITED, text, retry_ms)
         return None
 

@@ -153,7 +153,8 @@ class AnswerCollector:
         """Begin a gather. Raises OverloadedError above the number that may be open."""
         if len(self._open) >= self._gathers_max:
             raise OverloadedError(
-                f"{len(self._open)} gathers wait for answers in this realm, the most allowed: try when one has ended"
+                f"{len(self._open)} gathers are waiting for answers in this realm, the most allowed: try again when "
+                "one has finished"
             )
         gather = self._open[token] = CollectedAnswers(token, quorum, deadline)
         return gather

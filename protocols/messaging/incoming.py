@@ -27,7 +27,7 @@ def check_request_options(options: RequestOptions) -> None:
     """Raises ``TypeError`` for an option that there is not."""
     if not options.keys() <= RequestOptions.__optional_keys__:
         unknown = ", ".join(sorted(options.keys() - RequestOptions.__optional_keys__))
-        raise TypeError(f"request takes no {unknown}: its options are timeout_s, idempotent and headers")
+        raise TypeError(f"request does not accept {unknown}: its options are timeout_s, idempotent and headers")
 
 
 class SendOptions(TypedDict, total=False):

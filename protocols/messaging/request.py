@@ -296,7 +296,7 @@ class Responder:
         if policy is None:
             return Refusal(ErrorCode.NO_HANDLER, f"no handler for requests {name[:200]!r}")
         if not head.timeout_s:
-            return Refusal(ErrorCode.TIMEOUT, "the request's time was over when it came")
+            return Refusal(ErrorCode.TIMEOUT, "the request's deadline had passed when it arrived")
         return self._load.admit_request(name, policy.rate_per_s, body_bytes, now)
 
     def refusal_frame(self, req_id: int, refusal: Refusal) -> bytes:

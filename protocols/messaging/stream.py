@@ -170,7 +170,7 @@ class StreamMachine:
         """Return one item as header and payload of each of its frames. Raises MessageTooLargeError,
         LocalProtocolError."""
         if self.state != "open" or self.sent_end:
-            raise LocalProtocolError("the stream takes no items: it is not open, or was ended by this side")
+            raise LocalProtocolError("the stream does not accept items: it is not open, or was ended by this side")
         size = len(item)
         if size > self._item_bytes_max:
             raise MessageTooLargeError(f"item of {size} bytes: at most {self._item_bytes_max} are allowed")
@@ -357,5 +357,5 @@ class StreamMachine:
                 return []
         elif self._deadline is None or now < self._deadline:
             return []
-        what = "the stream was not opened in time" if self.state in ("idle", "opening") else "no item came in time"
+        what = "the stream was not opened in time" if self.state in ("idle", "opening") else "no item arrived in time"
         return [Aborted(RequestTimeoutError(what), self.abort(ErrorCode.TIMEOUT, what))]

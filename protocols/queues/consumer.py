@@ -275,6 +275,6 @@ class ChannelConsumer:
 def not_in_flight(key: tuple[int, int]) -> NotInFlightError:
     """Return the error for a result on a message that its consumer does not hold."""
     return NotInFlightError(
-        f"message {key[1]} of partition {key[0]} is not held by this consumer: its time was over, it was settled "
-        "before, or another consumer has it"
+        f"message {key[1]} of partition {key[0]} is not held by this consumer: it timed out, it was already "
+        "settled, or another consumer has it"
     )

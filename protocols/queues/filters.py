@@ -100,7 +100,7 @@ class _Parser:
             is_negated = not is_negated
         if self._skip("("):
             if depth == _DEPTH_MAX:
-                raise ValueError(f"a filter has at most {_DEPTH_MAX} brackets inside each other")
+                raise ValueError(f"a filter has at most {_DEPTH_MAX} levels of nested brackets")
             node = self._any(depth + 1)
             if self._take() != ")":
                 raise self._wrong("expected and, or, or )")

@@ -404,11 +404,11 @@ class Queue:
                 continue
             if message.key and self.options.order == "strict" and (delay_s or priority):
                 raise ValueError(
-                    f"the queue {self.name!r} keeps the order of keys: a keyed message cannot have a delay or priority"
+                    f"the queue {self.name!r} preserves order per key: a keyed message cannot have a delay or priority"
                 )
             if len(body) > bytes_max:
                 raise MessageTooLargeError(
-                    f"a message of {len(message.body)} bytes: the queue {self.name!r} takes at most "
+                    f"a message of {len(message.body)} bytes: the queue {self.name!r} accepts at most "
                     f"{self.options.message_bytes_max}"
                 )
             if not 0 <= message.delay_s <= self.options.defer_max_s:
@@ -505,7 +505,7 @@ class Queue:
         found = self.channels.get(name)
         if found is None:
             known = ", ".join(self.channels) or "none"
-            raise ChannelNotFoundError(f"the queue {self.name!r} has no channel {name[:80]!r} (there are: {known})")
+            raise ChannelNotFoundError(f"the queue {self.name!r} has no channel {name[:80]!r} (channels: {known})")
         return found
 
     def create_channel(

@@ -403,9 +403,9 @@ def _peer_error(body: bytes, headers: HeaderMap) -> WireError:
         return NotMemberError(f"the peer refused the realm handshake: {text!r}")
     if code == ErrorCode.RATE_LIMITED:
         return RateLimitedError(
-            "the peer takes no handshakes from this node for now, after failed ones",
+            "the peer is temporarily refusing handshakes from this node, because earlier ones failed",
             header_uint(headers, HeaderKey.RETRY_AFTER_MS) or 0,
         )
     if code == ErrorCode.OVERLOADED:
-        return OverloadedError("the peer has too many handshakes at work")
+        return OverloadedError("the peer has too many handshakes in progress")
     return ProtocolError(f"the peer ended the realm handshake with error {code}: {text!r}")

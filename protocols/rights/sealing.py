@@ -150,7 +150,7 @@ class Sealer:
     def _present_key(self, audience: Role, before: _SendingKey | None) -> _SendingKey:
         key = self._keys.sealing_key(audience)
         if key is None:
-            raise SealedContentError(f"this node has no present key to seal for the role {audience}: nothing was sent")
+            raise SealedContentError(f"this node has no current key to seal for the role {audience}: nothing was sent")
         if before is not None and before.key_id == key.id:
             before.is_in_doubt = False
             return before

@@ -228,7 +228,7 @@ class ClientSession:
                 f"message of {len(data)} bytes: at most {self.options.message_bytes_max} are allowed"
             )
         if self.ended:
-            raise SessionClosedError("the session is over")
+            raise SessionClosedError("the session has ended")
         if len(self._asked) >= self.options.requests_max:
             raise SessionFullError(f"{len(self._asked)} requests of this session are not answered: try again later")
         if self._next_request > REQUEST_MAX:

@@ -205,7 +205,7 @@ class SessionReceiver:
         if self._gap_deadline is None or self._gap_deadline > now:
             return
         missing, following = self.received + 1, self._heap[0]
-        reason = f"{missing} to {following - 1} did not come within {self._options.gap_timeout_s:g} s"
+        reason = f"{missing} to {following - 1} did not arrive within {self._options.gap_timeout_s:g} s"
         if self._options.gap == "fail":
             self._gap_deadline = None
             self.failure = f"pushes {reason}"

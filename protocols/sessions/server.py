@@ -96,7 +96,7 @@ class ServerSession:
         """Raises what `push` raises."""
         if self.closed is not None:
             kind = SessionFailedError if self.failed else SessionClosedError
-            raise kind(f"the session is over: {self.closed}")
+            raise kind(f"the session has ended: {self.closed}")
         if self.is_ending:
             raise SessionClosedError("this side has ended the session")
         if len(data) > self.options.message_bytes_max:
@@ -132,8 +132,8 @@ class ServerSession:
         bindings, sender = self.bindings, self.sender
         if not bindings.is_open(request_id):
             if request_id <= bindings.taken:
-                raise AlreadyRespondedError(f"request {request_id} was answered before")
-            raise ValueError(f"request {request_id} has not come")
+                raise AlreadyRespondedError(f"request {request_id} was already answered")
+            raise ValueError(f"request {request_id} has not arrived")
         if not force:
             self.check(data)
         before, after = bindings.of(request_id)
@@ -331,7 +331,7 @@ class ServerSession:
             if self.is_ending and self.sender.received == self.sender.last_seq:
                 self.close("ended")  # a client that has the end does not connect again
             else:
-                self.close(f"its client did not come back within {self.options.resume_timeout_s:g} s", failed=True)
+                self.close(f"its client did not reconnect within {self.options.resume_timeout_s:g} s", failed=True)
         return given_up
 
     def _count_many(self, name: str, count: int) -> None:

@@ -72,12 +72,13 @@ class PublishPace:
     def admit_member(self, queue: str, member: PeerId, items: int, now: float) -> None:
         """Do the same for one member, before `admit`. A publish that `admit` refuses costs the member nothing."""
         if not self.wait_s(now) and (wait_s := self._members.wait_s(member, items, now)):
-            raise _too_fast(queue, f"{self.limits.member_publish_per_s:g} messages a second of each member", wait_s)
+            raise _too_fast(queue, f"{self.limits.member_publish_per_s:g} messages a second from each member", wait_s)
 
 
 def _too_fast(queue: str, rate: str, wait_s: float) -> QueueFullError:
     return QueueFullError(
-        f"the queue {queue!r} takes {rate}: publish again after {wait_s:.3f} s, or raise the rate (`dep2p queue limit`)"
+        f"the queue {queue!r} accepts {rate}: publish again after {wait_s:.3f} s, or raise the rate (`dep2p queue "
+        "limit`)"
     )
 
 

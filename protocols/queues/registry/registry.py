@@ -272,7 +272,7 @@ class QueueRegistry:
         """Return a queue. Raises QueueNotFoundError."""
         found = self.queues.get((namespace, name))
         if found is None:
-            raise QueueNotFoundError(f"there is no queue {name[:80]!r} here: make it first (`dep2p queue create`)")
+            raise QueueNotFoundError(f"there is no queue {name[:80]!r} here: create it first (`dep2p queue create`)")
         return found
 
     def names(self, namespace: str) -> list[str]:
@@ -301,7 +301,7 @@ class QueueRegistry:
             if found.options != options:
                 there = options_as_dict(found.options)
                 differing = [key for key, value in options_as_dict(options).items() if there[key] != value]
-                raise QueueExistsError(f"the queue {name!r} already exists with another {', '.join(differing)}")
+                raise QueueExistsError(f"the queue {name!r} already exists with a different {', '.join(differing)}")
             return found
         if options.capture and not retains(options):
             options = with_capture_retention(options)

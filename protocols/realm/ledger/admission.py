@@ -760,7 +760,7 @@ class RealmAdmission:
         if state.peer in ledger.removals:
             return "it was removed from the realm"
         if self._own in ledger.removals:
-            return "the node that it asks was removed from the realm"
+            return "the node that it contacted was removed from the realm"
         has_heard = bool(state.peer_summary and ledger.entries) and state.asked_at is None
         if state.verdict != "" and (self._catch_up_until is not None or not has_heard):
             return None
@@ -768,7 +768,7 @@ class RealmAdmission:
         if state.peer not in valid:
             return None if waits and self._has_open_invite(state, time.now_ms) else self._why_not_valid(state, time)
         if self._own not in valid:
-            return "the node that it asks has no valid certificate"
+            return "the node that it contacted has no valid certificate"
         if waits and not self._wait.is_own_guest(ledger, state.peer):
             return None
         return "" if state.is_compared or state.verdict == "" else None
@@ -780,13 +780,13 @@ class RealmAdmission:
         if state.claim is None:
             return "it has no certificate; ask an admin for an invite"
         if state.claim.signer not in ledger.invitations:
-            return "its invite is not known there; start the node that made the invite"
+            return "its invite is not known there; start the node that created the invite"
         invite_state = ledger.invite_state(state.claim.signer, time.now_ms)
         if invite_state != "open":
             return f"its invite is {invite_state}; ask an admin for a new one"
         if ledger.is_admin(self._own) and self.clock_doubt(time):
-            return "the admin that it asks has a clock that disagrees with other members'; check the clocks"
-        return "the ledger is full" if ledger.fill >= 1.0 else "only an admin's node redeems its invite; start one"
+            return "the admin that it contacted has a clock that disagrees with other members'; check the clocks"
+        return "the ledger is full" if ledger.fill >= 1.0 else "only an admin's node can redeem its invite; start one"
 
     def _exchange_keys(self, state: _Link) -> list[LedgerMessage]:
         out: list[LedgerMessage] = []

@@ -169,7 +169,7 @@ class LedgerSigner:
             )
         if grant.role is Role.ADMIN and ledger.charter is not None:
             raise GovernanceError(
-                "only the authority makes admins: invite a member, then `dep2p realm admit PEER --role admin`"
+                "only the authority can appoint admins: invite a member, then `dep2p realm admit PEER --role admin`"
             )
         if old is not None:
             if ledger.fill >= 1.0:
@@ -220,7 +220,7 @@ class LedgerSigner:
         ledger, present = self._ledger, self._charter()
         life_s = present.certificate_life_ms / 1000 if certificate_life_s is None else certificate_life_s
         if any(key in ledger.certificates for key in keys):
-            raise GovernanceError("a member's identity cannot be a key of the authority: make a key of its own")
+            raise GovernanceError("a member's identity cannot be a key of the authority: generate a separate key")
         kept = tuple(each for key in present.keys if key not in keys for each in ledger.signed_by(key))
         charter = replace(checked_charter(keys, threshold, life_s), number=present.number + 1, kept=kept)
         return sign_entry(charter, self._now_ms, ledger.realm_id, [])
@@ -231,11 +231,11 @@ class LedgerSigner:
         if entry.id in self._ledger.entries:
             return
         if not isinstance(entry.content, Charter) or entry.content.number != present.number + 1:
-            raise GovernanceError("the proposal does not follow the present authority: propose the change again")
+            raise GovernanceError("the proposal is not based on the current authority: propose the change again")
         approvals = sum(key in present.keys for key in entry.signatures)
         if approvals < present.threshold:
             raise GovernanceError(
-                f"{approvals} keys of the present authority have signed, and {present.threshold} must: add signatures "
+                f"{approvals} keys of the current authority have signed, and {present.threshold} must: add signatures "
                 "with `dep2p realm authority sign`"
             )
         self._add(entry)
@@ -278,7 +278,7 @@ class LedgerSigner:
             raise GovernanceError(f"{holder} has the name {name!r}: choose another, or rename that member")
         for key, (_, invitation) in self._ledger.invitations.items():
             if invitation.grant.name == name and self._ledger.invite_state(key, self._now_ms) == "open":
-                raise GovernanceError(f"an open invite has the name {name!r}: `dep2p realm withdraw {name}` ends it")
+                raise GovernanceError(f"an open invite has the name {name!r}: `dep2p realm withdraw {name}` revokes it")
 
     def _signer_for(self, peer: PeerId, role: Role | None, authority: Identity | None) -> Identity:
         ledger = self._ledger
@@ -287,7 +287,7 @@ class LedgerSigner:
             return self._identity
         if authority is None:
             raise GovernanceError(
-                "only the authority makes, changes and removes admins: give one of its keys (--authority-key FILE)"
+                "only the authority can appoint, change or remove admins: give one of its keys (--authority-key FILE)"
             )
         return self._checked(authority)
 
@@ -302,7 +302,7 @@ class LedgerSigner:
 
     def _require_clock(self) -> None:
         if self._clock_doubt:
-            raise GovernanceError(f"{self._clock_doubt}: set the clock that is wrong, then try again")
+            raise GovernanceError(f"{self._clock_doubt}: correct whichever clock is wrong, then try again")
 
     def _not_after_ms(self) -> int:
         charter = self._ledger.charter
