@@ -57,7 +57,7 @@ class Identity:
             content = read_bytes(path)
             mode = stat.S_IMODE(path.stat().st_mode)
         except FileNotFoundError:
-            raise IdentityError(f"no key file at {path}: `dep2p id --new` makes one") from None
+            raise IdentityError(f"no key file at {path}: `dep2p id --new` creates one") from None
         except OSError as error:
             raise IdentityError(
                 f"cannot read the key file {path}: {error}. Check its owner and mode (0600)."
@@ -108,7 +108,7 @@ class Identity:
             finally:
                 os.unlink(temporary)
         except FileExistsError:
-            raise IdentityError(f"{path} exists already: an identity is never overwritten") from None
+            raise IdentityError(f"{path} already exists: an identity is never overwritten") from None
         except OSError as error:
             raise IdentityError(f"cannot write the key file {path}: {error}") from error
 

@@ -116,6 +116,6 @@ class Durable:
             self._counts["saves_failed"] += 1
             if not self._has_failed:
                 why = one_line(str(errors[0]))
-                _logger.warning("the position of the durable subscription %r is not saved: %s", self._name, why)
+                _logger.warning("the position of the durable subscription %r could not be saved: %s", self._name, why)
         self._has_failed = not replies
         return len(saved.position)

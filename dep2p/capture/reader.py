@@ -59,7 +59,7 @@ _STEPS_MAX: Final = 131_072
 _MESSAGE_BYTES_MAX: Final = 64 << 20
 
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
-_MISSING: Final = "no capturing member that can be reached has an author's earlier message"
+_MISSING: Final = "an author's earlier message is missing from every reachable capturing member"
 _FORGED: Final = "a stored message does not have its author's signature"
 _DENIED: Final = "the author of a stored message has no right to publish it"
 _SEALED: Final = "a stored message is sealed with a key that this node lacks"
@@ -281,7 +281,7 @@ class Reader:
             )
             page = await ask(source, rest, Page)
             if not page.rows or page.rows[0][0] != seq:
-                raise ProtocolError("a large message left the log while it was read")
+                raise ProtocolError("a large message was removed from the log while it was being read")
             if not page.is_partial:
                 _, stored_us, envelope, end = page.rows[0]
                 return Page([(seq, stored_us, envelope, data + end)], seq, is_cut=first.is_cut)

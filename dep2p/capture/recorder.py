@@ -126,7 +126,7 @@ class Recorder:
     def _for_queue(self, message: RpcMessage) -> NewMessage:
         most = self._queue.options.message_bytes_max
         if len(message.data) > most:
-            raise MessageTooLargeError(f"a message has {len(message.data)} bytes: the queue takes at most {most}")
+            raise MessageTooLargeError(f"a message has {len(message.data)} bytes: the queue accepts at most {most}")
         self._pubsub.complete(message)
         return NewMessage(message.data, attributes_of(message), message.topic, dedup_id=message.id.hex())
 

@@ -128,7 +128,7 @@ class OutboxQuota:
                 self.refused += 1
                 raise DeliveryQueueFullError(
                     f"the outbox is full, or an offline receiver has used up its share: {self.items} messages of "
-                    f"{self.bytes} bytes wait. Wait for some to end, or "
+                    f"{self.bytes} bytes are pending. Wait for some to complete, or "
                     "raise delivery_queue_items_max and delivery_queue_bytes_max in [limits]"
                 )
             if may:  # there was too little quota: the task stays the first in line

@@ -51,7 +51,7 @@ comes counts as one of them."""
 _UNREPORTED_MAX: Final = 4_096
 """Results that the sender has not read, from which on its messages are not handled."""
 
-_LEFT: Final = "the app behind the handler has gone"
+_LEFT: Final = "the app behind the handler has disconnected"
 """In place of the reason of a rejection: the message is left to its sender, which sends it again."""
 
 TopicVerdict = Literal["handled", "here", "absent", "rejected", "unsubscribed"]
@@ -434,7 +434,10 @@ class ReceiveLink:
             return
         missing = "handler of notifies" if wanted[0] == "handler" else "subscription to topic"
         logger.warning(
-            "a reliable message of %s waits at its sender: no program here has a %s %r", self._peer, missing, wanted[1]
+            "a reliable message from %s is waiting at its sender: no program here has a %s %r",
+            self._peer,
+            missing,
+            wanted[1],
         )
 
     def _app_left(self, number: int) -> None:

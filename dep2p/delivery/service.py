@@ -394,7 +394,7 @@ class ReliableDelivery:
 
     def _may_accept(self, sending: PeerSender) -> bool:
         if self.context.nursery is None or self.context.is_draining:
-            raise StreamClosedError("this node takes no more messages: it is stopping, or has left the realm")
+            raise StreamClosedError("this node no longer accepts messages: it is stopping, or has left the realm")
         core = sending.core
         if core.is_full and core.is_settled:
             core.renew(self.context.new_epoch())
@@ -476,7 +476,7 @@ class ReliableDelivery:
             also = f" (and {self._lost_unsaid - 1} others before it)" if self._lost_unsaid > 1 else ""
             self._lost_unsaid = 0
             logger.warning(
-                "a reliable message %r to %s is lost after %.0f s%s: %s; see `dep2p outbox ls --failed`",
+                "a reliable message %r to %s was lost after %.0f s%s: %s; see `dep2p outbox ls --failed`",
                 message.topic or message.name,
                 message.peer,
                 age_s,

@@ -274,7 +274,7 @@ class DeliveryTopics:
         if body[:1] == _SIGNED:
             message = captures.unpack(body[1:])
             if (message.id, message.topic) != (message_id, topic):
-                raise ProtocolError("a message for a capturing queue is not the one that its sender names")
+                raise ProtocolError("a message for a capturing queue does not match the one that its sender specified")
             body = _DATA + message.data
             if not captures.captures_here(topic):
                 refusal = "no queue there captures the topic now"

@@ -36,12 +36,12 @@ def with_channel_option(command: _Command) -> _Command:
     def translated(run: Invocation, channel: str | None, given: dict[str, Any]) -> int | None:
         is_named = given["channel"] is not None or given["all_channels"]
         if channel is not None and is_named:
-            raise CliError("give one CHANNEL or --all-channels, and leave --channel out", "D1001")
+            raise CliError("give one CHANNEL or --all-channels, and omit --channel", "D1001")
         if channel is not None:
             run.advise("--channel is deprecated: use the argument CHANNEL")
             given["channel"] = channel
         elif not is_named:
-            run.advise("leaving the channel out means all channels, and is deprecated: use --all-channels")
+            run.advise("omitting the channel means all channels, and is deprecated: use --all-channels")
             given["all_channels"] = True
         return command(run, **given)
 
@@ -55,7 +55,7 @@ def with_channel_removal(remove: _Command, remove_channel: _Command) -> _Command
         if channel is None:
             return remove(run, **given)
         if given.pop("force"):
-            raise CliError("--force deletes a whole queue: leave --channel out", "D1001")
+            raise CliError("--force deletes a whole queue: omit --channel", "D1001")
         run.advise("queue rm --channel is deprecated: use queue rm-channel QUEUE CHANNEL")
         return remove_channel(run, channel=channel, **given)
 

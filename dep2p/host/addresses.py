@@ -124,8 +124,8 @@ def announceable(text: str) -> Address:
     address = parse_address(text)
     if address_scope(address.text) is None:
         raise ValueError(
-            f"no other node can dial {text!r}: port 0 and wildcard, multicast and link-local addresses lead nowhere. "
-            "Give the address and port at which others reach the node"
+            f"no other node can dial {text!r}: port 0 and wildcard, multicast and link-local addresses are not "
+            "reachable. Give the address and port at which others reach the node"
         )
     return address
 

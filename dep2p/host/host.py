@@ -357,7 +357,9 @@ class LibP2PHost:
         is_new = await self._transports.listen_quic_beside_tcp(remote)
         port = self._transports.quic_port(remote)
         if is_new:
-            logger.info("a path loses packets: this node listens for QUIC on UDP port %d (node.lossy_paths)", port)
+            logger.info(
+                "a path is losing packets: this node is now listening for QUIC on UDP port %d (node.lossy_paths)", port
+            )
             self._announce_addrs()
             self._reachability.wake()
             if self._port_mapping is not None:

@@ -52,8 +52,8 @@ class LoopWatch:
         if delay_s >= LOGGED_S and now_s >= self._log_s:
             self._log_s = now_s + WINDOW_S
             logger.warning(
-                "the event loop was blocked for %.0f ms: a handler that computes or does blocking I/O, or a machine "
-                "without a free processor; counted as host_loop_blocked, logged once in %.0f s",
+                "the event loop was blocked for %.0f ms: a handler is CPU-bound or does blocking I/O, or the machine "
+                "is overloaded; counted as host_loop_blocked, logged once in %.0f s",
                 1_000 * delay_s,
                 WINDOW_S,
             )

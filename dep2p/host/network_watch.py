@@ -87,7 +87,7 @@ def _news() -> socket.socket | None:
         sock.setblocking(False)
         sock.bind((0, _GROUPS))
     except OSError as error:
-        logger.debug("no news of the network (%s): it is looked at every %g s", error, LOOK_S)
+        logger.debug("network change notifications are unavailable (%s): polling every %g s", error, LOOK_S)
         if sock is not None:
             sock.close()
         return None

@@ -38,10 +38,10 @@ class Supervisor:
         if self._stopping:
             return
         if error is not None:
-            logger.critical("the host's %s failed: the host stops", name, exc_info=error)
+            logger.critical("the host's %s failed: the host is stopping", name, exc_info=error)
         else:
-            logger.critical("the host's %s ended by itself: the host stops", name)
-        self._fail(name, "it ended by itself" if error is None else one_line(error), error)
+            logger.critical("the host's %s exited unexpectedly: the host is stopping", name)
+        self._fail(name, "it exited unexpectedly" if error is None else one_line(error), error)
 
     def stop(self) -> None:
         """End all parts; the host is closing."""

@@ -449,12 +449,12 @@ class LinkPool(Generic[L]):
             opening.error = error
         except Exception:  # any error of a transport: its callers get it, and other attempts go on
             logger.exception("opening a link to %s failed", peer)
-            opening.error = StreamClosedError("opening the link failed by an internal error")
+            opening.error = StreamClosedError("opening the link failed with an internal error")
         finally:
             if self._opening.get(peer) is opening:
                 del self._opening[peer]
             if link is None and opening.error is None:
-                opening.error = StreamClosedError("opening the link was given up")
+                opening.error = StreamClosedError("opening the link was abandoned")
             opening.done.set()
         if link is None:
             self._counters["links_open_failed"] += 1

@@ -258,7 +258,7 @@ def _check(name: str, fn: Callable[..., Awaitable[object]], concurrency: int, ra
 
 def _add(table: dict[str, Entry], entry: Entry) -> Callable[[], None]:
     if entry.name in table:
-        raise ValueError(f"{entry.name!r} has a handler already: unregister that one first")
+        raise ValueError(f"{entry.name!r} already has a handler: unregister that one first")
     table[entry.name] = entry
 
     def unregister() -> None:

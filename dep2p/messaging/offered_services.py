@@ -32,7 +32,9 @@ def offered_service(name: str, options: ServiceOptions) -> OfferedService | None
     group = options.get("group")
     if group is None:
         if options:
-            raise ValueError(f"{', '.join(options)} of {name!r}: only a service has these, so give its group, too")
+            raise ValueError(
+                f"{', '.join(options)} of {name!r}: these options apply only to a service, so also give its group"
+            )
         return None
     for option in ("group", "version", "schema"):
         check_text(options.get(option, ""), option)

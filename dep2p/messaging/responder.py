@@ -172,7 +172,7 @@ class InboundLink(Link):
             case "refuse":
                 del self._works[work.job]
                 self._load.refused("waiting_requests")
-                text = "too many requests of this peer wait for this handler: send more when some are answered"
+                text = "too many requests from this peer are waiting for this handler: send more when some are answered"
                 self._refuse(work.job, Refusal(ErrorCode.OVERLOADED, text))
             case "wait":
                 pass
@@ -238,7 +238,7 @@ class InboundLink(Link):
         self.counters["links_cut_answers_unread"] += 1
         self._load.refused("unread_answers")
         logger.warning(
-            "closed a link of %s: it has read no answer for %g s, and %d bytes wait for it",
+            "closed a link of %s: it has read no answer for %g s, and %d bytes are waiting for it",
             self.peer,
             self.limits.answers_unread_timeout_s,
             self.out.waiting_bytes + self.stream.unsent_bytes,
@@ -326,8 +326,8 @@ class InboundLink(Link):
             self.counters["responses_dropped_unread"] += 1
             if self._is_expected(job):
                 text = (
-                    f"{load.answers_bytes} bytes of answers wait here for this peer to read them, the most allowed "
-                    "(answers_unread_bytes_max), so this answer was dropped: read answers before asking more"
+                    f"{load.answers_bytes} bytes of answers are waiting for this peer to read them, the most allowed "
+                    "(answers_unread_bytes_max), so this answer was dropped: read answers before sending more requests"
                 )
                 # Not OVERLOADED, which says that no handler ran: the caller would ask again.
                 frame = encode_error(ErrorCode.TIMEOUT, text, req_id=job.req_id)

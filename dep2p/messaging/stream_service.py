@@ -191,7 +191,7 @@ class StreamService:
             if wait_s:
                 self._load_of(stream.peer).refused("stream_rate")
                 retry_ms = int(wait_s * 1000) + 1
-                text = f"this peer opens streams of this name faster than is allowed: try again after {retry_ms} ms"
+                text = f"this peer opens streams of this name faster than allowed: try again after {retry_ms} ms"
                 self._refuse(stream, RateLimitedError(text, retry_ms))
                 return
             entry.places.take(stream.peer)

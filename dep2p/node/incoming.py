@@ -22,7 +22,7 @@ from dep2p.rights.roster import NodeRoster
 
 _BUFFER_ITEMS = 1_024
 """Notifies that wait for the loop; then their senders wait."""
-_GONE = "the program that answers went away"
+_GONE = "the program that answers has disconnected"
 
 
 class HandlesMessages(Protocol):
@@ -158,7 +158,7 @@ class _PendingAnswer:
         """Take the answer. Raises ControlError D5011 when nothing waits for it."""
         await trio.lowlevel.checkpoint()
         if self.is_over or self.answered.is_set():
-            problem = {"code": "D5011", "status": 404, "detail": "the caller does not wait for this answer any more"}
+            problem = {"code": "D5011", "status": 404, "detail": "the caller is no longer waiting for this answer"}
             raise ControlError(problem)
         self.body, self.error = body, error
         self.answered.set()

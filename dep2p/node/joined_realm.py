@@ -42,8 +42,8 @@ def warn_if_last_admin(joined: Joined) -> None:
     present = {each.peer for each in membership.members() if each.state != "left"}
     if is_last_admin(membership.governance.ledger(), membership.rights.own, present):
         logging.getLogger("dep2p.realm").warning(
-            "realm %r: its last admin leaves, so nobody can invite, remove or renew members. To undo that, join again "
-            "with this identity and a copy of a member's realm file",
+            "realm %r: its last admin is leaving, so nobody can invite, remove or renew members. To undo that, join "
+            "again with this identity and a copy of a member's realm file",
             joined.realm.name,
         )
 
@@ -68,9 +68,9 @@ def chosen_realm(joined: Mapping[RealmId, Joined], realm: RealmChoice) -> Joined
     """Return the realm that a caller names. Raises NotInRealmError, also when it names none."""
     if realm is None:
         if not joined:
-            raise NotInRealmError("this node is in no realm: join one first (`dep2p realm join`)")
+            raise NotInRealmError("this node has not joined a realm: join one first (`dep2p realm join`)")
         names = ", ".join(each.realm.name for each in joined.values())
-        raise NotInRealmError(f"this node is in {len(joined)} realms ({names}): say which one")
+        raise NotInRealmError(f"this node is in {len(joined)} realms ({names}): specify one")
     if isinstance(realm, Realm):
         found = [joined[realm.realm_id]] if realm.realm_id in joined else []
         realm = realm.name

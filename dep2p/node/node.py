@@ -323,9 +323,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         """Return a human-readable reason for each bootstrap peer that cannot be reached; () when all are connected."""
         failures = ((peer, self.host.dial_failure(peer)) for peer in self._bootstrap)
         return tuple(
-            f"the bootstrap peer {peer} cannot be reached: {why}; it is tried again"
-            for peer, why in failures
-            if why is not None
+            f"the bootstrap peer {peer} cannot be reached: {why}; retrying" for peer, why in failures if why is not None
         )
 
     def remember(self, peer: PeerId, addrs: Sequence[str]) -> None:
@@ -752,7 +750,7 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         headers, ttl_s = options.pop("headers", None), options.pop("ttl_s", None)
         options.pop("wait", None)
         if options:
-            raise TypeError(f"send takes no {', '.join(options)}: its options are headers, wait and ttl_s")
+            raise TypeError(f"send does not accept {', '.join(options)}: its options are headers, wait and ttl_s")
         if ttl_s is not None:
             raise ValueError("ttl_s applies only to reliable messages: others are never stored")
         return self.messaging(realm).notify(peer, name, body, headers=headers)

@@ -104,7 +104,7 @@ class Sessions:
             end()
             send.close()
             for session in list(taken):
-                session.end("the program that serves it went away")
+                session.end("the program that serves it has disconnected")
 
     async def push_all(self, name: str, body: bytes) -> tuple[int, list[str]]:
         """Push to every session with this name that has room. Returns how many got it, and the ids of those that were

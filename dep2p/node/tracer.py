@@ -68,7 +68,7 @@ class Traceable(Protocol):
 
 
 def _in_no_realm(_realm: RealmChoice) -> RealmTraces:
-    raise NotInRealmError("this node is in no realm")
+    raise NotInRealmError("this node has not joined a realm")
 
 
 class TraceSources(Struct, frozen=True):
@@ -150,7 +150,7 @@ class Tracer:
         """
         async with self._changing:
             if self._run is not None:
-                raise TraceRunningError(f"a trace is running already, in {self._run.directory}: stop it first")
+                raise TraceRunningError(f"a trace is already running in {self._run.directory}: stop it first")
             if self._nursery is None:
                 raise TraceError("this node is closed")
             started_ns = int(self._wall() * 1e9)

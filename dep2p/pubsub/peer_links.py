@@ -382,7 +382,7 @@ class PubSubLinks:
     def problems(self) -> tuple[str, ...]:
         """Say of which neighbours nothing is read for now; at most eight."""
         return tuple(
-            f"{peer} sends more control messages to pub/sub than its share: it is held back"
+            f"{peer} sends more control messages to pub/sub than its share: it is being throttled"
             for peer in itertools.islice(self.held_peers, _PROBLEMS_MAX)
         )
 

@@ -174,7 +174,7 @@ class Publishing:
         if now >= self._say_again_s:
             self._say_again_s = now + _SAY_AGAIN_S
             logger.info(
-                "publishes are limited to %g a second: pubsub_publish_per_s in [limits] raises that",
+                "publishes are limited to %g a second: pubsub_publish_per_s in [limits] sets the limit",
                 self._params.publish_rate_per_s,
             )
 
@@ -216,7 +216,7 @@ class Publishing:
             ):
                 queue.is_slow = True
                 self._counters["peers_found_slow"] += 1
-                logger.info("%s takes messages too slowly: publishes do not wait for it any more", peer)
+                logger.info("%s is reading messages too slowly: publishes no longer wait for it", peer)
                 continue
             waiting = True
         return waiting

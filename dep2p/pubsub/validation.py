@@ -152,7 +152,7 @@ class Validation:
         if now >= self._say_at_s:
             self._say_at_s = now + _SAY_INTERVAL_S
             logger.warning(
-                "%s sent over %d messages at once: the rest of them was dropped without a verdict; counted as "
+                "%s sent over %d messages at once: the rest were dropped without validation; counted as "
                 "pubsub_messages_dropped_peer_over_share, logged once in %.0f s",
                 peer,
                 self._items_max,

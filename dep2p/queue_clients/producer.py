@@ -207,7 +207,7 @@ class BaseProducer(ABC):
         if not sending.is_over:
             self._do(self._core.withdraw(sending.send, self._library.now()))
             self._forget_over()
-            sending.failed(StreamClosedError("it was withdrawn: whether it was taken is not known"))
+            sending.failed(StreamClosedError("it was withdrawn: it may or may not have been stored"))
 
     @asynccontextmanager
     async def working(self) -> AsyncGenerator[Self, None]:
@@ -238,11 +238,11 @@ class BaseProducer(ABC):
         if left:
             self.counts["failed_at_the_end"] += len(left)
             self._logger.warning(
-                "the producer of %r ends with %d messages that the broker has not accepted", self.queue, len(left)
+                "the producer of %r is closing with %d messages that the broker has not accepted", self.queue, len(left)
             )
         for send in left:
             _sending(send).failed(
-                StreamClosedError("the producer was closed: whether the message was taken is not known")
+                StreamClosedError("the producer was closed: the message may or may not have been stored")
             )
 
     def _do(self, effects: Iterable[ProducerEffect]) -> None:
@@ -271,7 +271,9 @@ class BaseProducer(ABC):
     def _give_up(self, effect: GivenUp) -> None:
         error = effect.error
         if isinstance(error, KindRefusedError):
-            error = ValueError(f"the queue {self.queue!r} takes no message with both a key and a delay: it is strict")
+            error = ValueError(
+                f"the queue {self.queue!r} does not accept a message with both a key and a delay: its order is strict"
+            )
         _sending(effect.send).failed(error)
 
     async def _fetch_route(self) -> None:

@@ -107,8 +107,8 @@ class BasePushConsumer:
         if not core.is_idle:
             self.counts["cancelled_at_the_end"] += core.running
             self._logger.warning(
-                "the consumer of %r, channel %r, ends with %d handlers that did not finish within %g s: they are "
-                "cancelled, and their messages go to others",
+                "the consumer of %r, channel %r, is closing with %d handlers that did not finish within %g s: they are "
+                "cancelled, and their messages go to other consumers",
                 self.queue,
                 self.channel,
                 core.running,
@@ -120,7 +120,7 @@ class BasePushConsumer:
         failure = failure_of(error)
         if not failure.was_meant:
             self._logger.warning(
-                "the handler of message %s of %r, channel %r, failed at try %d",
+                "the handler of message %s of %r, channel %r, failed on attempt %d",
                 one_line(message_id),
                 self.queue,
                 self.channel,

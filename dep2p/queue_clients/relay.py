@@ -71,7 +71,7 @@ class BaseOutboxRelay:
                     yield self
                     group.cancel_scope.cancel()
         finally:
-            self._end(StreamClosedError("the relay is over: what is left in the outbox waits for the next relay"))
+            self._end(StreamClosedError("the relay has stopped: what is left in the outbox waits for the next relay"))
             with self._library.cancel_scope(shield=True):
                 await self._call(self._database.close)
 
@@ -98,7 +98,7 @@ class BaseOutboxRelay:
                 return
             except Exception as error:  # an error of the database's driver, of any class
                 failures += 1
-                self._flow.report(f"the outbox waits: {type(error).__name__}: {error}")
+                self._flow.report(f"the outbox is stalled: {type(error).__name__}: {error}")
                 self.counts["failed"] += 1
                 await self._library.sleep(RELAY_RETRY.after(failures))
                 if not isinstance(error, Dep2pError):

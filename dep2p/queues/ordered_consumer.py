@@ -196,7 +196,7 @@ class ExclusiveConsumer(Consumer):
         for settled in answers:
             if settled is None:
                 raise StreamClosedError(
-                    "the link to the queue was lost before it confirmed: the messages may come again"
+                    "the link to the queue was lost before it confirmed: the messages may be redelivered"
                 )
             refused += [each for each in settled.refused if each[:2] in mine]
             touched += [each for each in settled.touched if each[:2] in mine]

@@ -71,7 +71,7 @@ class QueueSealing:
             return
         if self._sealer.audience_of("queue", queue) is not None and not all(is_sealed(each.body) for each in messages):
             raise QueueAccessError(
-                f"the queue {queue!r} takes only sealed payloads: add it to [sealed] queues at the publisher's node"
+                f"the queue {queue!r} accepts only sealed payloads: add it to [sealed] queues at the publisher's node"
             )
 
     def open_deliveries(

@@ -150,7 +150,7 @@ class Realm:
         if len(passphrase.strip()) < PASSPHRASE_CHARACTERS_MIN:
             raise RealmSecretError(
                 f"the passphrase is too short: at least {PASSPHRASE_CHARACTERS_MIN} characters, better five or more "
-                "random words. `dep2p realm new` without a passphrase makes a random secret instead."
+                "random words. `dep2p realm new` without a passphrase generates a random secret instead."
             )
         return cls(name, stretch_passphrase(passphrase, name))
 
@@ -245,7 +245,7 @@ class Realm:
             ) from None
         except FileNotFoundError:
             raise RealmFileError(
-                f"no realm file at {path}: make one with `dep2p realm new`, or join with an invite."
+                f"no realm file at {path}: create one with `dep2p realm new`, or join with an invite."
             ) from None
         except OSError as error:
             raise RealmFileError(
@@ -329,7 +329,9 @@ class Realm:
             try:
                 INVITE.check_mark("this invite", prefix, "dep2p-invite-v")
             except LaterReleaseError:
-                raise RealmFileError("this invite was made by a newer dep2p: upgrade dep2p on this machine.") from None
+                raise RealmFileError(
+                    "this invite was created by a newer dep2p: upgrade dep2p on this machine."
+                ) from None
             if words and len(words[0]) > _INVITE_CHARACTERS_MAX:
                 raise RealmFileError(f"this invite has {len(words[0])} characters: no invite is that long.")
         if pasted:
@@ -389,7 +391,10 @@ def _intact_payload(prefix: str, words: Sequence[str]) -> bytes | None:
 
 
 def _decode_invite(payload: bytes) -> Invite:
-    unusable = "the invite is intact but not usable here: it was made by a newer or a foreign program. Upgrade dep2p."
+    unusable = (
+        "the invite is intact but not usable here: "
+        "it was created by a newer dep2p or by another program. Upgrade dep2p."
+    )
     try:
         decoded = decode_bounded(payload, "invite", depth_max=2, entries_max=64)
     except ProtocolError:

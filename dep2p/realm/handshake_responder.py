@@ -148,7 +148,7 @@ class RealmResponder:
         at_work = sum(one.connection == connection.id for one in self._responding.values())
         if at_work >= RESPONDING_PER_CONNECTION_MAX:
             self.counts["handshake_refused_busy"] += 1
-            await self._turn_away(stream, ErrorCode.OVERLOADED, "too many handshakes at work", b"")
+            await self._turn_away(stream, ErrorCode.OVERLOADED, "too many handshakes in progress", b"")
             return
         if peer == self.own:
             stream.reset()
@@ -264,7 +264,7 @@ async def drive(
             with trio.move_on_at(deadline):
                 await over.wait()
             if over.is_set():
-                perform(core.abandon(OverloadedError("too many handshakes at work")))
+                perform(core.abandon(OverloadedError("too many handshakes in progress")))
             perform(core.on_deadline(max(deadline, trio.current_time())))
     except BaseException:
         stream.reset()

@@ -13,4 +13,4 @@ def check_invitable(addrs: Iterable[str]) -> None:
         from dep2p.host.addresses import announceable  # loads multiaddr
 
         if announceable(addr).peer is None:
-            raise ValueError(f"{addr!r} does not say whose address it is: end it with /p2p/PEER")
+            raise ValueError(f"{addr!r} has no peer id: end it with /p2p/PEER")

@@ -303,7 +303,9 @@ class Membership(LedgerStanding):
         if member is None:
             raise PeerNotFoundError(f"this node lists no member {peer} in the realm {self.realm.name!r}")
         if self._handshakes.connections(peer):
-            raise ValueError(f"{peer} is connected, so it cannot be forgotten. `dep2p realm remove` shuts a member out")
+            raise ValueError(
+                f"{peer} is connected, so it cannot be forgotten. `dep2p realm remove` removes a member from the realm"
+            )
         self._bootstrap.pop(peer, None)
         self._introducers.pop(peer, None)
         self._feed(ForgetRequested(peer))
@@ -367,14 +369,14 @@ class Membership(LedgerStanding):
         refusals = self._handshake_scheduler.refusals()
         texts = [
             f"no realm handshake with {refusal.peer}: {refusal.reason}; "
-            f"it is tried again in {max(0.0, refusal.retry_at - now):.0f} s"
+            f"retrying in {max(0.0, refusal.retry_at - now):.0f} s"
             for refusal in refusals[:PROBLEMS_MAX]
         ]
         more = len(refusals) - len(texts)
-        texts += [f"the same with {more} more peers"] if more else []
+        texts += [f"the same applies to {more} more peers"] if more else []
         texts += [
-            f"{peer} brought records of {UNPROVED_PER_INTRODUCER_MAX} members that this node never met; no more are "
-            "taken from it until some of them prove themselves"
+            f"{peer} sent records of {UNPROVED_PER_INTRODUCER_MAX} members that this node has never connected to; no "
+            "more are accepted from it until some of them are verified"
             for peer in self._table.full_introducers()[:PROBLEMS_MAX]
         ]
         unverified = dict.fromkeys(each.peer for each in self._host.connections() if each.id not in self._verified)
@@ -392,10 +394,10 @@ class Membership(LedgerStanding):
         clone = self._table.own_clone
         if peer != self._host.peer_id or clone is None:
             who = f"{name} ({peer})" if (name := self.name_of(peer)) else peer
-            return f"two nodes run with the identity of the member {who}, so each misses messages. {remedy}"
+            return f"two nodes are running with the identity of the member {who}, so each misses messages. {remedy}"
         at = f", at {printable(clone.addrs[0].removesuffix(f'/p2p/{peer}'))}" if clone.addrs else ""
         return (
-            f"another node runs with this node's identity{at}, so each misses messages. A data directory or disk "
+            f"another node is running with this node's identity{at}, so each misses messages. A data directory or disk "
             f"image was copied. {remedy}"
         )
 
@@ -423,10 +425,14 @@ class Membership(LedgerStanding):
         failures = [(peer, self._host.dial_failure(peer)) for peer in self._introducers]
         failed = [(peer, why) for peer, why in failures if why is not None]
         texts = [
-            f"no member of the realm is connected: dialing {peer} failed: {why}; it is tried again"
+            f"no member of the realm is connected: dialing {peer} failed: {why}; retrying"
             for peer, why in failed[:PROBLEMS_MAX]
         ]
-        return [*texts, f"the same with {len(failed) - len(texts)} more peers"] if len(failed) > len(texts) else texts
+        return (
+            [*texts, f"the same applies to {len(failed) - len(texts)} more peers"]
+            if len(failed) > len(texts)
+            else texts
+        )
 
     def _log_when_alone(self) -> None:
         """Log once that no member is connected, when each peer of the invite was tried."""

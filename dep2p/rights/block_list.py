@@ -119,5 +119,5 @@ class BlockList:
                     raise StoreError(
                         f"cannot write {self._file.path}: {error.strerror or error}. The change is in effect until "
                         "the node "
-                        "stops: repeat it when the disk works"
+                        "stops: repeat it when the disk is writable again"
                     ) from None

@@ -334,7 +334,7 @@ class MemberServices:
                 one_line(f"group {offer.group!r} version {offer.version!r} schema {offer.schema!r}")
                 for offer in sorted(others)[:_TRIED_SHOWN_MAX]
             )
-            text += f"; there is {known}"
+            text += f"; available: {known}"
         return ServiceNotFoundError(text)
 
 

@@ -256,7 +256,7 @@ class OpenSession:
 
     async def _sleep(self) -> None:
         if self._sleeper.task is not None:
-            raise trio.BusyResourceError("another task is taking pushes of this session")
+            raise trio.BusyResourceError("another task is reading pushes from this session")
         await self._sleeper.wait()
 
     def _kick(self) -> None:
@@ -294,7 +294,7 @@ class OpenSession:
         with trio.move_on_after(timeout_s):
             return await self._answers.wait(request_id, in_order)
         behind = len(self.core.receiver.queue)
-        why = f"; {behind} pushes wait to be taken first" if behind else ""
+        why = f"; {behind} pushes must be read first" if behind else ""
         raise RequestTimeoutError(f"no answer to request {request_id} within {timeout_s:g} s{why}")
 
     def _answer_early(self, before: int) -> None:
@@ -412,7 +412,7 @@ class OpenSession:
                 failures, away_since = 0, now
                 self._context.counters["links_lost"] += 1
             elif now - away_since >= self.core.options.resume_timeout_s:
-                self._fail(SessionFailedError(f"{self.peer} was away for too long: {self._refused}"))
+                self._fail(SessionFailedError(f"{self.peer} was unreachable for too long: {self._refused}"))
                 return
             failures += 1
             await trio.sleep(_BACKOFF.jittered(failures, self._context.rng))
@@ -539,7 +539,7 @@ class OpenSession:
 
     def failed_internally(self, _error: Exception) -> None:
         """End by a fault of `run`."""
-        self._fail(SessionFailedError("an internal error ended the session: the log has it"))
+        self._fail(SessionFailedError("an internal error ended the session: see the log"))
 
     def leave(self, *, keep: bool) -> None:
         """Stop this side. With ``keep`` the server is not notified, so that a token can go on. Idempotent."""

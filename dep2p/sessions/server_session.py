@@ -256,7 +256,7 @@ class Session:
         while not self._requests:
             if self.core.closed is not None:
                 if self.core.failed:
-                    raise SessionFailedError(f"the session is over: {self.core.closed}")
+                    raise SessionFailedError(f"the session has ended: {self.core.closed}")
                 raise StopAsyncIteration
             await self._request_lot.park()
         return self._requests.popleft()

@@ -73,7 +73,7 @@ class SessionHandlers:
             raise ValueError(f"the handler of sessions {entry.name!r} is not callable: {entry.fn!r}")
         key = (realm_id, entry.name)
         if key in self._entries:
-            raise ValueError(f"sessions {entry.name!r} have a handler already: unregister that one first")
+            raise ValueError(f"sessions {entry.name!r} already have a handler: unregister that one first")
         self._entries[key] = entry
 
         def unregister() -> None:
@@ -275,7 +275,7 @@ class SessionService:
 
     def _end_if_over(self, session: Session, link: SessionLink) -> None:
         if session.core.closed is not None and link.error is None:
-            link.end(StreamClosedError(f"the session is over: {session.core.closed}"))
+            link.end(StreamClosedError(f"the session has ended: {session.core.closed}"))
 
     def _resume(self, link: SessionLink, frame: Frame) -> Session | None:
         """Return the session of a link's first frame; None when it is refused. Raises ProtocolError."""
@@ -309,7 +309,7 @@ class SessionService:
         elif len(self._served) >= self._limits.sessions_max or of_peer >= self._limits.sessions_per_peer_max:
             self._fairness.ledger.refuse(link.peer, "sessions")
             refusal = OverloadedError(
-                f"{len(self._served)} sessions are served here, {of_peer} of them yours, and no more are taken "
+                f"{len(self._served)} sessions are served here, {of_peer} of them yours, and no more are accepted "
                 "(sessions_max, sessions_per_peer_max): try again when some have ended"
             )
         nursery = self._nursery
@@ -452,7 +452,7 @@ class SessionService:
         if place.server != peer_id_bytes(peer) or place.name != name:
             raise SessionTokenError(f"the token belongs to a session {place.name!r} with another peer or name")
         if any(each.core.session_id == place.session_id for each in self._opened):
-            raise SessionTokenError("the session of this token is open in this node already")
+            raise SessionTokenError("the session of this token is already open in this node")
         return ClientSession(place.session_id, name, options, data=body, epoch=place.epoch, handled=place.handled)
 
     async def _run_opened(self, session: OpenSession) -> None:

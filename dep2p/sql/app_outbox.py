@@ -256,7 +256,9 @@ def _dialect(connection: SqlConnection) -> _Dialect:
 
 def _checked(table: str) -> str:
     if not _TABLE.fullmatch(table):
-        raise ValueError(f"the table name {table[:60]!r} is not allowed: 1 to 40 small letters, digits and underscores")
+        raise ValueError(
+            f"the table name {table[:60]!r} is not allowed: 1 to 40 lower-case letters, digits and underscores"
+        )
     return table
 
 
@@ -407,7 +409,7 @@ class OutboxDatabase:
         publisher, number, owner = (b"", 0, b"") if row is None else convert(row, tuple[bytes, int, bytes])
         if owner != self._owner:
             raise StoreLockedError(
-                f"another relay has taken the outbox {self._table!r} over: only one at a time publishes what is in it"
+                f"another relay has taken the outbox {self._table!r} over: only one relay can publish from it at a time"
             )
         return _Numbering(publisher, number)
 

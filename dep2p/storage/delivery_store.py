@@ -289,7 +289,7 @@ def _text(stored: bytes) -> str:
 
 def _damaged(path: Path, detail: object) -> StoreError:
     return StoreError(
-        f"the outbox {path} is damaged ({detail}): restore a backup, or move it away to begin with an empty one; what "
+        f"the outbox {path} is damaged ({detail}): restore a backup, or move it away to start with an empty one; what "
         "it held can often be read with `sqlite3 FILE .recover`"
     )
 

@@ -238,7 +238,7 @@ class GroupCommit(Generic[B]):
         # A full disk takes acknowledgements, and now and then a message: neither ends the problem for the log.
         if self._logged and (self._full_s is None or (took_messages and trio.current_time() >= self._full_s + _ROOM_S)):
             self._logged = ""
-            logger.info("the store works again")
+            logger.info("the store is working again")
 
     def _count(self, batch: B, took_s: float) -> None:
         self.note_health(took_messages=bool(batch.groups))

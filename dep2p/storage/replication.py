@@ -70,6 +70,6 @@ def behind(location: str) -> StoreBehindError:
     """Return the error for a server that lacks commits that were acknowledged."""
     return StoreBehindError(
         f"the server of the queues in {location} lacks commits that this node has acknowledged: a replica that lagged "
-        "was promoted, or a backup was restored. Bring back a server that has them, or restart this node to go on "
+        "was promoted, or a backup was restored. Bring back a server that has them, or restart this node to continue "
         "without them; [queues] replicas prevents the loss"
     )

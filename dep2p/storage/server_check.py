@@ -37,7 +37,7 @@ class ServerFindings:
         """As `note`, before a store opens. Raises StoreError with the cause if the store cannot work."""
         for each in findings:
             if each.state == "fail":
-                raise StoreError(f"the queues cannot be kept in {self._location}: {each.text}. {each.todo}")
+                raise StoreError(f"the queues cannot be stored in {self._location}: {each.text}. {each.todo}")
         self.note(findings)
 
     def note(self, findings: Sequence[ServerFinding]) -> None:

@@ -84,7 +84,7 @@ def import_files(files: list[Path], out: Path) -> ImportReport:
                 report.events += 1
             if report.events == events:
                 raise TraceFormatError(
-                    f"{path} has no whole trace event of libp2p ({report.skipped - skipped:,} skipped)"
+                    f"{path} has no complete libp2p trace event ({report.skipped - skipped:,} skipped)"
                 )
         for writer in writers.values():
             writer.end_run()

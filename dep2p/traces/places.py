@@ -63,7 +63,7 @@ def is_store_url(place: str) -> bool:
 def open_place(place: str | Path) -> Place:
     """Return the place of a path or URL, without touching it. Raises `PlaceError`."""
     if not str(place).strip():
-        raise PlaceError("the place is empty: give a directory or s3://BUCKET/PREFIX")
+        raise PlaceError("the location is empty: give a directory or s3://BUCKET/PREFIX")
     if re.match(r"s3a?:/(?!/)", str(place), re.IGNORECASE):  # pathlib has joined the two slashes
         raise PlaceError(f"{place} lacks a slash: write s3://BUCKET/PREFIX, as a string")
     found = _URL.fullmatch(str(place))

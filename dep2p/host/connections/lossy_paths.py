@@ -150,10 +150,12 @@ class LossyPaths:
         quic = await self._host.dial(peer, list(targets.values())[:_TARGETS_MAX]) if targets else None
         if quic is not None:
             self._counters.add("lossy_path_moved")
-            logger.info("the path to %s loses packets: new messages go over QUIC for %.0f s", peer, AGAIN_S)
+            logger.info("the path to %s is losing packets: new messages go over QUIC for %.0f s", peer, AGAIN_S)
         else:
             self._counters.add("lossy_path_kept")
-            logger.info("the path to %s loses packets, and the peer is not reached over QUIC, which is faster", peer)
+            logger.info(
+                "the path to %s is losing packets, and the peer is not reachable over QUIC, which would be faster", peer
+            )
         return quic
 
     async def _ask(self, tcp: MeasuredConnection, kind: int, own_port: int) -> int | None:

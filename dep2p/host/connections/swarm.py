@@ -186,7 +186,9 @@ class Swarm:
         if peer == self.own_peer:
             if not self.counters[f"{direction}_refused_own_identity"]:
                 logger.warning(
-                    "%s has this node's own identity: is its key file in use twice? It is refused", remote_addr
+                    "%s has this node's own identity: the connection is refused. Are two nodes using the same key "
+                    "file?",
+                    remote_addr,
                 )
             self.counters.add(f"{direction}_refused_own_identity")
             raise StreamClosedError("the peer has this host's own identity")
@@ -197,7 +199,7 @@ class Swarm:
             idle = self._replaceable()
             if idle is not None:
                 self.counters.add("connections_replaced")
-                idle.abort("made room for another peer")
+                idle.abort("closed to make room for another peer")
         if self._is_full(direction):
             self.counters.add(f"{direction}_refused_connections_max")
             raise StreamClosedError(f"this host has {self._total} connections, its limit (connections_max)")
@@ -310,7 +312,7 @@ class Swarm:
                 # Bytes may go before the answer on a slow way; a peer that answers no pings is left to its liveness.
                 if not connection.is_closed and connection.received_bytes == before:
                     self.counters.add("connections_ended_network_change")
-                    connection.abort(f"it is silent since the network has changed ({reason})")
+                    connection.abort(f"it has been silent since the network changed ({reason})")
             except ProtocolNotSupportedError:
                 return
 

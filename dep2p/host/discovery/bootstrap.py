@@ -22,7 +22,7 @@ class BootstrapDiscovery:
         for text in addrs:
             address = parse_address(text)
             if address.peer is None:
-                raise ValueError(f"{text} does not say whose address it is: end it with /p2p/<peer id>")
+                raise ValueError(f"{text} has no peer id: end it with /p2p/<peer id>")
             self._addrs.setdefault(address.peer, []).append(address.text)
 
     async def run(self, host: HostView, emit: Emit) -> None:

@@ -129,7 +129,7 @@ class RendezvousDiscovery:
         for text in points:
             address = parse_address(text)
             if address.peer is None:
-                raise ValueError(f"{text} does not say which peer it is: end it with /p2p/<peer id>")
+                raise ValueError(f"{text} has no peer id: end it with /p2p/<peer id>")
             self._addrs.setdefault(address.peer, []).append(address.text)
         self._namespace = namespace
 

@@ -188,7 +188,7 @@ class HolePunching:
             with trio.move_on_after(step.wait_s):
                 await upgrade.connected.wait()
             if self._is_direct(peer):
-                logger.info("%s is reached directly now: new streams no longer use the relay", peer)
+                logger.info("%s is now connected directly: new streams no longer use the relay", peer)
                 return
             upgrade.connected = trio.Event()  # a direct connection may have come and gone
             is_ready = self._may_try(peer, step.kind)
@@ -213,7 +213,7 @@ class HolePunching:
             if step.kind is TryKind.REVERSE and not is_said:
                 is_said = True
                 logger.info(
-                    "no direct path to %s is found: it stays on the relay; the next try is in %.0f s", peer, step.wait_s
+                    "no direct path to %s was found: it stays on the relay; retrying in %.0f s", peer, step.wait_s
                 )
 
     def _may_try(self, peer: PeerId, kind: TryKind) -> bool:

@@ -85,7 +85,7 @@ class PortMappingService:
         self._table = MappingTable(rng)
         self._gateway: Gateway | None = None
         self._mapper: PortMapper | None = None
-        self._state = "no router was asked yet"
+        self._state = "no router has been queried yet"
         self._failures = 0
         self._asked_at_s = float("-inf")
         self._announced: tuple[str, ...] = ()
@@ -253,19 +253,19 @@ class PortMappingService:
             found = await mapper.check(self._table.held())
         except NoAnswerError as error:
             self._counters.add("port_mapping_silent")
-            logger.debug("the router is silent about its port mappings: %s", error)
+            logger.debug("the router does not answer queries about its port mappings: %s", error)
             return False
         if found.forgotten:
             self._counters.add("port_mapping_forgotten", len(found.forgotten))
             self._log("the router has forgotten %d port mappings: requesting them again", len(found.forgotten))
             self._table.ask_again(found.forgotten)
         if found.external_host and self._table.note_external_host(found.external_host):
-            self._log("the router's address outside is %s now", found.external_host)
+            self._log("the router's external address is now %s", found.external_host)
         return True
 
     def _expire(self) -> None:
         for port, external in self._table.expire(trio.current_time()):
-            self._log_lost(port, external, "its lifetime is over, and the router is silent")
+            self._log_lost(port, external, "it has expired, and the router does not answer")
 
     def _publish(self) -> None:
         addrs = self._table.external_addrs()
@@ -302,7 +302,7 @@ class PortMappingService:
 
     def _log_made(self, mapper: PortMapper, port: InternalPort, external: ExternalPort) -> None:
         addr = port.multiaddr(external.host, external.port)
-        note = "" if is_public_host(external.host) else "; another router is outside of it, so others do not reach it"
+        note = "" if is_public_host(external.host) else "; it is behind another router, so others cannot reach it"
         self._log("the router maps %s to this node (%s)%s", addr, mapper.protocol, note)
 
     def _log_lost(self, port: InternalPort, external: ExternalPort, why: str) -> None:

@@ -182,7 +182,7 @@ class UpnpMapper:
         except trio.TooSlowError:
             raise NoAnswerError("the router does not answer in time") from None
         except trio.BrokenResourceError:
-            raise NoAnswerError("the router ends the connection") from None
+            raise NoAnswerError("the router closed the connection") from None
         except OSError as error:
             raise NoAnswerError(f"the router refuses: {error.strerror or error}") from None
         except ProtocolError as error:
@@ -220,5 +220,5 @@ class UpnpMapper:
                             except ProtocolError:
                                 self._counters.add("port_mapping_answers_malformed")
             except OSError as error:
-                raise NoAnswerError(f"the search is not sent: {error.strerror or error}") from None
+                raise NoAnswerError(f"the search could not be sent: {error.strerror or error}") from None
         raise NoAnswerError("the router does not answer the UPnP search")

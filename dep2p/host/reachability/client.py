@@ -57,9 +57,9 @@ _AT_ONCE = 4
 """Tests under way."""
 
 _SENTENCES = {
-    Reachability.PUBLIC: "nodes outside reach this one: it is public",
-    Reachability.PRIVATE: "nodes outside do not reach this one at any address: a NAT or firewall is between",
-    Reachability.UNKNOWN: "whether nodes outside reach this one is not known now",
+    Reachability.PUBLIC: "this node is reachable from outside: it is public",
+    Reachability.PRIVATE: "this node is not reachable from outside at any address: it is behind a NAT or firewall",
+    Reachability.UNKNOWN: "it is currently unknown whether this node is reachable from outside",
 }
 
 OnReport = Callable[[ReachabilityReport], None]

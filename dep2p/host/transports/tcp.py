@@ -74,7 +74,7 @@ def listen_error(address: Address, error: OSError) -> ListenError:
                 "or choose another port (0 picks a free one)"
             )
         case errno.EACCES | errno.EPERM:
-            why = f"this user may not bind {kind} port {address.port}: choose one from 1024 on"
+            why = f"this user may not bind {kind} port {address.port}: choose 1024 or higher"
         case errno.EADDRNOTAVAIL:
             why = f"{address.host} is not an address of this machine: use one that `ip address` shows, or a wildcard"
         case errno.EAFNOSUPPORT:

@@ -29,7 +29,7 @@ async def stage_backup(engine: QueueEngine) -> BinaryIO:
 def _embedded(engine: QueueEngine) -> SqliteStore:
     if not isinstance(engine.store, SqliteStore):
         raise StoreError(
-            f"the queues are in {engine.store.location}, not in a file: use the server's own backup (pg_dump, BGSAVE), "
-            "or `dep2p queue export`"
+            f"the queues are in {engine.store.location}, not in a file: use the server's own backup (pg_dump, "
+            "mysqldump, BGSAVE), or `dep2p queue export`"
         )
     return engine.store

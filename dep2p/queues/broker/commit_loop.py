@@ -303,7 +303,7 @@ class CommitLoop:
             self._changes.doubt(error)
         else:
             self.registry.uncertain(batch, error)
-        refused = StoreError(f"nothing was taken of this: before it, {error}")
+        refused = StoreError(f"none of this was stored, because of an earlier error: {error}")
         self.registry.refuse(refused)
         self._changes.refuse(refused)
 

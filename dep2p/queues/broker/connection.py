@@ -229,7 +229,10 @@ class ServedQueueLink(Link):
 
     def _refuse_publish(self, req_id: int, messages: int, most: str) -> None:
         self.counters["publishes_refused_overloaded"] += messages
-        text = f"{most} of this member wait to become durable, the most allowed: publish more when some are answered"
+        text = (
+            f"{most} from this member are waiting to be committed, the most allowed: "
+            "publish more when some are answered"
+        )
         self._refuse(req_id, OverloadedError(text), _RETRY_AFTER_MS)
 
     # Consuming
@@ -288,7 +291,7 @@ class ServedQueueLink(Link):
         nursery.start_soon(run_contained, serve, f"a subscription of {self.peer}", partial(self._fail, req_id))
 
     def _fail(self, req_id: int, _error: Exception) -> None:
-        text = "an internal error ended the subscription: the log of the broker has it"
+        text = "an internal error ended the subscription: see the broker's log"
         self._put(wire.encode_refused(wire.ENDED, req_id, code_of(StreamClosedError(text)), text))
 
     async def _serve_subscription(

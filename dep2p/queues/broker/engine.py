@@ -671,7 +671,7 @@ def _for_publisher(error: Exception, queue: str) -> Dep2pError:
     if isinstance(error, ValueError):
         return ProtocolError(str(error))
     logger.error("a publish to %r failed", queue, exc_info=error)
-    return StoreError("an internal error: the log of the broker has it")
+    return StoreError("an internal error: see the broker's log")
 
 
 def _channel(queue: Queue, name: str, filter_text: str, *, exclusive: bool) -> Channel:
@@ -687,7 +687,7 @@ def _channel(queue: Queue, name: str, filter_text: str, *, exclusive: bool) -> C
     has = found.filter.text if found.filter is not None else ""
     if filter_text and has != filter_text:
         raise QueueExistsError(
-            f"the channel {name!r} of {queue.name!r} is there with "
+            f"the channel {name!r} of {queue.name!r} already exists with "
             + (f"the filter {has!r}" if has else "no filter")
             + ": use another channel, or delete this one first"
         )

@@ -88,7 +88,7 @@ class LocalConsumer(Consumer):
 
     def stop_because(self, reason: str) -> None:
         """End the consumer for a reason: nothing more comes."""
-        self.stop(QueueConsumerClosedError(f"the consumer of {self.queue!r} is over: {reason}"))
+        self.stop(QueueConsumerClosedError(f"the consumer of {self.queue!r} has ended: {reason}"))
 
     def stop(self, error: Dep2pError) -> None:
         """End the consumer with an error for the caller."""

@@ -87,7 +87,7 @@ class LogReader:
 def not_stored(queue: str, text: str) -> QueueMessageNotFoundError:
     """Return the error for an id that a queue does not have."""
     return QueueMessageNotFoundError(
-        f"the queue {queue!r} stores no message {text}: finished messages stay only with a retention "
+        f"the queue {queue!r} stores no message {text}: finished messages are kept only if retention is set "
         "(`dep2p queue retain`)"
     )
 

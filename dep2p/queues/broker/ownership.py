@@ -179,7 +179,10 @@ class LeasedStoreOwnership(StoreOwnership):
     def _not_owner(self) -> NotOwnerError:
         seen = self._seen
         if not seen.peer or seen.peer == self._peer:
-            text = "no node is the broker of these queues just now: another one that shares the store takes over soon"
+            text = (
+                "no node is the broker of these queues at the moment: "
+                "another node that shares the store will take over soon"
+            )
         else:
             text = f"the node {seen.peer} is the broker of these queues (term {seen.term}); this one is on standby"
         return NotOwnerError(text, "" if seen.peer == self._peer else seen.peer, seen.term, self.nodes)
@@ -236,7 +239,7 @@ class LeasedStoreOwnership(StoreOwnership):
             task_status.started()
             if self._engine is None:
                 logger.warning(
-                    "standing by: the node %s keeps the queues in %s (term %d)",
+                    "standing by: the node %s hosts the queues in %s (term %d)",
                     self._seen.peer or "(none)",
                     self._stores.location,
                     self._seen.term,

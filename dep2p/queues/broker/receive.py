@@ -144,7 +144,7 @@ class Receiver:
             await trio.lowlevel.checkpoint()
             raise QueueFullError(
                 f"{len(held)} received messages of {self.core.held_bytes} bytes are not acknowledged: ack some, or "
-                "wait until their invisible duration is over"
+                "wait until their invisible duration has expired"
             )
         waiter = _Waiter(items, attempt_id)
         self._waiters.append(waiter)

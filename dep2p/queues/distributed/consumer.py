@@ -262,7 +262,7 @@ class DistributedConsumer(Consumer):
 
     def ended(self, why: str) -> None:
         """End: queue or channel are gone."""
-        self._close(QueueConsumerClosedError(f"the consumer of {self.queue!r} is over: {why}"))
+        self._close(QueueConsumerClosedError(f"the consumer of {self.queue!r} has ended: {why}"))
 
     def _close(self, error: Dep2pError) -> None:
         if self.error is None:

@@ -166,7 +166,7 @@ class QueueController:
         if isinstance(request, CreateQueue):
             if request.options.get("capture"):
                 raise ValueError(
-                    "a queue that captures topics is on one node: create it on each member that is to have it"
+                    "a queue that captures topics cannot be distributed: create it on each member that needs it"
                 )
             async with self._alone(request.queue):
                 return await self._create(request, perform_locally, asker)
@@ -282,7 +282,7 @@ class QueueController:
         # Nothing is made before each node has said that it can make its shards.
         await self._shards.may_create({node: shard_name(name, 0, self._own) for node in nodes}, asker)
         if key in registry.queues:
-            raise QueueExistsError(f"the queue {name!r} was made just now")
+            raise QueueExistsError(f"the queue {name!r} was just created")
         # All at once, so that nothing is ever published to it as to a queue of this node alone.
         queue = registry.create(*key, wanted)
         locations = {
@@ -336,7 +336,7 @@ class QueueController:
             unreached = [location for partition, location in all_locations(queue).items() if partition not in found]
             for location in unreached:
                 logger.warning(
-                    "the queue %r could not be created (%s); its shard %r at %s is removed when that node is back",
+                    "the queue %r could not be created (%s); its shard %r at %s will be removed when that node is back",
                     queue.name,
                     why,
                     location.shard,
@@ -363,7 +363,7 @@ class QueueController:
         unreached = [location for partition, location in all_locations(queue).items() if partition not in found]
         for location in unreached:
             logger.warning(
-                "the shard %r at %s of a queue that was deleted by force is removed when that node is back",
+                "the shard %r at %s of a queue that was deleted by force will be removed when that node is back",
                 location.shard,
                 location.node,
             )
@@ -611,7 +611,7 @@ class QueueController:
                 async with self._alone(queue.name):
                     await self._moves.forget(queue, released)
             except (Dep2pError, ValueError) as error:
-                logger.debug("an old shard of the queue %r is not emptied yet: %s", queue.name, error)
+                logger.debug("an old shard of the queue %r has not been emptied yet: %s", queue.name, error)
             await trio.sleep(_FROZEN_POLL_S)
         releasing.remove(queue)
 
@@ -638,7 +638,7 @@ class QueueController:
             if self._reported.get(key) != why:
                 self._reported[key] = why
                 if isinstance(error, Dep2pError):
-                    logger.info("the queue %r waits for one of its nodes: %s", key[1], error)
+                    logger.info("the queue %r is waiting for one of its nodes: %s", key[1], error)
                 else:
                     logger.exception("an operation on the queue %r failed; retrying", key[1])
         else:

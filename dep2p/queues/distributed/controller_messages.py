@@ -231,8 +231,8 @@ class ControllerMessages:
 
 def _away(error: Dep2pError, queue: Queue, partition: int) -> Dep2pError:
     return type(error)(
-        f"the partition {partition} of {queue.name!r} is away, and the others alone are not the whole queue: "
-        f"each can be asked by its own name (`dep2p queue route {queue.name}` has the names). {error}"
+        f"the partition {partition} of {queue.name!r} is unreachable, so the result would be incomplete: query each "
+        f"partition by its own name (`dep2p queue route {queue.name}` lists the names). {error}"
     )
 
 

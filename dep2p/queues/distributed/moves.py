@@ -84,7 +84,7 @@ class PartitionMoves:
         with suppress(ProtocolError):  # a node of 0.2.0
             await self._shards.ask(plan.source, TrailShard(queue=location.shard, target=node))
         await self._go_to(queue, plan, "copying")
-        logger.info("partition %d of the queue %r moves from %s to %s", partition, queue.name, plan.source, node)
+        logger.info("partition %d of the queue %r is moving from %s to %s", partition, queue.name, plan.source, node)
 
     async def reconcile(self, queue: Queue, partition: int) -> None:
         """Catch up with moves of a partition that this store is too old to know: follow those that are complete, and
@@ -112,7 +112,9 @@ class PartitionMoves:
             undoing = plan_of(node, last, "undoing")
             moves = replace(moves.visiting(partition, last.target), number=last.number, plan=undoing)
         await self._store(queue, moves, (partition, node) if passed else None)
-        logger.warning("partition %d of the queue %r is at %s: a move had been forgotten", partition, queue.name, node)
+        logger.warning(
+            "partition %d of the queue %r is at %s: recovered a move that was not recorded", partition, queue.name, node
+        )
 
     async def _trail(self, location: ShardLocation) -> list[tuple[str, ShardTrail]]:
         """Ask a shard, and each node that it has moved to, for the latest move. The last one is the end of the trail.
@@ -144,7 +146,7 @@ class PartitionMoves:
             self._waits_for[queue] = str(error)[:300]
             if self._reported.get(queue) != queue.moves:
                 self._reported[queue] = queue.moves
-                logger.warning("the move of a partition of the queue %r waits: %s", queue.name, error)
+                logger.warning("the move of a partition of the queue %r is stalled: %s", queue.name, error)
 
     async def _step(self, queue: Queue, plan: MovePlan) -> str:
         """Take one step; return what it waits for, or "" when it is complete."""
@@ -172,7 +174,9 @@ class PartitionMoves:
         if plan.step == "finishing":
             if not await self._release(queue, queue.moves.number, plan):
                 frozen = (*frozen, (queue.moves.number, plan))[-_FROZEN_MAX:]
-                logger.warning("%s is away: its old shard of the queue %r is emptied when it is back", left, queue.name)
+                logger.warning(
+                    "%s is down: its old shard of the queue %r will be emptied when it is back", left, queue.name
+                )
         else:
             try:
                 with trio.fail_after(INSPECT_S):

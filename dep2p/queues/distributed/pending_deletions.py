@@ -54,7 +54,7 @@ class PendingDeletions:
         for location in locations:
             while len(registry.pending_deletions) >= _DELETIONS_MAX:
                 oldest = next(iter(registry.pending_deletions))
-                logger.warning("too many deletions wait for offline nodes: %r will not be removed", oldest[1])
+                logger.warning("too many deletions are waiting for offline nodes: %r will not be removed", oldest[1])
                 registry.set_pending_deletion(*oldest, None)
             registry.set_pending_deletion(self._realm_id, location.shard, channel, location.node)
             self._engine.changed()

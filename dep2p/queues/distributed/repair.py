@@ -111,7 +111,7 @@ class ShardRepair:
                     if not queue.is_deleted and not await self._is_there(queue.locations[partition]):
                         problem = lost(queue.name, partition)
         except (Dep2pError, ValueError) as error:
-            logger.debug("partition %d of the queue %r is not compared now: %s", partition, queue.name, error)
+            logger.debug("partition %d of the queue %r cannot be checked now: %s", partition, queue.name, error)
         problems = self.problems(queue)
         if problem and problem != problems.get(partition):
             logger.warning("partition %d of the queue %r: %s", partition, queue.name, problem)
@@ -224,7 +224,7 @@ class ShardRepair:
             except (ValueError, ProtocolError):
                 pass
         raise QueueExistsError(
-            f"partition {partition} of {queue.name!r} is not lost: `dep2p queue move` takes it to another node"
+            f"partition {partition} of {queue.name!r} is not lost: `dep2p queue move` moves it to another node"
         )
 
 

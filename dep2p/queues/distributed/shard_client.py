@@ -107,7 +107,7 @@ def all_locations(queue: Queue) -> dict[int, ShardLocation]:
 def lost(queue: str, partition: int) -> str:
     """Return the text for a shard that its node does not have."""
     return (
-        "its node has lost the shard. Restore that node's store, or give up the messages with "
+        "its node has lost the shard. Restore that node's store, or discard the messages with "
         f"`dep2p queue replace {queue} {partition} NODE`"
     )
 

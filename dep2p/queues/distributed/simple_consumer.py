@@ -267,7 +267,7 @@ class DistributedSimpleConsumer:
         if errors:
             error = errors[0]
             if isinstance(error, UNREACHABLE_ERRORS) and len(locations) > 1:
-                raise type(error)(f"{error}; not acknowledged, as far as is known: {', '.join(unsure)}")
+                raise type(error)(f"{error}; not known to be acknowledged: {', '.join(unsure)}")
             raise error
         for partition, of_shard in by_partition.items():
             if partition not in locations or partition in gone:

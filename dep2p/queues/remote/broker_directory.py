@@ -111,7 +111,7 @@ class BrokerRoute:
             self.failover_group.failed(self._own, trio.current_time())
         peer = self.at
         if peer == self._own:
-            raise StreamClosedError("the other nodes that share the store cannot be reached just now")
+            raise StreamClosedError("the other nodes that share the store cannot be reached at the moment")
         if self.is_set:
             deadline_s = min(deadline_s, trio.current_time() + _LINK_S)
         try:
@@ -220,11 +220,13 @@ class BrokerDirectory:
         owner, link = broker_route.failover_group.owner, broker_route.silent
         if link is not None and link.error is None and owner not in ("", link.peer):
             broker_route.silent = None
-            logger.warning("the node %s is the broker of the queues that %s kept; members go there", owner, link.peer)
+            logger.warning(
+                "the node %s is the broker of the queues that %s hosted; members are redirected there", owner, link.peer
+            )
             self._counters["brokers_replaced"] += 1
             # Requests that wait for answers go to the new owner, with the same numbers.
             link.end(
-                StreamClosedError(f"the node {owner} is the broker of the queues that {link.peer} kept"), abort=True
+                StreamClosedError(f"the node {owner} is the broker of the queues that {link.peer} hosted"), abort=True
             )
 
     async def _ask_other(self, broker_route: BrokerRoute, node: PeerId) -> None:

@@ -160,7 +160,8 @@ class RemoteConsumer(Consumer):
         settled = confirmation.settled
         if settled is None:
             raise StreamClosedError(
-                f"the connection to {self._broker_route.peer} was lost before it confirmed: the messages may come again"
+                f"the connection to {self._broker_route.peer} was lost before it confirmed: the messages may be "
+                "redelivered"
             )
         mine = {(result.partition, result.seq): None for result in results}
         now = trio.current_time()
@@ -270,7 +271,7 @@ class RemoteConsumer(Consumer):
         except trio.TooSlowError:
             link.remove(req_id)
             self._broker_route.failover_group.failed(link.peer, trio.current_time())
-            raise StreamClosedError(f"{link.peer} did not answer to a subscription") from None
+            raise StreamClosedError(f"{link.peer} did not answer a subscription request") from None
         finally:
             link.forget(req_id)
         error = answers[0].error

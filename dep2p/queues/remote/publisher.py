@@ -153,7 +153,7 @@ class PeerPublisher:
             size += len(attributes) + len(body)
             if len(body) > self._limits.message_bytes_max:
                 raise MessageTooLargeError(
-                    f"a message of {len(body)} bytes: at most {self._limits.message_bytes_max} go into a queue"
+                    f"a message of {len(body)} bytes: at most {self._limits.message_bytes_max} are allowed in a queue"
                 )
         if len(messages) > wire.BATCH_ITEMS_MAX or (size > 4 * _BATCH_BYTES and len(messages) > 1):
             raise MessageTooLargeError(
@@ -183,7 +183,7 @@ class PeerPublisher:
             return batch.points[part.start : part.start + len(messages)]
         if batch is None or (batch in self._waiting and not batch.first_number):
             # The batch is not under way: so nothing of it was taken.
-            refusal = OverloadedError("too much waits to be published") if batch is None else batch.refusal
+            refusal = OverloadedError("too much data is waiting to be published") if batch is None else batch.refusal
             if batch is not None:
                 self._withdraw(batch, part)
             if refusal is not None:
@@ -372,9 +372,7 @@ class PeerPublisher:
         """Send a refused batch again in two halves, until the call that caused the refusal is alone."""
         if batch.is_in_doubt and not isinstance(error, QueueFullError):
             # The broker may have forgotten the numbers of a batch that it took: new numbers would store it twice.
-            self._end(
-                batch, StoreUnknownError(f"whether {self.broker_route.peer} has taken this is not known: {error}")
-            )
+            self._end(batch, StoreUnknownError(f"{self.broker_route.peer} may or may not have stored this: {error}"))
             return
         self._counters["publish_batches_split"] += 1
         batch.halves = (_PublishBatch(batch.queue), _PublishBatch(batch.queue))
@@ -392,9 +390,11 @@ class PeerPublisher:
 
     def fail(self, error: Exception) -> None:
         """Give an error to every caller that waits: `run` has ended by a fault."""
-        self._fail_all(StreamClosedError(f"publishing failed by an internal error: {error}"))
+        self._fail_all(StreamClosedError(f"publishing failed with an internal error: {error}"))
         for batch in list(self._in_flight):
-            self._end(batch, StoreUnknownError("publishing failed by an internal error: it may have been taken"))
+            self._end(
+                batch, StoreUnknownError("publishing failed with an internal error: the message may have been stored")
+            )
         self._in_flight.clear()
 
     def _expire(self, error: Dep2pError) -> None:
@@ -405,7 +405,7 @@ class PeerPublisher:
     def _fail_all(self, error: Dep2pError) -> None:
         for batch in list(self._waiting):
             was_sent = batch.first_number != 0
-            unknown = StoreUnknownError(f"whether {self.broker_route.peer} has taken this is not known: {error}")
+            unknown = StoreUnknownError(f"{self.broker_route.peer} may or may not have stored this: {error}")
             self._drop(batch, unknown if was_sent else error)
 
     def _drop(self, batch: _PublishBatch, error: Dep2pError) -> None:

@@ -42,8 +42,8 @@ class QueueQuotas:
             self._refuse(peer, "queue_changes")
             retry_ms = int(wait_s * 1000) + 1
             raise OverloadedError(
-                f"{peer} makes, changes and deletes more than {self._limits.queue_changes_per_peer_per_s:g} queues and "
-                f"channels a second (queue_changes_per_peer_per_s): try again after {retry_ms} ms"
+                f"{peer} creates, changes or deletes more than {self._limits.queue_changes_per_peer_per_s:g} queues "
+                f"and channels a second (queue_changes_per_peer_per_s): try again after {retry_ms} ms"
             )
         if isinstance(request, CreateQueue):
             self._admit_queue(peer, realm_id, request.queue)
@@ -54,8 +54,8 @@ class QueueQuotas:
         if registry.makers.count(peer) >= most and (realm_id, name) not in registry.queues:
             self._refuse(peer, "queues")
             raise QueueFullError(
-                f"{peer} has made {registry.makers.count(peer)} queues on this node, the most allowed for one member: "
-                "delete some, or ask the node's owner to raise queues_per_peer_max in [limits]"
+                f"{peer} has created {registry.makers.count(peer)} queues on this node, the most allowed for one "
+                "member: delete some, or ask the node's owner to raise queues_per_peer_max in [limits]"
             )
 
     def admit_publish(
@@ -95,7 +95,7 @@ class QueueQuotas:
         if not engine.registry.makers.has_room(queue.made_by, size, most=most):
             self._refuse(peer or PeerId(queue.made_by), "queue_bytes")
             raise QueueFullError(
-                f"the queues that {queue.made_by} made on this node hold "
+                f"the queues that {queue.made_by} created on this node hold "
                 f"{engine.registry.makers.stored_bytes(queue.made_by)} bytes, the most allowed for one member: consume "
                 "or delete some, or ask the node's owner to raise queue_bytes_per_peer_max in [limits]"
             )

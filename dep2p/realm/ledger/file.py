@@ -54,7 +54,7 @@ def load_ledger(path: Path) -> StoredLedger | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ChecksumError, ProtocolError) as error:
-        _logger.error("cannot use the ledger %s (%s): this node waits for a member's copy", path, error)
+        _logger.error("cannot use the ledger %s (%s): this node is waiting for a member's copy", path, error)
     try:
         shutil.copy(path, path.with_name(path.name + ".corrupt"))
     except OSError as error:

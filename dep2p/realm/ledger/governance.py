@@ -125,7 +125,7 @@ class Governance:
         invitations = self._core.ledger.invitations.items()
         keys = [key for key, (_, each) in invitations if invite and invite in (invite_id(key), each.grant.name)]
         if not keys:
-            raise GovernanceError(f"there is no invite {invite[:80]!r}: `dep2p realm invites` lists them")
+            raise GovernanceError(f"unknown invite {invite[:80]!r}: `dep2p realm invites` lists them")
 
         def act(signer: LedgerSigner) -> None:
             for key in keys:
@@ -164,8 +164,8 @@ class Governance:
         # Only the founder of a realm that is still empty shuts no node out.
         if first and (len(first) > 1 or self._realm.bootstrap):
             raise GovernanceError(
-                "every holder of this realm's secret is a member, so a limit would not hold: run `dep2p realm rotate` "
-                "first, which lists the present members and ends all earlier invites"
+                "every holder of this realm's secret is a member, so a limit could not be enforced: run `dep2p realm "
+                "rotate` first, which lists the current members and revokes all earlier invites"
             )
         signer.remove([], "", first=first)
 

@@ -95,10 +95,12 @@ def ledger_problems(core: RealmAdmission, own: PeerId, now_ms: int) -> list[str]
     if own not in core.roster.valid:
         texts.append("this node's certificate is not valid now: start an admin's node, and check this machine's clock")
     elif left_ms < life_ms / 2 or own not in ledger.certificates:
-        texts.append(f"this node's membership ends in {left_ms / 3_600_000:.1f} h: start an admin's node to renew it")
+        texts.append(
+            f"this node's membership expires in {left_ms / 3_600_000:.1f} h: start an admin's node to renew it"
+        )
     if ledger.current_epoch() is None:
         texts.append(
-            "no epoch covers all removals, so this node seals nothing: an admin's node makes one when it is up"
+            "no epoch covers all removals, so this node cannot seal messages: start an admin's node to create one"
         )
     conflicts = [peer for peer in ledger.conflicts() if peer == own or ledger.is_admin(own)]
     for peer in conflicts[:_CONFLICTS_SHOWN]:
@@ -106,7 +108,7 @@ def ledger_problems(core: RealmAdmission, own: PeerId, now_ms: int) -> list[str]
         key = " --authority-key FILE" * ledger.is_appointed(peer)
         texts.append(
             f"two admins changed {core.roster.name_of(peer) or peer} at the same time, so it has only what both allow "
-            f"(role {grant.role}): confirm or correct that with `dep2p realm admit {peer}{key}` at an admin"
+            f"(role {grant.role}): confirm or correct that with `dep2p realm admit {peer}{key}` on an admin's node"
         )
     if conflicts[_CONFLICTS_SHOWN:]:
         texts.append(f"{len(conflicts) - _CONFLICTS_SHOWN} more members have such a conflict: see `dep2p realm ledger`")

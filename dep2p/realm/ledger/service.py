@@ -51,12 +51,15 @@ _CLOCK_TIMEOUT_S: Final = 2.0
 """Seconds for which a change waits for members to report their time."""
 _UNSENT_BYTES: Final = 1_048_576
 """Unsent bytes of a link, besides three times the size of the ledger."""
-_OLD_VERSION: Final = "runs a version of dep2p that knows no ledger: upgrade it"
+_OLD_VERSION: Final = "runs a version of dep2p without ledger support: upgrade it"
 _CANNOT_READ: Final = "runs a dep2p that is too old to read all of the ledger, and may miss a removal: upgrade it"
 _UNWITNESSED: Final = (
-    "waits until this node, which was away, has heard another member: start one, or wait for realm_witnesses_timeout_s"
+    "is on hold until this node, which was offline, has heard from another member: "
+    "start one, or wait for realm_witnesses_timeout_s"
 )
-_DISAGREES: Final = "keeps another ledger: compare `dep2p realm ledger`; the node that is wrong leaves and joins again"
+_DISAGREES: Final = (
+    "has a different ledger: compare `dep2p realm ledger`; the node with the wrong one must leave and rejoin"
+)
 
 _logger = logging.getLogger("dep2p.realm")
 _T = TypeVar("_T")
@@ -206,7 +209,7 @@ class AdmissionService:
         while self._saved_version < version:
             await self._saved.wait()
         if self._save_failure is not None:
-            raise RealmFileError(f"the change is in force and members hear of it, but {self._save_failure}")
+            raise RealmFileError(f"the change is in effect and is being sent to members, but {self._save_failure}")
         return result
 
     async def _check_clock(self) -> None:
@@ -219,9 +222,11 @@ class AdmissionService:
         """Return a sentence for each thing that an operator has to fix."""
         old = [each.connection.peer for each in self._proved.values() if isinstance(each.failure, NotMemberError)]
         too_old, doubt = self.core.too_old(), self.core.clock_doubt(self.time())
-        stopped = "; until then this admin renews and invites nobody" * self.core.ledger.is_admin(self._host.peer_id)
+        stopped = "; until then this admin cannot renew or invite members" * self.core.ledger.is_admin(
+            self._host.peer_id
+        )
         return [
-            *([f"{doubt}: set the clock that is wrong{stopped}"] if doubt else []),
+            *([f"{doubt}: correct whichever clock is wrong{stopped}"] if doubt else []),
             *([] if self._save_failure is None else [self._save_failure]),
             *(f"{peer} does not admit this node: {one_line(why)}" for peer, why in self.core.refused_by().items()),
             *(f"{peer} {_UNWITNESSED}" for peer in self.core.waiting_for_witnesses()),
@@ -260,7 +265,9 @@ class AdmissionService:
         return StoredLedger(list(self.core.ledger.entries.values()), list(self.core.keyring.keys.values()))
 
     def _note_save_failure(self, error: OSError) -> None:
-        text = f"this node cannot write the ledger {self._path} ({error.strerror}): make room before a restart"
+        text = (
+            f"this node cannot write the ledger {self._path} ({error.strerror}): free some disk space before restarting"
+        )
         if self._save_failure is None:
             _logger.error("%s", one_line(text))
         self._save_failure = text

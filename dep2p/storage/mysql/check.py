@@ -31,12 +31,12 @@ def _mode(settings: dict[str, str]) -> ServerFinding:
     if settings.get("wsrep_on") == "ON":
         text = "it is part of a Galera cluster, whose other members may answer with old data"
         return ServerFinding("mode", "warn", text, "Let all nodes use the same member")
-    return ServerFinding("mode", "ok", "it takes writes")
+    return ServerFinding("mode", "ok", "it accepts writes")
 
 
 def _persistence(settings: dict[str, str], *, is_synced: bool) -> ServerFinding:
     if not is_synced:
-        return ServerFinding("persistence", "ok", "[queues] sync does not ask for commits on the disk")
+        return ServerFinding("persistence", "ok", "[queues] sync does not require commits to be flushed to disk")
     names = ["innodb_flush_log_at_trx_commit", *(["sync_binlog"] if settings.get("log_bin") == "ON" else [])]
     for name in names:
         if name not in settings:
@@ -49,7 +49,7 @@ def _persistence(settings: dict[str, str], *, is_synced: bool) -> ServerFinding:
 
 
 def _packets(db: MysqlConnection) -> ServerFinding:
-    text = f"max_allowed_packet lets it take bodies of {body_bytes_max(db):,} bytes"
+    text = f"max_allowed_packet allows bodies of up to {body_bytes_max(db):,} bytes"
     if body_bytes_max(db) < _DEFAULT_BODY_BYTES:
         return ServerFinding("packets", "warn", text, "Set `max_allowed_packet = 16M` there")
     return ServerFinding("packets", "ok", text)
@@ -61,7 +61,7 @@ def _rights(db: MysqlConnection, schema: MysqlSchema) -> ServerFinding:
         if not schema.version(db):
             db.change("prepare dep2p_check from %s", (f"create table {schema.prefix}owner(id int)",))
             db.change("deallocate prepare dep2p_check")
-            return ServerFinding("rights", "ok", "the user may keep the queues")
+            return ServerFinding("rights", "ok", "the user has the privileges to store the queues")
         for name, columns in TABLES.items():
             column = columns.partition(" ")[0]
             schema.rows(db, f"explain insert into {{s}}.{name} select * from {{s}}.{name} where false")
@@ -71,5 +71,5 @@ def _rights(db: MysqlConnection, schema: MysqlSchema) -> ServerFinding:
         if code_of(error) not in (ER.TABLEACCESS_DENIED_ERROR, ER.DBACCESS_DENIED_ERROR):
             raise
         todo = "Grant it SELECT, INSERT, UPDATE and DELETE on the database, and CREATE for the first start"
-        return ServerFinding("rights", "fail", f"the user lacks a right ({error.args[1]})", todo)
-    return ServerFinding("rights", "ok", "the user may keep the queues")
+        return ServerFinding("rights", "fail", f"the user lacks a privilege ({error.args[1]})", todo)
+    return ServerFinding("rights", "ok", "the user has the privileges to store the queues")

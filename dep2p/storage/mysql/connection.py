@@ -33,10 +33,10 @@ class MysqlAddress:
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
         if "," in parts.netloc.rpartition("@")[2]:
-            raise ValueError("the address of a store in MySQL names one host: that of the primary, or of its proxy")
+            raise ValueError("the address of a store in MySQL must name one host: that of the primary, or of its proxy")
         self.parameters: dict[str, str] = dict(parse_qsl(parts.query, keep_blank_values=True))
         if not all(name in _PARAMETERS and value for name, value in self.parameters.items()):
-            raise ValueError(f"the address of a store in MySQL takes only the parameters {', '.join(_PARAMETERS)}")
+            raise ValueError(f"the address of a store in MySQL accepts only the parameters {', '.join(_PARAMETERS)}")
         if self.parameters.get("ssl", "true") != "true":
             raise ValueError("write ssl=true in the address of the store, or leave it out")
         self.host: str = parts.hostname or "localhost"

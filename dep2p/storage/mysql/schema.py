@@ -145,8 +145,8 @@ class MysqlSchema:
         """
         if (size := max(row.published_bytes for row in rows)) > body_bytes_max(db):
             refused = StoreError(
-                f"the queues in {self.place} take bodies of {body_bytes_max(db)} bytes, and this one has {size}: "
-                "raise max_allowed_packet on the server, and restart this node"
+                f"the queues in {self.place} accept bodies of up to {body_bytes_max(db)} bytes, and this one has "
+                f"{size}: raise max_allowed_packet on the server, and restart this node"
             )
             refused.is_about_batch = True
             raise refused

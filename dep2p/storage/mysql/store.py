@@ -41,6 +41,8 @@ class MysqlStore(SqlStore[MysqlConnection]):
         text = " ".join(str(error.args[-1] if error.args else error).split()) or "the connection was lost"
         if code_of(error) in _NO_ROOM:
             return StoreFullError(f"no room for the queues in {self.location}: {text}. Free some space there")
-        explained = StoreError(f"the queues in {self.location}: {text}. Check that the server runs and its address")
+        explained = StoreError(
+            f"the queues in {self.location}: {text}. Check the server's address and that it is running"
+        )
         explained.is_about_batch = isinstance(error, (pymysql.IntegrityError, pymysql.DataError))
         return explained

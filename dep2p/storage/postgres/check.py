@@ -82,7 +82,7 @@ def _rights(db: Db, schema: Schema, role: str) -> ServerFinding:
     if rights is None:
         if db.execute("select has_database_privilege(current_database(), 'create')").fetchone() != (True,):
             return lacks(f"create the schema {name}", f"Run there: CREATE SCHEMA {name} AUTHORIZATION {role}")
-        return ServerFinding("rights", "ok", f"the role {role} may keep the queues")
+        return ServerFinding("rights", "ok", f"the role {role} has the privileges to store the queues")
     may_use, may_create, owns_tables = rights
     if not may_use:
         return lacks(f"use the schema {name}", f"Run there: GRANT USAGE ON SCHEMA {name} TO {role}")
@@ -93,4 +93,4 @@ def _rights(db: Db, schema: Schema, role: str) -> ServerFinding:
         return lacks(", ".join(each for (each,) in denied[:3]), todo)
     if 0 < schema.version(db) < QUEUES_POSTGRES.version and not (owns_tables and may_create):
         return lacks("convert the tables of an earlier dep2p", "Start this node once with the role that owns them")
-    return ServerFinding("rights", "ok", f"the role {role} may keep the queues")
+    return ServerFinding("rights", "ok", f"the role {role} has the privileges to store the queues")

@@ -142,7 +142,7 @@ class PostgresServers:
                 # The session would keep its locks until a standby comes. A server that works, however long, goes on.
                 if db.execute(_END_WAIT, (backend,)).fetchone():
                     logger.error(
-                        "no synchronous standby of %s confirms commits: the queues wait. Start one",
+                        "no synchronous standby of %s is confirming commits: the queues are blocked. Start one",
                         without_password(url),
                     )
         except psycopg.Error:

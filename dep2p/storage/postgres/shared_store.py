@@ -120,7 +120,7 @@ class PostgresStores:
         except psycopg.Error as error:
             self.close()
             text = f"the queues in {self.location}: {' '.join(str(error).split())}"
-            raise StoreError(f"{text}. Check that the server runs and its address") from None
+            raise StoreError(f"{text}. Check the server's address and that it is running") from None
         except StoreError:
             self.close()
             raise

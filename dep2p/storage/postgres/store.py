@@ -54,7 +54,9 @@ class PostgresStore(SqlStore[Db]):
         text = " ".join(str(error).split())
         if isinstance(error, (psycopg.errors.DiskFull, psycopg.errors.OutOfMemory)):
             return StoreFullError(f"no room for the queues in {self.location}: {text}. Free some space there")
-        explained = StoreError(f"the queues in {self.location}: {text}. Check that the server runs and its address")
+        explained = StoreError(
+            f"the queues in {self.location}: {text}. Check the server's address and that it is running"
+        )
         explained.is_about_batch = isinstance(error, (psycopg.IntegrityError, psycopg.DataError))
         return explained
 

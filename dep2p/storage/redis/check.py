@@ -86,7 +86,7 @@ def _rights(db: Any, prefix: str) -> ServerFinding:
         text = f"it refuses a script on the keys {prefix}* ({error})"
         return ServerFinding("rights", "fail" if is_denied else "unknown", text, todo)
     if denied is None:
-        return ServerFinding("rights", "unknown", "a Redis before 7.0 does not tell a user's rights", todo)
+        return ServerFinding("rights", "unknown", "Redis before 7.0 cannot report a user's permissions", todo)
     if denied:
         return ServerFinding("rights", "fail", f"the user may not run {b', '.join(denied).decode()}", todo)
     return ServerFinding("rights", "ok", "the user may run every command of the store")

@@ -199,7 +199,7 @@ class RedisStore:
         text = " ".join(str(error).split())
         if isinstance(error, OutOfMemoryError) or "OOM" in text or "MISCONF" in text:
             return StoreFullError(f"no room for the queues in {self.location}: {text}. Free some memory or disk there")
-        return StoreError(f"the queues in {self.location}: {text}. Check that the server runs and its address")
+        return StoreError(f"the queues in {self.location}: {text}. Check the server's address and that it is running")
 
     def _key(self, *parts: object) -> str:
         return self._prefix + ":".join(map(str, parts))
@@ -382,7 +382,7 @@ class RedisStore:
         what, *partitions = answer.split()
         if what == b"trims":
             return [int(each) for each in partitions]
-        refused = StoreError(f"the queues in {self.location} do not take this: {answer.decode()}")
+        refused = StoreError(f"the queues in {self.location} rejected this write: {answer.decode()}")
         refused.is_about_batch = True
         raise refused
 

@@ -67,7 +67,7 @@ def open_backup(path: Path) -> sqlite3.Connection:
     """Open a file that no process uses, without a write, and check all of its pages. Raises StoreError."""
     if log_of(path).exists():
         raise StoreError(
-            f"{path} is not a backup: {log_of(path).name} beside it holds a part of its queues. Make one with "
+            f"{path} is not a backup: {log_of(path).name} beside it holds part of its data. Create a backup with "
             "`dep2p queue backup`"
         )
     with contextlib.ExitStack() as stack:
@@ -122,7 +122,7 @@ def _check(path: Path) -> None:
     """Find errors that SQLite would not report, or not so clearly."""
     if not os.access(path, os.R_OK | os.W_OK) or not os.access(path.parent, os.W_OK | os.X_OK):
         raise StoreError(
-            f"cannot write the queues' file {path}: this user may not write it or make files beside it. Check the "
+            f"cannot write the queues' file {path}: this user may not write to it or create files beside it. Check the "
             "permissions of both, and whether the disk is mounted read-only"
         )
     if path.stat().st_size == 0:
@@ -228,8 +228,8 @@ def _row_sum(count: int, *fields: object) -> int:
 def damaged(path: Path, detail: str) -> StoreError:
     """Return the error of a file that cannot be trusted."""
     return StoreError(
-        f"the queues' file {path} is damaged ({detail}): nothing was changed. Stop here, copy it, and bring back a "
-        "backup, or read what can be read with `sqlite3 FILE .recover`; moved away, queues begin empty"
+        f"the queues' file {path} is damaged ({detail}): nothing was changed. Copy it first, then restore a backup or "
+        "salvage its data with `sqlite3 FILE .recover`; if you move it away, the queues start empty"
     )
 
 
@@ -256,7 +256,7 @@ def explain(path: Path, error: Exception, *, is_commit: bool = False) -> StoreEr
         )
     if is_commit and name == "SQLITE_IOERR_FSYNC":
         return StoreUnknownError(
-            f"the queues' file {path}: {error}: whether this is on the disk is not known, it is written again. Check "
+            f"the queues' file {path}: {error}: the write may not have reached the disk, and will be retried. Check "
             "the disk"
         )
     if is_damage(error):
@@ -264,7 +264,7 @@ def explain(path: Path, error: Exception, *, is_commit: bool = False) -> StoreEr
     if name.startswith(("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_PERM")):
         return StoreError(f"cannot write the queues' file {path}: {error}. Check the permissions of its directory")
     if name.startswith("SQLITE_CONSTRAINT") or isinstance(error, UNWRITABLE):
-        refused = StoreError(f"the queues' file {path} does not take this: {error}")
+        refused = StoreError(f"the queues' file {path} rejected this write: {error}")
         refused.is_about_batch = True
         return refused
     return StoreError(f"the queues' file {path}: {error}. Check the disk")

@@ -30,8 +30,8 @@ def refuse_lone_log(path: Path) -> None:
     """Raise StoreError if a file is missing and its log is not: SQLite would delete the log."""
     if has_log(path) and not path.exists():
         raise StoreError(
-            f"{log_of(path)} is there, and {path} is not: the log may hold messages that were acknowledged. Bring "
-            "the file back beside it; with both moved away, the store begins empty"
+            f"{log_of(path)} exists, but {path} does not: the log may hold messages that were acknowledged. Restore "
+            "the file next to it, or move both away to start with an empty store"
         )
 
 
@@ -43,7 +43,7 @@ def damage_of_pages(db: sqlite3.Connection, *, is_thorough: bool = False) -> str
 
 def damage_of_log(path: Path) -> str | None:
     """Return the fault of a log whose commits were all synced; None when it has none."""
-    return f"its log {log_of(path).name} lacks commits in its middle" if lost_commits(log_of(path)) else None
+    return f"its log {log_of(path).name} has a gap in its commits" if lost_commits(log_of(path)) else None
 
 
 def connect_unchanged(path: Path) -> sqlite3.Connection:

@@ -39,7 +39,9 @@ async def stage_copy(store: CopiedStore, in_steps: InSteps) -> BinaryIO:
     try:
         target.touch(0o600, exist_ok=False)
     except FileExistsError:
-        raise StoreLockedError(f"another backup of {store.path} is being made: try again when it has ended") from None
+        raise StoreLockedError(
+            f"another backup of {store.path} is in progress: try again when it has finished"
+        ) from None
     except OSError as error:
         raise StoreError(f"cannot create {target}: {error.strerror}. Check the disk") from None
     try:

@@ -484,7 +484,9 @@ class SqliteStore:
                 os.fsync(file.fileno())
                 self._fsyncs += 1
         except OSError as error:
-            raise StoreError(f"the queues' file {self.path}: {error}. Check the disk; it is tried again") from error
+            raise StoreError(
+                f"the queues' file {self.path}: {error}. Check the disk; the operation will be retried"
+            ) from error
         self._is_unsynced = False
         self._synced_s = time.monotonic()
 

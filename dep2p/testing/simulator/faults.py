@@ -25,9 +25,9 @@ class Partition:
 
     def __post_init__(self) -> None:
         if not 0 <= self.start_s < self.end_s:
-            raise ValueError("a partition starts at 0 s or later and ends after it starts")
+            raise ValueError("a partition must start at 0 s or later and end after it starts")
         if not 0 < self.share < 1:
-            raise ValueError("a partition's share is between 0 and 1")
+            raise ValueError("a partition's share must be between 0 and 1")
 
     @classmethod
     def parse(cls, text: str) -> "Partition":
@@ -35,10 +35,10 @@ class Partition:
         try:
             numbers = [float(part) for part in text.split(":")]
             if len(numbers) not in (2, 3):
-                raise ValueError("two or three numbers are wanted")
+                raise ValueError("two or three numbers are expected")
             return cls(*numbers)
         except ValueError as error:
-            raise ValueError(f"no partition {text!r} ({error}): write START:END or START:END:SHARE") from None
+            raise ValueError(f"invalid partition {text!r} ({error}): write START:END or START:END:SHARE") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Churn:
         if self.leaves_per_s < 0 or self.crashes_per_s < 0:
             raise ValueError("churn cannot be negative")
         if self.down_s < 1:
-            raise ValueError("a node is down for 1 s at least")
+            raise ValueError("a node must be down for at least 1 s")
 
 
 class Faults:

@@ -84,7 +84,7 @@ class Scenario:
         if self.publishers > self.nodes:
             raise ValueError(f"{self.publishers} publishers among {self.nodes} nodes: there cannot be more")
         if not 0 <= self.loss < 1:
-            raise ValueError("loss is a share: from 0 to below 1")
+            raise ValueError("loss is a fraction: it must be at least 0 and below 1")
         if self.rate_per_s <= 0:
             raise ValueError("rate_per_s must be above 0")
         for name in ("validation_s", "settle_s", "sybils_per_node", "upload_mbit_per_s"):
@@ -93,7 +93,7 @@ class Scenario:
         if self.warmup_s < _BOOT_S:
             raise ValueError("warmup_s must be at least 1: until then nodes are starting")
         if isinstance(self.attack, str) and self.attack not in ATTACKS:
-            raise ValueError(f"no attack {self.attack!r}: there are {', '.join(ATTACKS)}")
+            raise ValueError(f"unknown attack {self.attack!r}: the attacks are {', '.join(ATTACKS)}")
         if self.payload_bytes > self.params.message_bytes_max:
             raise ValueError(f"messages of {self.payload_bytes} bytes: params allow {self.params.message_bytes_max}")
         if not 1 <= self.topics <= self.params.topics_max:

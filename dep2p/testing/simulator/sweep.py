@@ -20,7 +20,7 @@ def combinations(axes: Sequence[str]) -> list[dict[str, str]]:
         span = re.fullmatch(r"(\d{1,9})\.\.(\d{1,9})", given)
         listed = range(int(span[1]), int(span[2]) + 1) if span else list(dict.fromkeys(given.split(",")))
         if name in values or not given or not listed:
-            raise ValueError(f"no sweep {axis!r}: name each option once, as in d=4,6,8 or seed=1..20")
+            raise ValueError(f"invalid sweep {axis!r}: name each option once, as in d=4,6,8 or seed=1..20")
         values[name] = listed
     if (runs := math.prod(map(len, values.values()))) > RUNS_MAX:
         raise ValueError(f"a sweep of {runs:,} runs: {RUNS_MAX:,} at most")

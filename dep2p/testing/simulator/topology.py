@@ -32,9 +32,9 @@ class Latency:
 
     def __post_init__(self) -> None:
         if (self.kind == "map") != bool(self.regions) or any(len(row) != len(self.regions) for row in self.regions):
-            raise ValueError("a map of latencies has a row and a column for each region")
+            raise ValueError("a map of latencies must have a row and a column for each region")
         if not all(0 <= delay <= _LATENCY_MAX_S for row in ((self.first, self.second), *self.regions) for delay in row):
-            raise ValueError(f"a latency is between 0 and {_LATENCY_MAX_S:g} s")
+            raise ValueError(f"a latency must be between 0 and {_LATENCY_MAX_S:g} s")
         if self.kind == "uniform" and self.second < self.first:
             raise ValueError("a uniform latency goes from the smaller to the larger")
 
@@ -72,7 +72,7 @@ class Latency:
                 return cls("lognormal", first / 1_000, second)
         except ValueError as error:
             raise ValueError(
-                f"no latency {text!r} ({error}): write fixed:50, uniform:10:150 or lognormal:60:0.5"
+                f"invalid latency {text!r} ({error}): write fixed:50, uniform:10:150 or lognormal:60:0.5"
             ) from None
         raise ValueError(f"invalid latency {text!r}: write fixed:50, uniform:10:150 or lognormal:60:0.5")
 

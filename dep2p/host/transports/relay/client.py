@@ -185,7 +185,7 @@ class RelayClient:
         if peer in self._announced:
             self._counters.add("relay_reservation_lost")
             logger.info(
-                "the reservation at the relay %s is lost with the connection (%s)", peer, one_line(event.reason)
+                "the reservation at the relay %s was lost with the connection (%s)", peer, one_line(event.reason)
             )
 
     async def run(self) -> None:
@@ -306,7 +306,7 @@ class RelayClient:
             relay.reserved = None
         text = str(error) or "it does not answer in time"
         log = logger.warning if relay.failures == _QUIET_FAILURES + 1 else logger.debug
-        log("no reservation at the relay %s: %s; the next try is in %.1f s", peer, text, wait_s)
+        log("no reservation at the relay %s: %s; retrying in %.1f s", peer, text, wait_s)
 
     def _keep(self, peer: PeerId) -> None:
         """Keep a relay connected, in place of one that gives this host no reservation any more."""
@@ -330,7 +330,8 @@ class RelayClient:
             stream.reset()
         if answer.status != OK:
             known = {
-                RESERVATION_REFUSED: "it has no place for a stranger of this address, or was asked too often",
+                RESERVATION_REFUSED: "it has no free slot for a non-member from this address, or received too many "
+                "requests",
                 PERMISSION_DENIED: "it serves the members of its realms only",
             }
             raise ReservationRefusedError(f"it refuses: {known.get(answer.status, f'status {answer.status}')}")

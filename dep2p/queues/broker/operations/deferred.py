@@ -72,8 +72,8 @@ class DeferredMessages:
             raise ValueError(f"a delay of {delay_s:g} s: the queue allows {queue.options.defer_max_s:g} (defer_max_s)")
         if delay_s is not None and not queue.channels:
             raise ChannelNotFoundError(
-                f"the queue {queue.name!r} has no channel that could keep a new time: start its consumer first, or "
-                "cancel the message and publish it again"
+                f"the queue {queue.name!r} has no channel that could store a new delivery time: start its consumer "
+                "first, or cancel the message and publish it again"
             )
         has_filter = any(each.filter for each in queue.channels.values())  # which may read the body
         found: list[tuple[PartitionLog, QueuedMessage]] = []
@@ -93,7 +93,7 @@ class DeferredMessages:
             raise
         except StoreError as error:
             raise StoreUnknownError(
-                f"the change is in effect, and is written when the store works again: {error}"
+                f"the change is in effect, and will be written when the store works again: {error}"
             ) from error
         return MessageCount(messages=count)
 

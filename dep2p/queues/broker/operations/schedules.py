@@ -111,7 +111,7 @@ class QueueSchedules:
         if request.schedule not in queue.schedules:
             known = ", ".join(sorted(queue.schedules)[:20]) or "none"
             raise QueueMessageNotFoundError(
-                f"the queue {queue.name!r} has no schedule {request.schedule[:80]!r} (there are: {known})"
+                f"the queue {queue.name!r} has no schedule {request.schedule[:80]!r} (schedules: {known})"
             )
         await self._store(queue, request.schedule, lambda _old: None)
         return Done()
@@ -169,7 +169,7 @@ class QueueSchedules:
                     task.problem, failures = "", 0
                 except (Dep2pError, ValueError) as error:
                     if not failures:
-                        logger.warning("the schedule %r of the queue %r waits: %s", name, queue.name, error)
+                        logger.warning("the schedule %r of the queue %r is stalled: %s", name, queue.name, error)
                     task.problem, failures = str(error)[:500], failures + 1
                     wait_s = _BACKOFF.after(failures)
                 task.wake = trio.Event()
@@ -190,7 +190,7 @@ class QueueSchedules:
         # As another producer: the queue would refuse the lower numbers of the same one.
         rewound = replace(schedule, made_s=made_s, next_s=next_s, publisher=secrets.token_bytes(16))
         await self._note(queue, name, schedule, replace(rewound, last_s=min(schedule.last_s, now_s)))
-        logger.warning("the clock has gone back: the schedule %r of the queue %r restarts", name, queue.name)
+        logger.warning("the clock has gone back: the schedule %r of the queue %r is restarting", name, queue.name)
         return True
 
     async def _run_due(self, queue: Queue, name: str, schedule: StoredSchedule) -> None:
@@ -218,7 +218,7 @@ class QueueSchedules:
         realm = self._engine.realms.get(queue.namespace)
         author = author_mark(queue.namespace, schedule.set_by) if schedule.set_by else b""
         if author in self._removed_authors:
-            raise QueueAccessError(f"the removed member {schedule.set_by} has set it: set it again, or delete it")
+            raise QueueAccessError(f"the removed member {schedule.set_by} created it: set it again, or delete it")
         if realm is None and (author or queue.locations):
             raise StreamClosedError("this node has not joined the queue's realm")
         if realm is None or not queue.locations:
@@ -264,7 +264,7 @@ def _checked_attributes(queue: Queue, request: SetSchedule) -> bytes:
         raise ValueError(f"{queue.name!r} is one partition of a queue: set the schedule on that queue")
     if request.key and request.priority and queue.options.order == "strict":
         raise ValueError(
-            f"the queue {queue.name!r} keeps the order of keys: a message with a key cannot have a priority"
+            f"the queue {queue.name!r} preserves order per key: a message with a key cannot have a priority"
         )
     headers = decode_headers(request.headers)
     attributes = encode_options(key=request.key, tags=request.tags, priority=request.priority, headers=headers)

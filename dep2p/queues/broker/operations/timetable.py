@@ -31,7 +31,7 @@ class Timetable:
         try:
             self._zone = ZoneInfo(timing.time_zone)
         except (KeyError, ValueError, OSError):
-            raise ValueError(f"there is no time zone {timing.time_zone!r}: write it like Europe/Berlin") from None
+            raise ValueError(f"unknown time zone {timing.time_zone!r}: write it like Europe/Berlin") from None
 
     def after(self, unix_s: int) -> int:
         """Return the first run after a time; 0 when there is none within 50 years."""
