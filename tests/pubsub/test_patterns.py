@@ -251,3 +251,13 @@ async def test_a_pattern_gets_the_topics_that_its_node_has_joined_already(autoju
             assert await bodies(first, 1) == await bodies(second, 1) == [("sensors.hall", b"2")]
             await nothing_comes(second)
             await nothing_comes(other)
+
+
+async def test_a_realm_packs_the_older_ids_of_its_duplicate_filter(autojump_clock, monkeypatch):
+    monkeypatch.setattr("dep2p.gossipsub.state.router_state.RECENT_MAX", 8)
+    async with pubsub_nodes(2) as (author, reader), reader.subscribe("sensors.*") as messages:
+        await known([author], "sensors.*", reader)
+        ids = [(await author.publish(f"sensors.{number}", b"")).id for number in range(40)]
+        await bodies(messages, 40)
+        assert all(reader.pubsub().has_seen(each) for each in ids)
+        assert len(reader.pubsub()._router._core.seen.times) <= 8

@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import pytest
+
 from dep2p.protocols.realm.absent_members import HEARSAY_MAX
 from dep2p.protocols.realm.address_book import LONG_ABSENCE_S, ROUND_DIALS, ROUND_S
 from dep2p.protocols.realm.member_table import (
@@ -10,9 +12,10 @@ from dep2p.protocols.realm.member_table import (
     PeerVerified,
     ProbePeer,
     RecordsLoaded,
+    RosterChanged,
     SearchRequested,
 )
-from tests.protocols.realm.test_member_table import A, B, envelope, give, invented, table
+from tests.protocols.realm.test_member_table import KEYS, OWN, A, B, envelope, give, invented, table
 
 DAY = 86_400.0
 
@@ -88,3 +91,13 @@ def test_a_restart_keeps_the_records_of_a_large_realm_and_their_ages():
     assert len(again.members()) == len(members)
     again.on_deadline(DAY / 2 + 200)
     assert again.members() == []
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_lone_node_dials_members_that_its_ledger_does_not_list_unless_it_is_removed(is_removed):
+    own = started()
+    met(own, A)
+    own.on_deadline(2 * DAY)
+    removed = {OWN.peer_id} if is_removed else set()
+    own.handle(RosterChanged((KEYS.member_key,), is_listed=lambda _peer: False, removed=removed), 2 * DAY)
+    assert {each.peer for each in dials(own, 2 * DAY, 600)} == (set() if is_removed else {A.peer_id})
