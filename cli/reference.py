@@ -21,7 +21,7 @@ An error has up to four lines, or is an RFC 9457 problem with `--json`:
 
 ```
 error: cannot reach the daemon at /home/ann/.local/share/dep2p/control.sock
-  cause: no such socket; no daemon runs for that data directory
+  cause: no such socket; no daemon is running for that data directory
   try:   Start it with `dep2p daemon`, or name another one with --data-dir or --socket.
   code:  D3001 (dep2p errors show D3001)
 ```

@@ -149,7 +149,7 @@ def render(status: "DaemonStatus", run: Invocation, rates: tuple[str, ...] = ())
         ]
         lines += ["", table(["REALM", "ID", "OTHERS", "UP"], rows, right=(2, 3))]
     else:
-        lines += ["", "not in a realm yet: dep2p realm new NAME, or dep2p realm join"]
+        lines += ["", "not in any realm yet: dep2p realm new NAME, or dep2p realm join"]
     return "\n".join(lines)
 
 

@@ -70,7 +70,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The node stands still for seconds
-          description: "Check whether the machine is overloaded or swaps."
+          description: "Check whether the machine is overloaded or swapping."
       - alert: Dep2pDescriptorsRunOut
         expr: process_open_fds{job="dep2p"} / process_max_fds > 0.8
         for: 5m

@@ -517,7 +517,7 @@ class AccessChange(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class CreateQueue(QueueRequest[QueueInfo], frozen=True, kw_only=True, tag="create"):
-    """Make a queue. A queue that is there with the same options stays as it is."""
+    """Create a queue. An existing queue with the same options is left unchanged."""
 
     options: dict[str, OptionValue] = {}
     """Options of :class:`QueueOptions`; those that are left out have the node's defaults."""
@@ -527,7 +527,7 @@ class CreateQueue(QueueRequest[QueueInfo], frozen=True, kw_only=True, tag="creat
 
 
 class CreateChannel(ChannelRequest[Done], frozen=True, kw_only=True, tag="create_channel"):
-    """Make a channel. A channel that is there with the same settings stays as it is."""
+    """Create a channel. An existing channel with the same settings is left unchanged."""
 
     from_start: bool = False
     filter: str = ""
@@ -556,7 +556,7 @@ class ResumeQueue(ChannelsRequest[Done], frozen=True, kw_only=True, tag="resume"
 
 
 class EmptyQueue(ChannelsRequest[MessageCount], frozen=True, kw_only=True, tag="empty"):
-    """Drop the messages that wait."""
+    """Delete the waiting messages."""
 
 
 class PeekMessages(QueueRequest[MessageList], frozen=True, kw_only=True, tag="peek"):
@@ -615,7 +615,7 @@ class ReplayDeadLetters(DeadLettersRequest[MessageCount], frozen=True, kw_only=T
 
 
 class DeleteDeadLetters(DeadLettersRequest[MessageCount], frozen=True, kw_only=True, tag="forget_dead"):
-    """Drop dead letters."""
+    """Delete dead letters."""
 
 
 class ReceiveMessages(ChannelRequest[ReceivedMessages], frozen=True, kw_only=True, tag="receive"):

@@ -173,7 +173,7 @@ async def test_queues_that_cannot_capture_are_refused(autojump_clock):
         team = node.queues.of()
         for queues, name, options, words in [
             (node.queues, "q", {"capture": "a"}, "name the realm"),
-            (team, "q#ephemeral", {"capture": "a"}, "not ephemeral"),
+            (team, "q#ephemeral", {"capture": "a"}, "non-ephemeral"),
             (team, "q", {"capture": "a.>.b"}, "last token"),
             (team, "q", {"capture": "a", "partitions": 2}, "one partition"),
             (team, "q", {"capture_last": True}, "needs the option capture"),

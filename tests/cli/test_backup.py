@@ -179,7 +179,10 @@ def test_a_restore_asks_first_and_keeps_what_it_replaces(cli, data: Path, archiv
 def test_a_restore_leaves_a_directory_of_other_files_alone(cli, archive: Path, tmp_path: Path) -> None:
     (tmp_path / "letters").mkdir()
     (tmp_path / "letters/aunt.txt").write_text("dear aunt")
-    assert "not a data directory" in cli("restore", str(archive), "--yes", "--data-dir", str(tmp_path / "letters")).err
+    assert (
+        "not a dep2p data directory"
+        in cli("restore", str(archive), "--yes", "--data-dir", str(tmp_path / "letters")).err
+    )
     assert [each.name for each in (tmp_path / "letters").iterdir()] == ["aunt.txt"]
 
 
@@ -206,7 +209,7 @@ def test_a_backup_of_damaged_files_says_so_and_is_restored_only_on_request(cli, 
     done = cli("backup", str(tmp_path / "b.tar"), "--data-dir", str(data))
     assert (done.code, "blocked.json is damaged" in done.err) == (1, True)
     words = ("restore", str(tmp_path / "b.tar"), "--data-dir", str(tmp_path / "new"))
-    assert "holds damaged files: blocked.json" in cli(*words).err
+    assert "contains damaged files: blocked.json" in cli(*words).err
     assert cli(*words, "--accept-damage").code == 0
 
 
@@ -227,7 +230,7 @@ def test_a_cut_or_changed_archive_is_refused(cli, small_archive: Path, tmp_path:
         small_archive.write_bytes(content)
         done = cli("restore", str(small_archive), "--data-dir", str(new))
         if done.code:
-            assert "not a complete file of `dep2p backup`" in " ".join(done.err.split())
+            assert "not a complete `dep2p backup` archive" in " ".join(done.err.split())
             assert not contents(new)
         else:  # a tar header has bytes that its checksum skips, and that mean nothing
             assert len(content) > len(whole)
@@ -255,7 +258,10 @@ def test_an_archive_with_a_foreign_member_is_refused(cli, small_archive: Path, t
     member.type, member.linkname = kind, str(tmp_path)
     with contextlib.closing(tarfile.open(small_archive, "a")) as archive:
         archive.addfile(member, io.BytesIO())
-    assert "not a complete file" in cli("restore", str(small_archive), "--data-dir", str(tmp_path / "new")).err
+    assert (
+        "not a complete `dep2p backup` archive"
+        in cli("restore", str(small_archive), "--data-dir", str(tmp_path / "new")).err
+    )
     assert not contents(tmp_path / "new")
     assert not list(tmp_path.rglob("outside"))
 

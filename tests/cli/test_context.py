@@ -69,7 +69,7 @@ def test_an_unknown_context_is_refused_with_what_to_do(cli: Callable[..., Any]) 
     assert cli("context", "add", "bob", "--dir", "/tmp/bob").code == 0
     for words in (["context", "select", "home"], ["context", "rm", "home"], ["--context", "home", "status"]):
         refused = cli(*words)
-        assert refused.code != 0 and "there is: default, bob" in refused.err and "dep2p context add" in refused.err
+        assert refused.code != 0 and "available: default, bob" in refused.err and "dep2p context add" in refused.err
     again = cli("context", "add", "bob", "--dir", "/tmp/other")
     assert again.code != 0 and "--replace" in again.err
     assert cli("context", "add", "bob", "--dir", "/tmp/other", "--replace").code == 0

@@ -29,7 +29,7 @@ def test_no_daemon_is_reported_in_four_lines_with_exit_3(cli: Callable[..., Any]
     assert done.code == 3 and done.out == ""
     assert done.err == (
         f"error: cannot reach the daemon at {home}/control.sock (environment DEP2P_DATA_DIR)\n"
-        "  cause: no such socket; no daemon runs for that data directory\n"
+        "  cause: no such socket; no daemon is running for that data directory\n"
         "  try:   Start it with `dep2p daemon`, or name another one with --data-dir or --socket.\n"
         "  code:  D3001 (dep2p errors show D3001)\n"
     )
@@ -52,10 +52,10 @@ def test_with_json_the_failure_is_a_problem_on_stderr(cli: Callable[..., Any]) -
         (["listen"], "missing argument 'NAME'", "dep2p listen --help"),
         (["listen", "x", "--count", "many"], "invalid value for '--count' / '-n'", "dep2p listen --help"),
         (["request", "self"], "NAME is missing: give PEER NAME [BODY|-]", "with --all"),
-        (["request", "self", "greet", "two", "words"], "too many words for PEER NAME [BODY|-]", "quote"),
-        (["request", "self", ""], "'' is not a name", "--help"),
-        (["reply", "x"], "exactly one of --command, --file, --script and --echo", "--help"),
-        (["help", "realm", "jion"], "there is no command 'dep2p realm jion'", "dep2p help realm join"),
+        (["request", "self", "greet", "two", "words"], "too many arguments for PEER NAME [BODY|-]", "quote"),
+        (["request", "self", ""], "'' is not a valid name", "--help"),
+        (["reply", "x"], "exactly one of --command, --file, --script or --echo", "--help"),
+        (["help", "realm", "jion"], "unknown command 'dep2p realm jion'", "dep2p help realm join"),
         (["daemon", "--set", "nonsense"], "--set 'nonsense' is not SECTION.KEY=VALUE", "dep2p config example"),
     ],
 )
@@ -171,7 +171,7 @@ def test_errors_show_and_ls(cli: Callable[..., Any]) -> None:
     assert done.code == 0 and done.out.startswith("D3001  cannot reach the daemon\n") and "Exit code 3" in done.out
     assert cli("errors", "show", "D3001", "--json").json["exit_code"] == 3
     done = cli("errors", "show", "D0000")
-    assert done.code == 4 and "no error code 'D0000'" in done.err
+    assert done.code == 4 and "unknown error code 'D0000'" in done.err
     assert cli("errors", "ls").out.splitlines()[0].split() == ["CODE", "EXIT", "TITLE"]
     assert len(cli("errors", "ls", "--json").json["errors"]) > 20
 

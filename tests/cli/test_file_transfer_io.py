@@ -176,9 +176,9 @@ def test_a_part_longer_than_the_file_is_not_trusted(world: World) -> None:
 
 def test_an_existing_file_is_not_overwritten_without_force(world: World) -> None:
     world.target.write_bytes(b"mine")
-    with pytest.raises(CliError, match="did not take") as raised:
+    with pytest.raises(CliError, match="did not accept") as raised:
         go(world.transfer)
-    assert (raised.value.code, raised.value.exit_code) == ("D6009", 6) and "exists already" in raised.value.cause
+    assert (raised.value.code, raised.value.exit_code) == ("D6009", 6) and "already exists" in raised.value.cause
     assert world.target.read_bytes() == b"mine" and not world.parts
     go(lambda: world.transfer(force=True))
     assert world.target.read_bytes() == CONTENT
@@ -200,7 +200,7 @@ def test_a_name_taken_by_something_else_is_refused(world: World, kind: str, tmp_
         world.target.symlink_to(outside)
     else:
         world.target.mkdir()
-    with pytest.raises(CliError, match="did not take"):
+    with pytest.raises(CliError, match="did not accept"):
         go(world.transfer)
     assert outside.read_bytes() == b"secret"
 
@@ -230,7 +230,7 @@ def test_a_full_disk_is_reported_to_both_and_the_part_stays_resumable(
         return count
 
     monkeypatch.setattr(os, "write", write)
-    with pytest.raises(CliError, match="did not take") as raised:
+    with pytest.raises(CliError, match="did not accept") as raised:
         go(world.transfer)
     monkeypatch.undo()
     assert raised.value.exit_code == 6 and "the disk is full" in raised.value.cause
@@ -273,7 +273,7 @@ def test_a_file_that_changes_while_it_is_sent_is_noticed(world: World, monkeypat
         return real(self, left)
 
     monkeypatch.setattr(partial.SourceFile, "read_batch", read_and_grow)
-    with pytest.raises(CliError, match="changed while it was sent"):
+    with pytest.raises(CliError, match="changed while it was being sent"):
         go(world.transfer)
     assert not world.target.exists()
 
@@ -286,7 +286,7 @@ def test_a_file_that_shrinks_is_noticed(world: World, monkeypatch: pytest.Monkey
         return real(self, left)
 
     monkeypatch.setattr(partial.SourceFile, "read_batch", read_and_shrink)
-    with pytest.raises(CliError, match="changed while it was sent"):
+    with pytest.raises(CliError, match="changed while it was being sent"):
         go(world.transfer)
     assert not world.target.exists()
 
@@ -301,7 +301,7 @@ def test_a_peer_has_only_so_many_transfers_at_once(world: World, monkeypatch: py
     monkeypatch.setattr(receive, "TRANSFERS_PER_PEER_MAX", 0)
     with pytest.raises(CliError) as raised:
         go(world.transfer)
-    assert "running already" in raised.value.cause
+    assert "already running" in raised.value.cause
 
 
 def test_only_so_many_unfinished_files_are_kept(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -312,7 +312,7 @@ def test_only_so_many_unfinished_files_are_kept(world: World, monkeypatch: pytes
     other.write_bytes(CONTENT)
     with pytest.raises(CliError) as raised:
         go(lambda: world.transfer(path=other))
-    assert "unfinished files are here already" in raised.value.cause
+    assert "the receiver already has" in raised.value.cause and "unfinished files" in raised.value.cause
     assert go(world.transfer).started_at > 0
 
 
@@ -324,7 +324,7 @@ def test_the_same_file_twice_at_once_is_refused(world: World) -> None:
     try:
         with pytest.raises(CliError) as raised:
             go(world.transfer)
-        assert "being received already" in raised.value.cause
+        assert "already being received" in raised.value.cause
     finally:
         held.close()
     go(world.transfer)
@@ -338,7 +338,7 @@ def test_a_name_taken_during_the_transfer_is_not_overwritten(world: World, monke
         real(self, force=force)
 
     monkeypatch.setattr(partial.PartialFile, "finish", finish)
-    with pytest.raises(CliError, match="did not take"):
+    with pytest.raises(CliError, match="did not accept"):
         go(world.transfer)
     assert world.target.read_bytes() == b"was quicker"
 
@@ -383,7 +383,7 @@ def test_data_beyond_the_offered_size_ends_the_transfer(world: World) -> None:
 def test_the_digest_of_a_file_that_the_sender_does_not_have_is_not_reported(world: World) -> None:
     (world.inbox / "a").write_bytes(b"mine")
     got = go(lambda: world.receive_items(item(**OFFER)))
-    assert got == [{"kind": "verdict", "code": "exists", "text": "a exists already"}]
+    assert got == [{"kind": "verdict", "code": "exists", "text": "a already exists"}]
     guess = item(**OFFER | {"sha256": bytes(32)})
     assert go(lambda: world.receive_items(guess)) == got
 
@@ -410,7 +410,7 @@ def test_a_receiver_that_confirms_another_checksum_is_not_believed(
             tasks.start_soon(liar)
             client: Any = Client()
             bob = transfer.FileDestination(client, PeerId(BOB), "dep2p.file", timeout_s=10, realm=None)
-            with pytest.raises(CliError, match="another checksum"):
+            with pytest.raises(CliError, match="a checksum that differs"):
                 await transfer.send_file(world.run, bob, world.source)
             tasks.cancel_scope.cancel()
 
@@ -453,7 +453,7 @@ def test_a_file_over_the_limit_is_refused_before_any_data(world: World) -> None:
     bounds = receive.ReceiveBounds(file_bytes_max=len(CONTENT) - 1)
     with pytest.raises(CliError) as raised:
         go(lambda: world.transfer(bounds=bounds))
-    assert "over the limit" in raised.value.cause and list(world.inbox.iterdir()) == []
+    assert "exceeds the limit" in raised.value.cause and list(world.inbox.iterdir()) == []
 
 
 def test_a_transfer_stops_before_the_disk_is_full(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

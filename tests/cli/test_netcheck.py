@@ -48,13 +48,13 @@ MEMBERS: list[dict[str, object]] = [
 ]
 TEXT = """\
 Node      12D3KooW…Hown
-Reach     private: nodes outside do not reach this one (AGO)
+Reach     private: outside nodes cannot reach this one (AGO)
 NAT       tcp   cone NAT; reach private
 NAT       quic  symmetric NAT; reach private
 Address   /ip4/203.0.113.11/tcp/4001  as others see it
 Mapped    no port
-Relay     12D3KooW…RMuD leads here, 12.5 ms away, reserved until 08:00 UTC
-Punched   2 direct paths found in 3 tries
+Relay     12D3KooW…RMuD is reserved, 12.5 ms away, valid until 08:00 UTC
+Punched   2 direct paths found in 3 attempts
 IPv6      no public address
 UDP       passes
 Clock     4.25 ms ahead of the one member that was asked, give or take 6 ms
@@ -64,7 +64,7 @@ MEMBER         PATH               OVER  RTT       MTU  LARGE  CLOCK
 12D3KooW…RMuD  direct             tcp   12.5 ms  1500  pass   -4.25 ms
 12D3KooW…NaM8  relayed via …RMuD  quic  -           -  LOST   -
 
-What each says of itself:
+What each member reports about itself:
 MEMBER         REACH   NAT   RELAYS  CONNECTED TO
 12D3KooW…RMuD  public  none  yes     …OWN_, …NaM8 (relayed)
 12D3KooW…NaM8  -       -     -       -
@@ -167,8 +167,8 @@ def test_a_daemon_that_is_not_there_is_the_usual_error(cli: Cli, fake: Any) -> N
         (NETWORK, "Reach     private, tested "),
         (NETWORK, " ago (tcp private, cone NAT, quic private, symmetric NAT)\n"),
         (NETWORK, "Seen at   /ip4/203.0.113.11/tcp/4001\n"),
-        (NETWORK, "Relay     12D3KooW…RMuD leads here, 12.5 ms away, reserved until 08:00 UTC\n"),
-        (NETWORK, "Punched   2 direct paths found in 3 tries\n"),
+        (NETWORK, "Relay     12D3KooW…RMuD is reserved, 12.5 ms away, valid until 08:00 UTC\n"),
+        (NETWORK, "Punched   2 direct paths found in 3 attempts\n"),
         (NETWORK | {"verified": ["/ip4/203.0.113.11/tcp/4001"]}, "Verified  /ip4/203.0.113.11/tcp/4001\n"),
         (
             {"port_mapping": {"protocol": "upnp", "ports": [{"transport": "tcp", "port": 4001, "addr": MAPPED}]}},
@@ -205,19 +205,19 @@ def test_doctor_does_not_tell_who_was_invited_to_invite(cli: Cli, fake: Any) -> 
     (realm,) = fake.answers["realms"]
     realm["introducers"] = 1
     shown = cli("doctor").out
-    assert "give others an invite" not in shown and "no peer that the invite names has answered yet" in shown
+    assert "give others an invite" not in shown and "no peer in the invite has answered yet" in shown
     realm["problems"] = ["no member of the realm is connected: dialing X failed: timed out"]
     shown = cli("doctor").out
-    assert "give others an invite" not in shown and "ask who invited you" in shown
+    assert "give others an invite" not in shown and "ask whoever invited you" in shown
 
 
 def test_an_invite_of_a_node_that_is_not_reached_says_so(cli: Cli, fake: Any) -> None:
     public, home = (f"/ip4/{ip}/tcp/4001/p2p/{OWN}" for ip in ("198.51.100.1", "192.168.1.7"))
     fake.answers["invite"] = Realm.generate("team").invite([public])
     fake.answers["status"]["network"] = {"reachability": "private"}
-    assert "did not get through" in cli("realm", "invite").err
+    assert "members could not dial this node" in cli("realm", "invite").err
     fake.answers["status"]["network"] = {"reachability": "public"}
-    assert "did not get through" not in cli("realm", "invite").err
+    assert "members could not dial this node" not in cli("realm", "invite").err
     fake.answers["invite"] = Realm.generate("team").invite([home])
     fake.answers["members"][1]["addrs"] = [f"/ip4/198.51.100.1/tcp/4001/p2p/{ANN}"]
     assert "12D3KooW…RMuD has a public address: invite from there" in cli("realm", "invite").err

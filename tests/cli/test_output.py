@@ -37,12 +37,12 @@ def test_status_says_who_keeps_queues_that_several_nodes_share(cli: Callable[...
         "problem": "",
     }
     fake.answers["status"] = {**fake.answers["status"], "queues": queues}
-    assert f"\nQueues    this node keeps them (term 3); standing by: 12D3KooW…{BOB[-4:]}\n" in cli("status").out
+    assert f"\nQueues    this node hosts them (term 3); standing by: 12D3KooW…{BOB[-4:]}\n" in cli("status").out
     fake.answers["status"] = {**fake.answers["status"], "queues": {**queues, "role": "standby", "owner": BOB}}
-    assert f"\nQueues    standing by: 12D3KooW…{BOB[-4:]} keeps them (term 3)\n" in cli("status").out
+    assert f"\nQueues    standing by: 12D3KooW…{BOB[-4:]} hosts them (term 3)\n" in cli("status").out
     nobody = {**queues, "role": "standby", "owner": "", "problem": "the server is away"}
     fake.answers["status"] = {**fake.answers["status"], "queues": nobody}
-    assert "\nQueues    no node keeps them just now\nProblem   the server is away\n" in cli("status").out
+    assert "\nQueues    no node is hosting them right now\nProblem   the server is away\n" in cli("status").out
     fake.answers["status"] = {**fake.answers["status"], "queues": {"shared": False, "role": "owner"}}
     assert "Queues" not in cli("status").out
 
@@ -60,7 +60,8 @@ def test_status_shows_what_strangers_hold_and_that_the_loop_was_blocked(cli: Cal
     fake.answers["status"] = {**fake.answers["status"], "counters": counts}
     shown = cli("status").out
     assert (
-        "\nUnproven  3 connections hold 2.0 KiB of 3.0 MiB; ended: 3 for memory or number, 4 for their rate\n" in shown
+        "\nUnproven  3 connections hold 2.0 KiB of 3.0 MiB; "
+        "closed: 3 at the memory or count limit, 4 at the rate limit\n" in shown
     )
     assert "\nLoop      blocked for up to 250 ms in the last minute\n" in shown
     counts.update({name: 0 for name in counts} | {"host_loop_delay_max_ms": 99})
@@ -80,16 +81,16 @@ def test_status_shows_what_a_relay_serves_and_refuses(cli: Callable[..., Any], f
         "host_relay_refused_circuits_rate": 2,
     }
     shown = cli("status").out
-    said = "Relay     serves 65 reservations (3 of members) and 4 circuits (1 of members); refused: 20 and 2\n"
+    said = "Relay     serves 65 reservations (3 for members) and 4 circuits (1 for members); refused: 20 and 2\n"
     assert said in shown
 
 
 @pytest.mark.parametrize(
     ("held", "failed", "said"),
     [
-        (1, 0, "reservations of this node at 1 relay\n"),
-        (0, 0, "reservations of this node at 0 relays\n"),
-        (0, 7, "no relay gives this node a reservation; 7 tries failed: see the log\n"),
+        (1, 0, "this node has reservations at 1 relay\n"),
+        (0, 0, "this node has reservations at 0 relays\n"),
+        (0, 7, "no relay has granted this node a reservation; 7 attempts failed: see the log\n"),
     ],
 )
 def test_status_says_whether_relays_give_this_node_reservations(
@@ -139,7 +140,7 @@ def test_status_of_a_lonely_node_says_what_to_do(cli: Callable[..., Any], fake: 
     out = cli("status").out
     assert (
         "draining" in out
-        and "nowhere: this node only dials" in out
+        and "none: this node only dials out" in out
         and "Problem   a realm is not joined" in out
         and "dep2p realm join" in out
     )
@@ -184,7 +185,7 @@ def test_status_and_doctor_name_peers_that_are_reached_over_a_limited_relay(cli:
     assert said in cli("status").out
     checks = [check for check in cli("doctor", "--json").json["checks"] if check["check"] == "limited relay"]
     assert [check["state"] for check in checks] == ["warn"]
-    assert "12D3KooW…RMuD is reached over relay 12D3KooW…NaM8 only, which has 126.0 KiB" in checks[0]["detail"]
+    assert "12D3KooW…RMuD is reachable through relay 12D3KooW…NaM8 only, which has 126.0 KiB" in checks[0]["detail"]
     assert "relay" in checks[0]["try"]
     fake.answers["status"]["limited"] = []
     assert "Limited" not in cli("status").out
@@ -245,7 +246,7 @@ def test_realm_ls_members_invite(cli: Callable[..., Any], fake: Any) -> None:
     assert ("invite", ("team", ["/ip4/192.0.2.1/tcp/4001"])) in fake.calls
     fake.answers["realms"] = []
     done = cli("realm", "invite")
-    assert done.code == 4 and "the node is in no realm" in done.err
+    assert done.code == 4 and "the node is not in any realm" in done.err
     fake.answers["realms"] = [{"name": "a", "realm_id": "1"}, {"name": "b", "realm_id": "2"}]
     done = cli("realm", "members")
     assert done.code == 4 and "cause: a, b" in done.err
@@ -261,10 +262,10 @@ PUBLIC, HOME, LOOPBACK = (f"/ip4/{ip}/tcp/4001/p2p/{ANN}" for ip in ("198.51.100
         (
             (HOME, LOOPBACK),
             "network",
-            "it works in this network only: neither this node nor a relay is a member that others reach",
+            "it works in this network only: neither this node nor a relay is a publicly reachable member",
         ),
         ((LOOPBACK,), "machine", "it works on this machine only: start the node with --listen"),
-        ((), "nowhere", "it names no address that others can dial"),
+        ((), "nowhere", "it contains no address that others can dial"),
         ((f"{PUBLIC}/p2p-circuit/p2p/{BOB}",), "anywhere", "through relay"),
     ],
 )
@@ -353,9 +354,9 @@ def test_listen_text_json_raw_nul(cli: Callable[..., Any], fake: Any, notificati
     done = cli("listen", "news")
     assert done.out_bytes == b"lunch is ready\n\xff\x00"
     assert done.err == (
-        "waiting for notifies 'news'; Ctrl-C ends\n"
+        "waiting for notifications 'news'; press Ctrl-C to stop\n"
         "[#1] news from 12D3KooW…RMuD  14 B  kind=food\n"
-        "lagged: 17 notifies were dropped, because this reader was too slow\n"
+        "lagged: 17 notifications were dropped because this reader was too slow\n"
         "[#2] news from 12D3KooW…NaM8  2 B\n"
     )
     lines = cli("listen", "news", "--json").lines

@@ -207,7 +207,7 @@ def test_limits_schedules_and_deferred_messages_are_set_and_shown(queues: Served
     assert run("limit later --member-rate 2") == "rate         5 a second\nmember rate  2 a second\n"
     run("limit-channel later c --backoff 1,2m")
     assert "back-off  1s, 2m" in run("limit-channel later c --max-attempts 9")
-    assert "attempts  5 (as the queue)" in run("limit-channel later c --reset")
+    assert "attempts  5 (from the queue)" in run("limit-channel later c --reset")
     run("schedule set later s x --every 1d --start 2100-01-01T09:00 --time-zone Asia/Tokyo")
     assert "every 1d" in run("schedule ls later")
     assert "4102444800" in run("schedule ls later --json")

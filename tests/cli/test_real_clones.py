@@ -44,4 +44,4 @@ def test_a_clone_is_named_renewed_and_at_last_forgotten(cli, tmp_path_factory):
         assert "last seen" in run(hub, "check").out
         assert run(hub, f"realm forget {renewed[-8:]}").out == f"forgot {renewed}\n"
         assert renewed not in states()
-        assert "lists no member" in run(hub, f"realm forget {renewed}").err
+        assert "unknown member" in run(hub, f"realm forget {renewed}").err

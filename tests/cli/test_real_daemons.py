@@ -334,7 +334,7 @@ def test_nothing_is_overwritten_and_no_one_waiting_is_reported(people: tuple[Per
     (inbox / "note.txt").write_text("of bob's")
     receiving = bob.background("stream", "receive", str(inbox), "--once")
     done = ann.run("stream", "send", bob.peer_id, str(source), expect=6)
-    assert "did not take note.txt" in done.stderr and "exists already" in done.stderr
+    assert "did not accept note.txt" in done.stderr and "already exists" in done.stderr
     (inbox / "note.txt").write_text("from ann")
     assert ann.json("stream", "send", bob.peer_id, str(source))["started_at_bytes"] == 8
     finish(receiving)

@@ -46,13 +46,13 @@ def test_a_message_is_taken_and_said_to_be(people: tuple[Person, Person]) -> Non
     ann, bob = people
     listening = bob.background("listen", "orders", "--raw", "-n", "3")
     said = ann.run("send", bob.peer_id, "orders", "one", "--reliable")
-    assert "has taken 3 B" in said.stderr and said.stdout == ""
+    assert "has acknowledged 3 B" in said.stderr and said.stdout == ""
     sent = ann.json("send", bob.peer_id[-6:], "orders", "two", "--reliable", "-H", "kind=test")
     assert (sent["state"], sent["peer"], sent["tries"]) == ("acknowledged", bob.peer_id, 1)
     assert sent["id"].startswith(f"{bob.peer_id}:")
     assert ann.json("send", bob.peer_id, "orders", "3") == {"peer": bob.peer_id, "name": "orders", "sent": True}
     assert finish(listening)[0] == "onetwo3"
-    assert ann.run("outbox", "ls").stderr == "nothing waits\n"
+    assert ann.run("outbox", "ls").stderr == "no pending messages\n"
 
 
 def test_a_message_that_no_one_takes_waits_until_a_program_comes(people: tuple[Person, Person]) -> None:
@@ -116,12 +116,12 @@ def test_a_program_that_is_killed_with_a_message_in_hand_loses_none(people: tupl
 def test_a_lost_message_is_listed_and_sent_again(people: tuple[Person, Person]) -> None:
     ann, bob = people
     failed = ann.run("send", bob.peer_id, "gone", "one\n", "--reliable", "--ttl", "500ms", expect=1)
-    assert "no program there took it" in failed.stderr
+    assert "no program there accepted it" in failed.stderr
     assert "failed or expired: dep2p outbox ls --failed" in ann.run("outbox", "ls").stderr
     table = ann.run("outbox", "ls", "--failed").stdout.splitlines()
     assert "REASON" in table[0] and "expired" in table[1] and "no program there" in table[1]
     listening = bob.background("listen", "gone", "--raw", "-n", "1")
-    assert "accepted 1 message again" in ann.run("outbox", "replay", table[1].split()[0]).stderr
+    assert "resending 1 message" in ann.run("outbox", "replay", table[1].split()[0]).stderr
     assert finish(listening)[0] == "one\n"
     assert ann.run("outbox", "replay", "--all", expect=1).stderr == "nothing was lost\n"
     assert "--reliable" in ann.run("send", bob.peer_id, "gone", "x", "--ttl", "5", expect=2).stderr
@@ -167,7 +167,7 @@ def test_dropping_by_id_by_peer_and_all(people: tuple[Person, Person]) -> None:
     assert ann.json("outbox", "drop", f"{bob.peer_id[-4:]}:{numbers[2]}", numbers[3]) == {"dropped": 2}
     assert left() == ids[4:]
     for words in ([], [ids[5], "--all"]):
-        assert "one of the three" in ann.run("outbox", "drop", *words, expect=2).stderr
+        assert "give exactly one of" in ann.run("outbox", "drop", *words, expect=2).stderr
     for wrong in ("", f"{ids[5]}0", ids[0]):
         # The good one in front of it stays, too: nothing is dropped by half.
         refused = ann.run("outbox", "drop", ids[5], wrong, expect=2)
@@ -177,7 +177,7 @@ def test_dropping_by_id_by_peer_and_all(people: tuple[Person, Person]) -> None:
     assert "D4001" in ann.run("outbox", "drop", "--peer", "nobody-at-all", expect=None).stderr
     assert left() == ids[4:]
     assert ann.json("outbox", "drop", "--peer", bob.peer_id) == {"dropped": 3}
-    assert ann.run("outbox", "drop", "--all", expect=1).stderr == "nothing waits\n"
+    assert ann.run("outbox", "drop", "--all", expect=1).stderr == "no pending messages\n"
     assert json.loads(ann.run("--json", "outbox", "drop", "--all", expect=1).stdout) == {"dropped": 0}
 
 
@@ -221,12 +221,14 @@ def test_kill_9_of_both_daemons_and_what_was_accepted_arrives_once(people: tuple
     wait_for("a reason", lambda: ann.json("outbox", "ls")["items"][0]["last_error"])
     table = ann.run("outbox", "ls").stdout
     assert "late" in table and "LAST ERROR" in table and f":{sent['id'].rpartition(':')[2]}" in table
-    assert ann.run("outbox", "flush", "--timeout", "0", expect=1).stderr == ("2 messages still wait: dep2p outbox ls\n")
+    assert ann.run("outbox", "flush", "--timeout", "0", expect=1).stderr == (
+        "2 messages still pending: dep2p outbox ls\n"
+    )
     assert json.loads(ann.run("--json", "outbox", "flush", "-t", "0", expect=1).stdout) == {"left": 2}
     bob.start()
     listening = bob.background("listen", "late", "--raw", "-n", "3")
     flushed = ann.run("outbox", "flush", "--timeout", "50")
-    assert flushed.stderr == "nothing waits\n"
+    assert flushed.stderr == "no pending messages\n"
     ann.run("send", bob.peer_id, "late", "3\n", "--reliable")
     assert finish(listening)[0] == "1\n2\n3\n"
     assert ann.json("outbox", "flush") == {"left": 0}

@@ -21,7 +21,7 @@ def test_an_export_has_the_new_due_time_and_a_cut_one_imports_nothing(tmp_path):
         lines = ann.run("queue", "export", "old").stdout.splitlines(keepends=True)
         first = json.loads(lines[0])
         assert first["due_s"] - first["published_s"] >= 86_400
-        assert "not a whole export" in ann.run("queue", "import", "new", "-", data=lines[0], expect=2).stderr
+        assert "not a complete export" in ann.run("queue", "import", "new", "-", data=lines[0], expect=2).stderr
         assert "line 2" in ann.run("queue", "import", "new", "-", data="".join(lines)[:-9], expect=2).stderr
         assert ann.json("queue", "info", "new")["messages"] == 0
         ann.run("queue", "import", "new", "-", "--partial", data=lines[0])

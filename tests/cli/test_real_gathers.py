@@ -91,7 +91,7 @@ def test_answers_come_from_programs_of_several_daemons_and_the_exit_status_says_
         failing = bob.background("reply", "--topic", "shed", "-c", "echo empty >&2; exit 1", "--group", "g", "-n", "1")
         subscribed(ann, "shed", bob)
         said = ann.run("request", "--topic", "shed", *ask, "5", "--json", expect=EXIT_TIMEOUT).stdout
-        assert json.loads(said.splitlines()[0])["error"] == "the command ended with status 1: empty"
+        assert json.loads(said.splitlines()[0])["error"] == "the command exited with status 1: empty"
         finish(failing)
         reader = bob.background("subscribe", "parts", "--json", "-n", "1")
         subscribed(ann, "parts", bob)

@@ -126,7 +126,7 @@ def test_top_sorts_filters_asks_before_it_acts_and_outlives_its_daemon(daemon: D
                 (channel,) = (await client.queues.info("mail")).channels
                 assert (channel.dead, channel.ready, channel.is_paused) == (0, 2, False)
                 daemon.end(timeout_s=WAIT_S)
-                await press("", lambda: "data of" in screen())
+                await press("", lambda: "data from" in screen())
                 with closing(DaemonProcess(daemon.data_dir)):
                     await press("escape", lambda: keys() == ["/invoices", "/mail"])
 

@@ -93,4 +93,4 @@ def test_put_says_that_it_waits_and_stores_each_message_once_over_kill_9(ann: Pe
     ann.start()
     taken = ann.run("queue", "consume", "small", "c", "--count", "2500", "-q").stdout.split()
     assert taken == [str(number) for number in range(1, 2501)]
-    assert "connected again" in finish(child)[1]
+    assert "reconnected after" in finish(child)[1]

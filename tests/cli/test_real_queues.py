@@ -132,7 +132,7 @@ def test_a_message_is_received_by_one_command_and_acknowledged_by_another(people
     again = ann.json("queue", "receive", "letters", "c", "--realm", "team")
     assert (again["id"], again["attempts"]) == (second["id"], 2)
     refused = bob.run("queue", "ack", "letters", "c", second["handle"], *at, expect=1)
-    assert "is not held any more" in refused.stderr
+    assert "is no longer held" in refused.stderr
     ann.run("queue", "ack", "letters", "c", again["handle"], "--realm", "team")
     assert ann.json("queue", "info", "letters", "--realm", "team")["messages"] == 0
 
@@ -168,7 +168,7 @@ def test_partitions_on_two_members_by_the_command_line(people: Two, cli: Any) ->
     assert sorted(each["text"] for each in received) == ["a", "b", "c", "d", "e"]
     handles = [each["handle"] for each in received]
     refused = ann.run("queue", "ack", "spread", "calls", *handles, "--realm", "team", expect=1)
-    assert "is not held any more" in refused.stderr
+    assert "is no longer held" in refused.stderr
     assert bob.json("queue", "invisible", "spread", "calls", handles[0], "0", *there)["invisible_s"] == 0
     again = bob.json("queue", "receive", "spread", "calls", *there)
     assert (again["id"], again["attempts"]) == (received[0]["id"], 2)

@@ -237,4 +237,4 @@ def test_the_serving_program_is_killed_and_the_client_is_reported(world: World) 
     serving.kill()
     _out, err = reading.communicate(timeout=60)
     assert reading.returncode == 1
-    assert "went away" in err and "D5101" in err
+    assert "has disconnected" in err and "D5101" in err

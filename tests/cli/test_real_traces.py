@@ -67,7 +67,7 @@ def test_three_daemons_one_killed_and_every_message_is_in_the_files(tmp_path: Pa
         cleo.kill(signal.SIGKILL)
         assert bob.json("trace", "status")["is_on"]
         live = ann.run("trace", "salvage", str(traces))
-        assert "completed: 1" in live.stderr and "left alone: 2" in live.stderr
+        assert "completed: 1" in live.stderr and "(still being written): 2" in live.stderr
         stopped = ann.run("trace", "stop")
         assert "dep2p trace analyze" in stopped.stderr
         published = counted(ann, "pubsub_router_published")

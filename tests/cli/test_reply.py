@@ -29,7 +29,7 @@ def test_echo_and_count(cli: Callable[..., Any], fake: Any) -> None:
     fake.incoming = [fake.incoming_request(b"a", 1), fake.incoming_request(b"b", 2), fake.incoming_request(b"c", 3)]
     done = cli("reply", "greet", "--echo", "--count", "2")
     assert done.code == 0 and answers(fake) == {"1": b"a", "2": b"b"}
-    assert done.err.splitlines()[0] == "waiting for requests 'greet'; Ctrl-C ends"
+    assert done.err.splitlines()[0] == "waiting for requests 'greet'; press Ctrl-C to stop"
     assert done.out == "" and "[#2] 12D3KooW…RMuD  1 B  answered 1 B" in done.err
     assert fake.calls == [("reply", ("greet", None, 8))]
 
@@ -37,8 +37,8 @@ def test_echo_and_count(cli: Callable[..., Any], fake: Any) -> None:
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        ((), "give either the NAME of requests or the --topic"),
-        (("greet", "--topic", "chat"), "give either the NAME of requests or the --topic"),
+        ((), "either a request NAME or a --topic"),
+        (("greet", "--topic", "chat"), "either a request NAME or a --topic"),
         (("--topic", "chat", "--version", "1"), "they cannot be combined with --topic"),
         (("--topic", "chat", "--schema", "s"), "they cannot be combined with --topic"),
     ],
@@ -77,14 +77,14 @@ def test_questions_in_a_topic_are_answered_and_other_messages_are_not(cli: Calla
     fake.incoming = [plain, Question(b"a", given), Lagged(0), Lagged(7), Question(b"b", given, "late")]
     done = cli("reply", "--topic", "chat", "--echo")
     assert given == [("reply", b"a"), ("reply", b"b")]
-    assert done.err.splitlines()[0] == "waiting for questions in 'chat'; Ctrl-C ends"
+    assert done.err.splitlines()[0] == "waiting for questions in 'chat'; press Ctrl-C to stop"
     assert "[#1] 12D3KooW…RMuD  1 B  answered 1 B" in done.err
     assert "7 messages were dropped unanswered" in done.err and " 0 messages" not in done.err
-    assert "failed: not taken by its author: late" in done.err
+    assert "failed: not accepted by the requester: late" in done.err
     given.clear()
     fake.incoming = [Question(b"a", given)]
     cli("reply", "--topic", "chat", "-c", "echo no stock >&2; exit 4")
-    assert given == [("fail", "the command ended with status 4: no stock")]
+    assert given == [("fail", "the command exited with status 4: no stock")]
 
 
 def test_json_lines_of_answers_and_failures(cli: Callable[..., Any], fake: Any) -> None:
@@ -97,7 +97,7 @@ def test_json_lines_of_answers_and_failures(cli: Callable[..., Any], fake: Any) 
         }
     ]  # fmt: skip
     (line,) = cli("reply", "greet", "--command", "exit 3", "--json").lines
-    assert line["ok"] is False and line["error"] == "the command ended with status 3"
+    assert line["ok"] is False and line["error"] == "the command exited with status 3"
 
 
 def test_a_command_gets_the_payload_and_its_environment(cli: Callable[..., Any], fake: Any) -> None:
@@ -109,7 +109,7 @@ def test_a_command_gets_the_payload_and_its_environment(cli: Callable[..., Any],
 def test_a_failing_command_is_a_failed_request_with_the_end_of_its_stderr(cli: Callable[..., Any], fake: Any) -> None:
     fake.incoming = [fake.incoming_request(b"")]
     cli("reply", "greet", "-c", "echo partial; echo no such user >&2; exit 7")
-    assert answers(fake) == {"1": "the command ended with status 7: no such user"}
+    assert answers(fake) == {"1": "the command exited with status 7: no such user"}
 
 
 def test_a_command_that_reads_nothing_of_a_large_payload_still_answers(cli: Callable[..., Any], fake: Any) -> None:
@@ -160,7 +160,7 @@ def test_a_command_past_the_deadline_is_killed_with_its_children(
 def test_too_large_an_output_is_cut_off(cli: Callable[..., Any], fake: Any) -> None:
     fake.incoming = [fake.incoming_request(b"")]
     cli("reply", "greet", "-c", "yes")
-    assert answers(fake) == {"1": "the command's answer is over 16.0 MiB"}
+    assert answers(fake) == {"1": "the command's answer exceeds 16.0 MiB"}
 
 
 def test_a_file_is_read_anew_for_each_request(cli: Callable[..., Any], fake: Any, tmp_path: Path) -> None:
@@ -234,7 +234,7 @@ def test_an_answer_that_comes_too_late_or_is_too_large_is_reported_and_the_next_
     late = ControlError({"code": "D5011", "status": 404, "detail": "the caller no longer waits"})
     fake.incoming = [failing(late, 1), failing(MessageTooLargeError("too large"), 2), fake.incoming_request(b"y", 3)]
     done = cli("reply", "greet", "--echo")
-    assert done.code == 0 and "failed: too late: the caller no longer waits" in done.err
+    assert done.code == 0 and "failed: too late: the caller is no longer waiting" in done.err
     assert answers(fake) == {"2": "the answer is too large for a message: 1 B", "3": b"y"}
 
 

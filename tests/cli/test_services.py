@@ -8,11 +8,11 @@ import pytest
 WRONG_WORDS = [
     (["request", "--any"], "NAME is missing: give NAME [BODY|-]"),
     (["request", "--any", "--all", "x"], "--all and --any cannot be combined"),
-    (["request", "--any", "a", "b", "c"], "too many words for NAME [BODY|-]"),
+    (["request", "--any", "a", "b", "c"], "too many arguments for NAME [BODY|-]"),
     (["request", "self", "x", "--group", "g"], "add --any"),
     (["request", "self", "x", "--group", ""], "add --any"),
     (["request", "--any", "x", "--versoin", "1"], "no such option: --versoin"),
-    (["reply", "x", "--echo", "--version", "1"], "give its --group, too"),
+    (["reply", "x", "--echo", "--version", "1"], "they need --group"),
     (["reply", "x", "--echo", "--group"], "requires an argument"),
     (["service", "inof", "x"], "no such command 'inof'"),
     (["service", "info"], "missing argument 'NAME'"),

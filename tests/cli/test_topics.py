@@ -77,7 +77,7 @@ def test_each_line_is_a_message(cli: Cli, fake: Any) -> None:
     assert done.code == 0 and sent(fake) == [b"one", b"", b"two \xff\r", b"three"]
     note, summary = done.err.splitlines()
     assert note == "note: line 2 is blank; such lines are sent as they are"
-    assert re.fullmatch(r"published 4 messages \(14 B\) in .*, each to 2 neighbours at least", summary)
+    assert re.fullmatch(r"published 4 messages \(14 B\) in .*, each to at least 2 neighbours", summary)
     fake.calls.clear()
     assert cli("publish", "chat", "--lines", "-", "--json", stdin=b"").json["messages"] == 0
 
@@ -173,7 +173,7 @@ def test_headers_are_published_and_shown_escaped(cli: Cli, fake: Any) -> None:
 
 def test_topics_that_a_pattern_cannot_join_are_said(cli: Cli, fake: Any) -> None:
     fake.incoming = [MatchedTopicsFull(0, 7, 128)]
-    assert "7 more topics match and are not joined: this daemon follows at most 128" in cli("subscribe", "a.>").err
+    assert "7 more topics match but are not joined: this daemon follows at most 128" in cli("subscribe", "a.>").err
     assert cli("subscribe", "a.>", "--json").lines == [{"topics_not_joined": 7, "topics_max": 128}]
 
 
@@ -229,7 +229,7 @@ def test_topics(cli: Cli, fake: Any) -> None:
     )
     assert cli("topic", "ls", "--json").json["topics"][0] == row
     fake.answers["topics"] = []
-    assert "in no topic" in cli("topic", "ls").err
+    assert "no topics joined" in cli("topic", "ls").err
 
 
 def test_who_is_in_a_topic(cli: Cli, fake: Any) -> None:

@@ -40,7 +40,7 @@ def test_cat_shows_events_and_json_gives_them_as_they_are(cli: Callable[..., Any
 def test_cat_reports_damage_and_of_unknown_kinds(cli: Callable[..., Any], traces: Path) -> None:
     path = next(traces.rglob("*.zst"))
     path.write_bytes(path.read_bytes()[:-3])
-    assert "is cut" in cli("trace", "cat", str(path)).err
+    assert "is truncated" in cli("trace", "cat", str(path)).err
     wrong = cli("trace", "cat", str(path), "--kind", "telepathy")
     assert wrong.code == 2 and "telepathy" in wrong.err and "publish" in wrong.err
     assert "D7001" in cli("trace", "cat", str(traces / "none")).err

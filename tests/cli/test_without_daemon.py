@@ -38,7 +38,7 @@ def test_id_from_the_daemon(cli: Callable[..., Any], fake: Any) -> None:
 
 def test_realm_new_show_leave(cli: Callable[..., Any], home: Path) -> None:
     made = cli("realm", "new", "team")
-    assert made.code == 0 and made.out.startswith("made realm team (") and "no daemon is running" in made.err
+    assert made.code == 0 and made.out.startswith("created realm team (") and "no daemon is running" in made.err
     path = home / "realms" / "team.realm"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     secret = base64.b64encode(Realm.from_psk_file(path).psk).decode()
@@ -248,7 +248,7 @@ def test_a_short_passphrase_is_wrong_use(cli: Callable[..., Any], tmp_path: Path
 def test_joining_again_says_so(cli: Callable[..., Any]) -> None:
     invite = Realm.generate("two words").invite([])
     assert cli("realm", "join", invite).out.startswith("joined realm two words (")
-    assert cli("realm", "join", invite).out.startswith("in this realm already: two words (")
+    assert cli("realm", "join", invite).out.startswith("already in realm two words (")
 
 
 def test_realm_ls_names_files_that_cannot_be_used(cli: Callable[..., Any], home: Path) -> None:

@@ -61,7 +61,7 @@ def test_answers_of_a_daemon_without_links_are_read_alike(answer, listener):
 
 def test_a_dead_and_a_silent_daemon_are_explained_alike(listener):
     (outcome,) = set(outcomes(listener))
-    assert "nothing listens" in outcome
+    assert "nothing is listening" in outcome
     listener.listen()
     (outcome,) = set(outcomes(listener, 0.05))
     assert "does not answer" in outcome

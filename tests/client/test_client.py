@@ -395,10 +395,10 @@ def test_no_daemon_is_reported_with_the_reason(tmp_path: Path, backend: str) -> 
             assert str(tmp_path / "control.sock") in str(unreachable.value)
             (tmp_path / "control.sock").touch()
             (tmp_path / "daemon.lock").write_text("4194303\n")
-            with pytest.raises(DaemonUnreachableError, match=r"nothing listens.*stale lock of pid 4194303"):
+            with pytest.raises(DaemonUnreachableError, match=r"nothing is listening.*stale lock of pid 4194303"):
                 await client.status()
         async with Client.open(tcp="127.0.0.1:1") as client:
-            with pytest.raises(DaemonUnreachableError, match="nothing listens"):
+            with pytest.raises(DaemonUnreachableError, match="nothing is listening"):
                 await client.status()
 
     anyio.run(body, backend=backend)
@@ -411,7 +411,7 @@ def test_a_daemon_that_dies_in_the_middle_is_reported(backend: str) -> None:
             opening = Client.open(served.socket, reconnect_s=0)
             async with opening as client, client.listen("x") as notifications:
                 leave.set()
-                with pytest.raises(DaemonUnreachableError, match="went away"):
+                with pytest.raises(DaemonUnreachableError, match="disconnected during the call"):
                     await anext(notifications)
                 with pytest.raises(DaemonUnreachableError):
                     await client.status()
@@ -487,7 +487,7 @@ async def test_a_daemon_whose_process_is_stopped_is_reported_with_the_way_out(
         with pytest.raises(DaemonUnreachableError) as raised:
             await Transport(path, None, None).call("GET", "/v1/status", timeout_s=0.1)
     assert f"its process {stopped_process} is stopped" in raised.value.detail
-    assert raised.value.hint == f"Let it go on: kill -CONT {stopped_process}"
+    assert raised.value.hint == f"Resume it: kill -CONT {stopped_process}"
 
 
 async def test_the_lock_of_a_killed_daemon_that_no_one_reaped_is_stale(tmp_path: Path, stopped_process: int) -> None:

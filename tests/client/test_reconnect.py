@@ -167,13 +167,13 @@ def test_every_feed_goes_on_over_a_restart(
         assert shown == ([] if kind in SILENT else changes)
         entries = [item for item in items if not isinstance(item, Lagged)]
         if isinstance(entries[0], ClientServedSession):
-            assert entries[0].close_reason == "the daemon that served it went away"
+            assert entries[0].close_reason == "the daemon that served it has disconnected"
         assert len(entries) == 2 and type(entries[0]) is type(entries[1]) and entries[0] != entries[1]
 
     with caplog.at_level(logging.INFO, "dep2p.client"):
         run(body)
     lost, back = lines_of(caplog)
-    assert lost.startswith("waiting for the daemon at ") and "answers again, after " in back
+    assert lost.startswith("waiting for the daemon at ") and "is responding again after " in back
 
 
 NEVER = ("D1006", "D1008", "D3007", "D4003", "D5201")
@@ -428,7 +428,7 @@ def test_a_call_that_may_have_been_carried_out_is_made_again_only_if_that_is_saf
         if twice:
             await call(client)
         else:
-            with pytest.raises(DaemonUnreachableError, match="went away") as lost:
+            with pytest.raises(DaemonUnreachableError, match="disconnected during the call") as lost:
                 await call(client)
             assert lost.value.was_sent
         assert len(daemon.calls) == (2 if twice else 1)
@@ -589,7 +589,7 @@ def test_a_request_in_a_session_that_the_daemon_forgot_attaches_first(run: Run) 
 def test_a_session_that_cannot_be_continued_ends_with_the_one_exception(run: Run, code: str) -> None:
     async def body(daemon: ScriptedDaemon, client: Client) -> None:
         SessionScript(daemon)
-        with pytest.raises(FeedEndedError, match="cannot go on: as the test says"):
+        with pytest.raises(FeedEndedError, match="cannot continue: as the test says"):
             async with client.sessions.open(ANN, "x") as session:
                 daemon.answer = lambda call: refused("D5105" if call.path.endswith("/take") else code)
                 await anext(session)
@@ -688,7 +688,7 @@ def test_a_handle_that_can_never_be_joined_again_says_why_and_ends_nothing_else(
         while topic.is_joined:  # noqa: ASYNC110 - a handle has no event of its own
             await anyio.sleep(0.01)
         with pytest.raises(
-            TopicNotFoundError, match="no longer joined: the handle of topic 't' cannot go on: as the test says"
+            TopicNotFoundError, match="no longer joined: the handle of topic 't' cannot continue: as the test says"
         ):
             await topic.publish(b"x")
         await topic.leave()

@@ -63,7 +63,7 @@ def test_arguments_come_before_the_environment_before_the_selected_context_befor
         (TargetArguments(socket="/a", context="home"), {}, ["argument socket (/a)", "argument context (home)"]),
         (TargetArguments(data_dir="/a", tcp="127.0.0.1:1"), {}, ["argument data_dir (/a)", "argument tcp"]),
         (TargetArguments(token=TOKEN), {}, ["argument token", "needs the argument tcp"]),
-        (TargetArguments(context="nobody"), {}, ["argument context", "'nobody'", "there is: default, home"]),
+        (TargetArguments(context="nobody"), {}, ["argument context", "'nobody'", "available: default, home"]),
         (TargetArguments(tcp="192.0.2.7:1", token=TOKEN), {}, ["not a loopback address", "fingerprint or ca_file"]),
         (TargetArguments(tcp="192.0.2.7:1", fingerprint=PRINT), {}, ["needs the token"]),
         (TargetArguments(tcp="192.0.2.7", token=TOKEN, fingerprint=PRINT), {}, ["is not HOST:PORT"]),
@@ -98,7 +98,7 @@ def test_the_file_is_the_users_alone_and_is_written_whole(file: ContextsFile) ->
     assert (file.contexts(), file.selected()) == ({}, "")
     assert [path.name for path in file.path.parent.iterdir()] == ["contexts.json"]
     file.path.chmod(0o640)
-    with pytest.raises(ConfigError, match="others may read it"):
+    with pytest.raises(ConfigError, match="other users can read it"):
         file.contexts()
 
 
@@ -166,7 +166,7 @@ def test_a_damaged_file_is_named_and_stays(file: ContextsFile, content: bytes) -
 
 def test_an_existing_context_is_replaced_only_when_asked(file: ContextsFile) -> None:
     file.add("x", Context(socket="/a"))
-    with pytest.raises(ConfigError, match="there is a context x already"):
+    with pytest.raises(ConfigError, match="the context x already exists"):
         file.add("x", Context(socket="/b"))
     file.add("x", Context(socket="/b"), replace=True)
     assert file.contexts() == {"x": Context(socket="/b")}

@@ -83,7 +83,7 @@ def test_whatever_the_configuration_takes_the_router_takes(d: int, d_lo: int) ->
         ({"d_hi": 1_001}, "[pubsub] d_hi: "),
         ({"d_lazy": -1}, "[pubsub] d_lazy: "),
         ({"heartbeat_s": 0}, "[pubsub] heartbeat_s: 0 is too short"),
-        ({"heartbeat_s": 60}, "[pubsub] heartbeat_s: 5 heartbeats of 60 s are more than the 120 s"),
+        ({"heartbeat_s": 60}, "[pubsub] heartbeat_s: 5 heartbeats of 60 s exceed the 120 s"),
         ({"history_length": 121}, "[pubsub] history_length: 121 heartbeats"),
         ({"fanout_ttl_s": -1}, "[pubsub] fanout_ttl_s: "),
         ({"history_gossip": 6}, "[pubsub] history_gossip: 1 <= history_gossip <= history_length"),

@@ -144,9 +144,9 @@ async def test_a_message_that_no_app_takes_expires_and_says_so(
     async with pubsub_nodes(2) as (a, b):
         receipts = [await a.send(b.peer_id, name, b"", reliable=True) for name in ("nobody", "nobody", "nothing")]
         for receipt in receipts:
-            with trio.fail_after(310), pytest.raises(DeliveryExpiredError, match="no program there took it"):
+            with trio.fail_after(310), pytest.raises(DeliveryExpiredError, match="no program there accepted it"):
                 await receipt.wait()
-        waits = [record.getMessage() for record in caplog.records if "waits at its sender" in record.getMessage()]
+        waits = [record.getMessage() for record in caplog.records if "is waiting at its sender" in record.getMessage()]
         assert [text.split("has a ")[1] for text in waits] == [
             "handler of notifies 'nobody'",
             "handler of notifies 'nothing'",
@@ -161,7 +161,7 @@ async def test_a_member_that_names_many_handlers_fills_no_log(
         for number in range(900):
             await a.send(b.peer_id, f"name {number}", b"", reliable=True)
         await trio.sleep(20)
-        lines = [record for record in caplog.records if "waits at its sender" in record.getMessage()]
+        lines = [record for record in caplog.records if "is waiting at its sender" in record.getMessage()]
         assert 16 <= len(lines) <= 20
         assert _count(b, "messages_left_no_handler") >= 900
 
@@ -609,7 +609,7 @@ async def test_a_critical_peer_that_does_not_read_the_topic_has_not_acknowledged
     async with pubsub_nodes(2) as nodes:
         topics = await joined(nodes)
         receipt = await topics[0].publish(b"x", reliable=True)
-        with pytest.raises(DeliveryExpiredError, match="no program there took it"):
+        with pytest.raises(DeliveryExpiredError, match="no program there accepted it"):
             await receipt.wait()
         with pytest.raises(NoPeersSubscribedError, match="no peer to acknowledge"):
             await topics[0].publish(b"x", reliable=True, critical_peers=[])

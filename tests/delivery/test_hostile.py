@@ -268,7 +268,7 @@ async def test_a_peer_acknowledges_its_own_messages_only(autojump_clock: MockClo
         await raw.refused()
         await trio.sleep(3)
         assert receipt.state is DeliveryState.SENDING
-        with pytest.raises(DeliveryFailedError, match="tries are used up"):
+        with pytest.raises(DeliveryFailedError, match="attempts are used up"):
             await receipt.wait()
         assert own.state is DeliveryState.ACKNOWLEDGED, "the same number counts for the message that went to that peer"
 
@@ -283,7 +283,7 @@ async def test_a_receiver_that_acknowledges_nothing_costs_a_bounded_outbox_and_i
             await _send(a, b, b"over")
         assert scope.cancelled_caught
         for receipt in receipts:
-            with pytest.raises(DeliveryFailedError, match="tries are used up"):
+            with pytest.raises(DeliveryFailedError, match="attempts are used up"):
                 await receipt.wait()
         assert hostile.numbers.count(1) == 4
         assert a.delivery().outbox() == []

@@ -112,8 +112,8 @@ async def test_what_failed_or_expired_is_listed_with_its_reason_and_sent_again(
             (rejected.id, DeliveryState.FAILED, "orders"),
             (expired.id, DeliveryState.EXPIRED, "nobody"),
         ]
-        assert "we are closed" in lost[0].last_error and "no program there took it" in lost[1].last_error
-        warned = [record.getMessage() for record in caplog.records if "is lost" in record.getMessage()]
+        assert "we are closed" in lost[0].last_error and "no program there accepted it" in lost[1].last_error
+        warned = [record.getMessage() for record in caplog.records if "was lost" in record.getMessage()]
         assert len(warned) == 2 and "outbox ls --failed" in warned[0] and "we are closed" in warned[0]
         is_open = True
         assert await a.delivery().replay(rejected.id) == 1
@@ -153,7 +153,7 @@ async def test_many_lost_messages_are_a_few_lines_of_the_log_and_are_bounded(
         lost = a.delivery().lost()
         assert [each.id.rpartition(":")[2] for each in lost] == [str(number) for number in range(352, 402)]
         assert a.counters()["delivery_messages_lost_forgotten"] == 351
-        warned = [record.getMessage() for record in caplog.records if "is lost" in record.getMessage()]
+        warned = [record.getMessage() for record in caplog.records if "was lost" in record.getMessage()]
         assert len(warned) <= 12 and "others before it" in warned[-1]
 
 

@@ -80,7 +80,7 @@ async def test_one_in_which_nothing_moves_any_more_is_aborted(autojump_clock: tr
                 await stream.receive()
             network.partition(a.peer, b.peer)
             cut_at = trio.current_time()
-            with pytest.raises(RequestTimeoutError, match="no item came in time"):
+            with pytest.raises(RequestTimeoutError, match="no item arrived in time"):
                 await stream.receive()
             limits = Limits()
             assert trio.current_time() - cut_at <= 2.5 * limits.stream_first_item_timeout_s

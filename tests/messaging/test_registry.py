@@ -38,12 +38,12 @@ async def test_a_name_has_one_handler_of_each_kind(autojump_clock: trio.abc.Cloc
     async with sides(1) as (a,):
         for register in registrations(a.messaging):
             remove = register("same")
-            with pytest.raises(ValueError, match="has a handler already"):
+            with pytest.raises(ValueError, match="already has a handler"):
                 register("same")
             remove()
             again = register("same")
             remove()  # the first registration's: no effect on the second
-            with pytest.raises(ValueError, match="has a handler already"):
+            with pytest.raises(ValueError, match="already has a handler"):
                 register("same")
             again()
 

@@ -113,7 +113,7 @@ def test_without_a_public_member_netcheck_and_doctor_say_what_is_missing(lab: La
             each.wait_started()
         ann.run("realm", "new", "team")
         invited = ann.run("realm", "invite", "team")
-        assert "a member that others reach" in invited.stderr and "docs/howto/behind-a-router.md" in invited.stderr
+        assert "a publicly reachable member" in invited.stderr and "docs/howto/behind-a-router.md" in invited.stderr
         joined = bob.run("realm", "join", "-", stdin=invited.stdout)
         assert "no member of the realm is connected" in joined.stderr
         assert "docs/howto/behind-a-router.md" in joined.stderr

@@ -66,7 +66,7 @@ async def test_a_node_says_things_in_one_realm_and_watches_all(autojump_clock: C
     ):
         await a.join_realm(OTHER)
         async with a.watch_members() as everywhere, a.watch_members(realm="other") as other:
-            with pytest.raises(NotInRealmError, match="say which one"):
+            with pytest.raises(NotInRealmError, match="specify one"):
                 a.fields()
             b.set_fields({"load": "1"})
             seen = await until_update(everywhere, lambda update: update.kind == "changed" and bool(update.fields))

@@ -119,7 +119,7 @@ async def test_with_two_realms_the_call_must_say_which(autojump_clock: trio.test
         async def where(request: Request) -> bytes:
             return b"blue"
 
-        with pytest.raises(NotInRealmError, match="say which one"):
+        with pytest.raises(NotInRealmError, match="specify one"):
             await b.request(a.peer_id, "where", b"")
         assert await b.request(a.peer_id, "where", b"", realm="blue") == b"blue"
         assert await b.request(a.peer_id, "where", b"", realm=blue.realm_id[:12]) == b"blue"
@@ -285,7 +285,7 @@ async def test_a_handler_that_one_realm_refuses_is_registered_in_none(autojump_c
             return b""
 
         node.on_request("x", realm="two")(answer)
-        with pytest.raises(ValueError, match="has a handler already"):
+        with pytest.raises(ValueError, match="already has a handler"):
             node.on_request("x")(answer)
         node.on_request("x", realm="one")(answer)
 
@@ -376,7 +376,7 @@ async def test_a_bootstrap_peer_that_is_down_is_said_with_the_last_error(
         node = await stack.enter_async_context(on(network, Realm.generate("team"), bootstrap=[away.addr]))
         await trio.sleep(5)
         (said,) = node.unreached_bootstrap()
-        assert away.peer_id in said and "does not answer" in said and "tried again" in said
+        assert away.peer_id in said and "does not answer" in said and "retrying" in said
         back = network.host(away.identity)
         node.remember(back.peer_id, [back.addr])
         await trio.sleep(5)

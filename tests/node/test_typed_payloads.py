@@ -53,7 +53,7 @@ async def requests(app, own):
         assert (type(raised.value), raised.value.app_code) == (kind, app_code)
     with pytest.raises(HandlerError, match="the handler failed"):
         await app.request(own, "text", b"")
-    with pytest.raises(TypeError, match="request takes no timeout_ms"):
+    with pytest.raises(TypeError, match="request does not accept timeout_ms"):
         await app.request(own, "text", b"a", timeout_ms=1)
 
     async def refuse(incoming):

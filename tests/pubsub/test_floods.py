@@ -126,16 +126,16 @@ async def test_who_is_held_back_is_in_the_realm_s_problems(autojump_clock: Clock
     async with pubsub_nodes(2) as nodes:
         flooder, node = nodes
         await joined(nodes)
-        assert not any("held back" in text for text in node.realms()[0].problems)
+        assert not any("being throttled" in text for text in node.realms()[0].problems)
         _, stream, codec = await member_at(flooder, node)
         for number in range(20):
             for payload in codec.encode(subscriptions(number)):
                 stream.write_nowait(encode_frame(FrameType.GOSSIP, payload))
         await trio.sleep(0.1)
-        (text,) = [text for text in node.realms()[0].problems if "held back" in text]
+        (text,) = [text for text in node.realms()[0].problems if "being throttled" in text]
         assert text.startswith(f"{flooder.peer_id} sends more control messages")
         await trio.sleep(20)
-        assert not any("held back" in text for text in node.realms()[0].problems)
+        assert not any("being throttled" in text for text in node.realms()[0].problems)
 
 
 def ihaves(number: int) -> Rpc:

@@ -119,7 +119,7 @@ async def test_a_refused_publish_to_a_queue_that_is_not_loaded_yet_leaves_the_br
     async with broker_and_user(store) as (broker, _user):
         await broker.queues.create("jobs", QueueOptions(order="strict"))
     async with broker_and_user(store) as (broker, user):
-        with pytest.raises(Dep2pError, match="keeps the order of keys"):
+        with pytest.raises(Dep2pError, match="preserves order per key"):
             await user.at(broker).publish("jobs", b"x", key="a", delay_s=5)
         assert await user.at(broker).publish("jobs", b"x", key="a")
 

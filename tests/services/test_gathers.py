@@ -90,9 +90,9 @@ async def test_a_plain_message_wants_no_answer(autojump_clock: Clock) -> None:
             await a.publish(b"x", headers={"reply": "please"})
             message = await anext(messages)
             assert isinstance(message, TopicMessage) and not message.wants_answer
-            with pytest.raises(ValueError, match="waits for no answer"):
+            with pytest.raises(ValueError, match="is not waiting for an answer"):
                 await message.reply(b"y")
-            with pytest.raises(ValueError, match="waits for no answer"):
+            with pytest.raises(ValueError, match="is not waiting for an answer"):
                 await message.fail("y")
 
 
@@ -167,7 +167,7 @@ async def test_hostile_answers_are_refused_and_counted(autojump_clock: Clock) ->
 
 async def test_an_app_cannot_take_the_name_of_answers(autojump_clock: Clock) -> None:
     async with pubsub_nodes(1) as (node,):
-        with pytest.raises(ValueError, match="has a handler already"):
+        with pytest.raises(ValueError, match="already has a handler"):
 
             @node.on_request(ANSWER_NAME)
             async def steal(_request: object) -> bytes:

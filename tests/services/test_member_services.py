@@ -113,7 +113,7 @@ async def test_group_version_and_schema_choose_and_errors_name_what_there_is(aut
             assert await a.request_any("resize", b"", version="1.0") == b"old"
             assert await a.request_any("resize", b"", schema="s2") == b"new"
             assert await a.request_any("resize", b"", group="canary") == b"new"
-        with pytest.raises(ServiceNotFoundError, match=r"'resize' with version '3'; there is group 'canary' ver"):
+        with pytest.raises(ServiceNotFoundError, match=r"'resize' with version '3'; available: group 'canary' ver"):
             await a.request_any("resize", b"", version="3")
 
 
@@ -315,9 +315,9 @@ async def test_handlers_of_one_group_share_and_must_say_the_same(autojump_clock:
         first, second = offer(b, version="1"), offer(b, version="1")
         with pytest.raises(ValueError, match=r"offers 'resize' as group 'workers', version '1' already"):
             offer(b, version="2")
-        with pytest.raises(ValueError, match="has a handler already"):
+        with pytest.raises(ValueError, match="already has a handler"):
             b.on_request("resize")(echo)
-        with pytest.raises(ValueError, match="give its group, too"):
+        with pytest.raises(ValueError, match="also give its group"):
             b.on_request("other", version="1")
         await known(a, 1)
         for _ in range(20):

@@ -416,13 +416,13 @@ async def test_a_client_that_does_not_come_back_fails_the_session(autojump_clock
         assert seen == [SessionFailedError]
         assert server.count("failed") == 1
         [last] = [each for each in server.service.each() if each["is_over"]]
-        assert "did not come back within 300 s" in str(last["reason"])
+        assert "did not reconnect within 300 s" in str(last["reason"])
 
 
 async def test_a_server_that_is_away_too_long_fails_the_clients_end(autojump_clock: trio.testing.MockClock) -> None:
     async with session_sides() as [server, client]:
         server.serve(forever)
-        with pytest.raises(SessionFailedError, match="was away for too long"):
+        with pytest.raises(SessionFailedError, match="was unreachable for too long"):
             async with client.service.open(server.peer, "x") as session:
                 await server.session.push(b"1")
                 await trio.sleep(1)
@@ -521,13 +521,13 @@ async def test_what_cannot_be_opened(autojump_clock: trio.testing.MockClock) -> 
             await client.service.start(server.peer, "x")
         await other.service.start(server.peer, "x")
         token = sessions[0].token
-        with pytest.raises(SessionTokenError, match="open in this node already"):
+        with pytest.raises(SessionTokenError, match="already open in this node"):
             await client.service.start(server.peer, "x", token=token)
         with pytest.raises(SessionTokenError, match="another peer or name"):
             await client.service.start(server.peer, "other", token=token)
         with pytest.raises(SessionTokenError, match="starts with dps1_"):
             await client.service.start(server.peer, "x", token="nonsense")
-        with pytest.raises(ValueError, match="have a handler already"):
+        with pytest.raises(ValueError, match="already have a handler"):
             server.serve(forever)
 
 
@@ -594,7 +594,7 @@ async def test_an_answer_does_not_wait_for_who_has_gone_or_for_who_does_not_want
             nursery.start_soon(read_one)
             await trio.testing.wait_all_tasks_blocked()
             # A reader is at work on the first push: an answer in order comes after what the reader has not handled.
-            with pytest.raises(RequestTimeoutError, match="pushes wait to be taken first"):
+            with pytest.raises(RequestTimeoutError, match="pushes must be read first"):
                 await session.request(b"a", timeout_s=2)
             assert await session.request(b"b", timeout_s=2, in_order=False) == b"answer to b"
             reader_may_end.set()

@@ -28,11 +28,11 @@ def test_stores_without_jars_and_places_that_are_not_there(spark: Any, tmp_path:
         session = spark.newSession()
         session.conf.set("fs.s3a.endpoint", "http://127.0.0.1:1")  # settings for Hadoop rule out pyarrow
         found = explained(_error(session, url, tmp_path / "out"))
-        assert found.what == f"Spark lacks the jars for {scheme}:// places"
+        assert found.what == f"Spark lacks the jars for {scheme}:// URLs"
         assert "spark.jars.packages" in found.advice and "hadoop-aws:3." in found.advice
         assert found.cause and "o64" not in found.cause and "\tat " not in found.cause
     gone = explained(_error(spark, (tmp_path / "gone").as_uri(), tmp_path / "out"))
-    assert gone.what == "Spark does not find a place" and str(tmp_path / "gone") in gone.cause
+    assert gone.what == "Spark cannot find a path" and str(tmp_path / "gone") in gone.cause
 
 
 def test_workers_that_lack_a_library(spark: Any) -> None:
@@ -51,7 +51,7 @@ def test_workers_that_lack_a_library(spark: Any) -> None:
 def test_other_words_of_sparks() -> None:
     for text, word in (
         ('java.io.IOException: Cannot run program "/home/me/python": error=2', "/home/me/python"),
-        ("[PYTHON_VERSION_MISMATCH] Python in worker has different version", "another version"),
+        ("[PYTHON_VERSION_MISMATCH] Python in worker has different version", "a different version"),
         ("Application has been killed. Reason: All masters are unresponsive! Giving up.", "no Spark master"),
         ("org.apache.spark.SparkException: Invalid master URL: spark://127.0.0.1:1x", "no Spark master"),
         ("java.lang.OutOfMemoryError: Java heap space", "memory"),

@@ -41,7 +41,7 @@ def test_invented_peers_and_topics_fill_no_table_beyond_the_bound(engine: Any, t
     whole, split = reports
     (cut,) = [item for item in whole.findings if item.kind == "tables-cut"]
     assert all(name in cut.text for name in ("changes", "control", "copies", "names"))
-    assert max(map(len, whole.tables.values())) <= 200 and "are cut at 100 rows" in whole.html()
+    assert max(map(len, whole.tables.values())) <= 200 and "are truncated at 100 rows" in whole.html()
     assert {*whole.tables["runs"]["node"]} == {*"abc"} and not len(whole.tables["suspects"])
     for name, table in whole.tables.items():
         pd.testing.assert_frame_equal(table, split.tables[name], obj=name)

@@ -47,7 +47,7 @@ def test_small_traces_need_no_spark_and_a_full_disk_keeps_the_earlier_report(ask
         done = without_spark(*words, "--settle", "1", file_bytes_max=room)
         assert done.returncode == 1 and "D7011" in done.stderr and "File too large" in done.stderr
         assert "Traceback" not in done.stderr and contents(asked.out) == before
-    assert "due at 3 nodes, lost at 0" in without_spark("why", "bWVzc2FnZS0x", *asked.places).stdout
+    assert "expected at 3 nodes, lost at 0" in without_spark("why", "bWVzc2FnZS0x", *asked.places).stdout
 
 
 @pytest.mark.parametrize("step", ["compacting", "finding", "writing"])

@@ -83,7 +83,7 @@ def test_a_session_in_this_process_opens_no_jars_of_what_it_never_uses() -> None
 
 def test_a_jvm_that_ends_at_once_is_an_error(tmp_path: Path) -> None:
     home = _home(tmp_path / "a", "21.0.1")
-    with pytest.raises(JavaError, match="ended at once, with code 3"):
+    with pytest.raises(JavaError, match="exited immediately, with code 3"):
         (home / "bin/java").write_text("#!/bin/sh\nexit 3\n")
         java.start_jvm(Java(home, "21.0.1", "x"), java.JvmOptions("1g", quick=True), conf={})
 

@@ -75,10 +75,10 @@ def test_a_user_needs_create_for_the_first_start_only_and_a_missing_right_is_nam
     admin.change(f"create user {user} identified by 'pä@ss'")
     admin.change(f"grant select, insert, update on {user}.* to {user}")
     login = f"{user}:p%C3%A4%40ss"
-    with pytest.raises(StoreError, match=r"lacks a right \(CREATE"):
+    with pytest.raises(StoreError, match=r"lacks a privilege \(CREATE"):
         database.opened(login)
     database.opened().close()
-    with pytest.raises(StoreError, match=r"lacks a right \(DELETE"):
+    with pytest.raises(StoreError, match=r"lacks a privilege \(DELETE"):
         database.opened(login)
     admin.change(f"grant delete on {user}.* to {user}")
     store = database.opened(login)

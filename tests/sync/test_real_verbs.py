@@ -117,7 +117,7 @@ def test_mistakes_are_named_in_the_callers_own_call(client, me):
         client.publish_buffered(1, b"")
     with pytest.raises(TypeError, match="iterable"):
         client.publish_from("topic", b"one message")
-    with pytest.raises(TypeError, match="takes no timeout"):
+    with pytest.raises(TypeError, match="does not accept timeout"):
         Client(timeout=1)
     with pytest.raises(ConfigError, match="HOST:PORT"):
         Client(tcp="nowhere")
@@ -320,7 +320,7 @@ def test_a_node_runs_inside_the_program():
     with Client.embedded(Realm.generate("inside"), listen=["/ip4/127.0.0.1/tcp/0"]) as client:
         serve_echo(client, "echo")
         assert client.request(client.peer_id(), "echo", b"a") == b"a"
-    with pytest.raises(TypeError, match="takes no lisen"), Client.embedded(lisen=[]):
+    with pytest.raises(TypeError, match="has no option lisen"), Client.embedded(lisen=[]):
         pass
 
 

@@ -182,10 +182,10 @@ def test_cut_files_are_taken_up_to_the_cut(tmp_path: Path, size: int) -> None:
     ("data", "why"),
     [
         (b"", "is empty"),
-        (b'{"colour": 1}\n', r"no whole trace event of libp2p \(1 skipped"),
+        (b'{"colour": 1}\n', r"no complete libp2p trace event \(1 skipped"),
         (b"{nonsense}\n", "1 skipped"),
-        (b"\xff\xff\xff\xff\xff\x0f", "no whole trace event"),
-        (b"\x03\x0f\x0f\x0f", "no whole trace event"),
+        (b"\xff\xff\xff\xff\xff\x0f", "no complete libp2p trace event"),
+        (b"\x03\x0f\x0f\x0f", "no complete libp2p trace event"),
         (b'{"peerID": "ACQ=", "timestamp": "soon"}\n', "1 skipped"),
     ],
 )

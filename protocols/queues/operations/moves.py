@@ -21,7 +21,7 @@ class MovePartition(QueueRequest[QueueRoute], frozen=True, kw_only=True, tag="mo
 
 
 class ReplacePartition(QueueRequest[QueueRoute], frozen=True, kw_only=True, tag="replace"):
-    """Give a partition whose shard is lost an empty one at a node."""
+    """Replace a partition's lost shard with an empty one on a node."""
 
     partition: Partition
     node: str

@@ -43,7 +43,7 @@ class ScheduleList(AdminReply, frozen=True, kw_only=True):
 
 
 class SetSchedule(QueueRequest[ScheduleInfo], frozen=True, kw_only=True, tag="set_schedule"):
-    """Make or replace a schedule. With the same times it keeps its progress."""
+    """Create or replace a schedule. With the same times it keeps its progress."""
 
     schedule: str
     timing: Timing

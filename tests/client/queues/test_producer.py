@@ -194,11 +194,11 @@ def test_an_answer_of_another_version_is_no_refusal_and_ends_nothing(scripted: S
         assert len(broker.batches) == 3 and len(broker.taken) == 2
         fetches = 0
         async with client.queues.producer("jobs", retry=FAST) as producer:
-            with pytest.raises(ControlError, match="not the answer that was expected"):
+            with pytest.raises(ControlError, match="unexpected response"):
                 await producer.publish(b"no route")
         daemon.answer = lambda call: Answer(fields={"messages": "many", "queues": 7})
         for call in (client.queues.empty_all("jobs"), client.queues.empty("jobs", "w"), client.queues.listing()):
-            with pytest.raises(ControlError, match="not the answer that was expected"):
+            with pytest.raises(ControlError, match="unexpected response"):
                 await call
 
     scripted(body)

@@ -157,7 +157,7 @@ def test_a_failing_handler_is_its_own_message_s_error_and_ends_as_a_dead_letter(
         assert "ValueError: a poison message" in str(dead[0].reasons)
 
     run(body)
-    said = [each for each in caplog.records if "of 'jobs', channel 'work', failed at try" in each.getMessage()]
+    said = [each for each in caplog.records if "of 'jobs', channel 'work', failed on attempt" in each.getMessage()]
     assert len(said) == 3 and all(each.levelno == logging.WARNING and each.exc_info for each in said)
 
 

@@ -46,7 +46,7 @@ async def test_a_name_that_stays_taken_is_refused_and_stays_with_its_program(
 ) -> None:
     names = ExclusiveNames("answers requests")
     free = await names.claim("jobs")
-    with pytest.raises(Problem, match="a program answers requests 'jobs' already"):
+    with pytest.raises(Problem, match="a program already answers requests 'jobs'"):
         await names.claim("jobs")
     assert trio.current_time() == pytest.approx(RELEASE_WAIT_S)
     assert free() and len(names) == 0

@@ -40,4 +40,4 @@ async def test_requests_that_wait_for_their_turn_fail_at_once_when_the_answering
         end()
         await trio.sleep(30)
         assert len(failed) == 3, failed
-        assert all(at_s - ended_s < 1 and "went away" in text for at_s, text in failed), failed
+        assert all(at_s - ended_s < 1 and "has disconnected" in text for at_s, text in failed), failed

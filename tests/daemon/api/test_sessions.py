@@ -210,7 +210,7 @@ def test_a_program_that_serves_and_goes_away_ends_its_sessions(pair: Pair) -> No
             return str(error)
         return ""
 
-    assert "went away" in served.call(failure)
+    assert "has disconnected" in served.call(failure)
     with served.http.stream("GET", "/v1/sessions", params={"serve": "prices"}) as response:
         assert response.status_code == 200  # the name is free again
 

@@ -123,7 +123,7 @@ def test_a_reply_reaches_the_caller(served: Served) -> None:
 
         served.do(served.control.nursery.start_soon, ask, b"left alone")
         next(requests)
-    served.wait_until(lambda: "the program that answers went away" in answers, "failed when its answerer left")
+    served.wait_until(lambda: "the program that answers has disconnected" in answers, "failed when its answerer left")
     served.wait_until(lambda: not served.node.messaging().requests, "unregistered")
     problem(served.http.post("/v1/replies/ffff", json={"data": ""}), 404, "D5011")
 

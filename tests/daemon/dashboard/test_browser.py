@@ -43,7 +43,7 @@ PAGES = {
     "streams": "holiday.mkv",
     "send": "Send reliably",
     "events?filter=member": "member_down",
-    "log?filter=dashboard": "the dashboard listens",
+    "log?filter=dashboard": "the dashboard is listening",
     "settings?filter=node.": "flag",
 }
 """The address of each page, and a text that the scene puts there."""
@@ -172,7 +172,7 @@ def test_a_link_works_once_and_a_logout_ends_the_login(scene: Scene, page: Page)
         http.delete("/v1/dashboard/logins")
     expect(page.get_by_role("heading", name="Log in to dep2p")).to_be_visible()
     page.goto(link)
-    expect(page.get_by_role("alert")).to_contain_text("this link was used before")
+    expect(page.get_by_role("alert")).to_contain_text("this link was already used")
     assert not findings(page, "login")
 
 

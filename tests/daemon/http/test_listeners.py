@@ -17,7 +17,7 @@ async def test_the_socket_of_another_living_program_is_not_taken(tmp_path: Path)
         other.listen(1)
         with pytest.raises(Problem) as refused:
             open_unix(path)
-        assert refused.value.code == "D3005" and "listens" in str(refused.value)
+        assert refused.value.code == "D3005" and "is listening" in str(refused.value)
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(str(path))
 

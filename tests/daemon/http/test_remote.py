@@ -272,7 +272,7 @@ def test_the_certificate_is_made_once_and_its_key_is_private(tmp_path: Path) -> 
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert sorted(path.name for path in tmp_path.iterdir()) == ["control.crt", "control.key"]
     key.chmod(0o640)
-    with pytest.raises(Problem, match="others may read the private key"):
+    with pytest.raises(Problem, match="other users can read the private key"):
         load_tls_context(cert, key)
     key.chmod(0o600)
     key.write_bytes(b"x")

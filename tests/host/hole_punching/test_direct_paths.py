@@ -100,7 +100,7 @@ async def test_a_relayed_pair_becomes_direct_and_leaves_the_relay(
         assert await stream.read() == b"hello"
         assert target.counters()["hole_punch_succeeded"] == 1
         assert dialler.counters()["hole_punch_answered_succeeded"] == 1
-        assert f"{dialler.peer_id} is reached directly now" in caplog.text
+        assert f"{dialler.peer_id} is now connected directly" in caplog.text
 
 
 @pytest.mark.usefixtures("loopback_is_public", "no_reversal")

@@ -87,7 +87,7 @@ async def test_a_refused_client_asks_again_soon_and_then_ever_more_rarely(
             await trio.sleep(60.0)
         assert 8 <= client.counters["relay_reservation_failed"] <= 12
         (said,) = [record.message for record in caplog.records]
-        assert f"no reservation at the relay {relay.peer_id}" in said and "next try" in said
+        assert f"no reservation at the relay {relay.peer_id}" in said and "retrying in" in said
         for connection in relay.connections(client.host.peer_id):
             relay.protect(connection, "realm")
         await trio.sleep(61.0)

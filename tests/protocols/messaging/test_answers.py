@@ -84,7 +84,7 @@ def test_empty_answers_have_a_bound_in_number() -> None:
 def test_gathers_have_a_bound_in_number() -> None:
     collector = AnswerCollector(gathers_max=2)
     gathers = [collector.open(bytes([n]) * 16, None, 10.0) for n in range(2)]
-    with pytest.raises(OverloadedError, match="2 gathers wait"):
+    with pytest.raises(OverloadedError, match="2 gathers are waiting"):
         collector.open(b"z" * 16, None, 10.0)
     collector.close(gathers[0])
     collector.open(b"z" * 16, None, 10.0)

@@ -66,7 +66,7 @@ def test_without_a_public_member_it_says_who_would_have_to_forward_a_port() -> N
     assert said.level == "warn" and "no member of team has a public address" in said.text
     assert f"this node (TCP port 4001), 12D3KooW…{ANN[-4:]}" in said.todo
     assert "docs/howto/behind-a-router.md" in said.todo
-    assert "of its own network only" in only(found, "unreached").todo
+    assert "only addresses of its local network" in only(found, "unreached").todo
 
 
 def test_in_one_network_the_missing_relay_is_no_warning() -> None:
@@ -107,9 +107,9 @@ def test_an_address_at_a_relay_that_is_gone_is_no_way_in() -> None:
     [
         ((), "no address that others can dial"),
         ((f"/ip4/127.0.0.1/tcp/4001/p2p/{BOB}",), "no address that others can dial"),
-        ((f"/ip4/10.0.0.1/tcp/4001/p2p/{BOB}",), "of its own network only"),
-        ((f"/ip4/203.0.113.1/tcp/4001/p2p/{ANN}/p2p-circuit/p2p/{BOB}", HOME), "at relays only"),
-        ((f"/ip4/203.0.113.9/tcp/4001/p2p/{BOB}",), "the port of its address is open"),
+        ((f"/ip4/10.0.0.1/tcp/4001/p2p/{BOB}",), "only addresses of its local network"),
+        ((f"/ip4/203.0.113.1/tcp/4001/p2p/{ANN}/p2p-circuit/p2p/{BOB}", HOME), "only relay addresses"),
+        ((f"/ip4/203.0.113.9/tcp/4001/p2p/{BOB}",), "its port is open"),
     ],
 )
 def test_a_member_that_is_not_reached_is_judged_by_what_it_announces(announces: tuple[str, ...], todo: str) -> None:

@@ -451,7 +451,7 @@ def test_emptying_and_deleting() -> None:
     queue.delete_channel("one")
     world.settle()
     assert taker.closed == "the channel 'one' was deleted"
-    with pytest.raises(ChannelNotFoundError, match="there are: two"):
+    with pytest.raises(ChannelNotFoundError, match="channels: two"):
         queue.channel("one")
     watcher = world.consumer(two)
     world.registry.delete(queue)

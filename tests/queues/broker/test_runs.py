@@ -192,4 +192,4 @@ async def test_a_disk_that_stays_full_is_one_line_of_the_log(
             await engine.create_channel("", "jobs", f"c{number}")
         assert caplog.messages == ["no room"]
         await _at_once(engine, [b"x"])
-        assert caplog.messages == ["no room", "the store works again"]
+        assert caplog.messages == ["no room", "the store is working again"]

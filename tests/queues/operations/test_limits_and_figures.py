@@ -37,7 +37,7 @@ async def test_publishers_wait_at_the_queue_s_rate_also_after_a_restart(autojump
         for _ in range(4):
             await queues.publish("jobs", b"x")
         assert trio.current_time() - began_s == pytest.approx(3_000, abs=100)
-        with pytest.raises(QueueFullError, match=r"takes 0\.001 messages a second"):
+        with pytest.raises(QueueFullError, match=r"accepts 0\.001 messages a second"):
             await queues.publish("jobs", b"x", timeout_s=1)
         await queues.set_limits("jobs", QueueLimits())
         await queues.publish("jobs", b"x", timeout_s=0)
@@ -49,7 +49,7 @@ async def test_a_member_s_rate_holds_no_other_member_and_no_publish_that_was_tak
         await broker.queues.set_limits("jobs", QueueLimits(member_publish_per_s=0.001))
         queues, messages = fast.at(broker), [WireMessage(b"", b"x")]
         first = await queues.publish_sequenced("jobs", messages, (b"p" * 16, 1))
-        with pytest.raises(QueueFullError, match="of each member"):
+        with pytest.raises(QueueFullError, match="from each member"):
             await queues.publish_sequenced("jobs", messages, (b"p" * 16, 2))
         assert await queues.publish_sequenced("jobs", messages, (b"p" * 16, 1)) == first
         await other.at(broker).publish("jobs", b"y", timeout_s=1)
@@ -164,7 +164,7 @@ async def test_deferred_messages_are_cancelled_and_rescheduled_for_good(
         await queues.create("jobs")
         ids = await queues.publish_many("jobs", [b"early", b"stays", b"gone", b"soon", b"late"], delay_s=5_000)
         await queues.cancel_deferred("jobs", ids[:1])
-        with pytest.raises(ChannelNotFoundError, match="no channel that could keep"):
+        with pytest.raises(ChannelNotFoundError, match="no channel that could store"):
             await queues.reschedule("jobs", ids, 1)
         await queues.create_channel("jobs", "a", exclusive=exclusive)
         await queues.create_channel("jobs", "b", from_start=True)

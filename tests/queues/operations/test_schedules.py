@@ -110,9 +110,9 @@ async def test_a_schedule_that_cannot_run_or_may_not_publish_is_refused(
         zones = ["Mars/Olympus", "../../etc/passwd", "/etc/passwd", "Europe", "", "a\0"]
         crons = ["* * *", "61 * * * *", "0 0 31 2 *", "*/0 * * * *", "² * * * *"]
         for timing in [*(Timing(every_s=1, time_zone=each) for each in zones), *(Timing(cron=each) for each in crons)]:
-            with pytest.raises(ValueError, match=r"no time zone|not a cron expression"):
+            with pytest.raises(ValueError, match=r"unknown time zone|not a cron expression"):
                 await broker.queues.set_schedule("jobs", "s", timing, b"x")
         with pytest.raises(QueueAccessError):
             await member.at(broker).set_schedule("jobs", "s", Timing(every_s=1), b"x")
-        with pytest.raises(QueueMessageNotFoundError, match="there are: none"):
+        with pytest.raises(QueueMessageNotFoundError, match="schedules: none"):
             await broker.queues.delete_schedule("jobs", "s")

@@ -111,7 +111,7 @@ async def test_a_node_that_was_away_admits_no_removed_member_that_reaches_it_fir
         bob = await nodes.add(realm, identity=bob.host.identity, records_path=tmp_path / "bob", limits=limits)
         await until(lambda: bool(bob.counts.get("handshake_ok")))
         await trio.sleep(500)
-        assert "has heard another member" in problems(bob)
+        assert "has heard from another member" in problems(bob)
         nodes.network.heal()
         await bob.connect(ann)
         await until(lambda: "removed" in problems(eve))
@@ -299,7 +299,7 @@ async def test_a_removal_spreads_though_the_disk_is_full(
         ann, bob, eve = await governed_realm(nodes, 3, tmp_path / "ann")
         with monkeypatch.context() as patch:
             patch.setattr(service, "save_ledger", full)
-            with pytest.raises(RealmFileError, match="in force"):
+            with pytest.raises(RealmFileError, match="in effect"):
                 await ann.membership.governance.remove(eve.host.peer_id)
             await until(lambda: not talks(bob, eve))
             assert "No space" in problems(ann)

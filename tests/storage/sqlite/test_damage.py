@@ -269,7 +269,7 @@ def test_a_log_without_its_file_is_not_thrown_away(tmp_path: Path) -> None:
     path, _seen = _written(tmp_path / "made", Random(1), is_closed=False)
     log = path.with_name(path.name + "-wal")
     path.unlink()
-    with pytest.raises(StoreError, match=r"-wal is there.*Bring the file back"):
+    with pytest.raises(StoreError, match=r"-wal exists.*Restore the file"):
         SqliteStore(path).open()
     assert log.stat().st_size > 0
     assert not path.exists()

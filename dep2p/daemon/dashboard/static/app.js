@@ -171,7 +171,7 @@ function Dashboard({ page: name, params }) {
         </div>
       </div>
       <${Failure}
-        problem=${isAway ? { message: "The daemon does not answer", todo: `${view ? `This page shows the state of ${time(view.time_s)}. ` : ""}It goes on when the daemon is back.` } : problem}
+        problem=${isAway ? { message: "The daemon does not answer", todo: `${view ? `This page shows the state of ${time(view.time_s)}. ` : ""}It resumes when the daemon is back.` } : problem}
       />
       <${Outcome} />
       ${

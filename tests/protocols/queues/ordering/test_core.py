@@ -605,7 +605,7 @@ def test_routes_channels_and_locks_are_there_after_a_crash() -> None:
 def test_what_has_a_key_in_a_strict_queue_has_no_delay_and_no_priority() -> None:
     world, queue, _channel = _ordered()
     for wrong in (NewMessage(b"x", b"", "k", 1), NewMessage(b"x", b"", "k", 0, 2.0)):
-        with pytest.raises(ValueError, match="order of keys"):
+        with pytest.raises(ValueError, match="order per key"):
             queue.publish([wrong], lambda _publish: None, wall_us=world.wall_us)
     queue.publish([NewMessage(b"x", b"", "", 1, 2.0)], lambda _publish: None, wall_us=world.wall_us)
 

@@ -24,7 +24,7 @@ export const deadLetters = {
       table=${view.table}
       cells=${channelCells}
       without=${["in_flight", "deferred", "out_per_s"]}
-      empty="No channel has given a message up."
+      empty="No channel has dead letters."
     />`,
 };
 
@@ -74,7 +74,7 @@ function Letters({ view, params: { name, channel, realm = "", after } }) {
         label="Delete ${which}"
         tone="danger"
         run=${act("delete", "Deleted")}
-        ask=${{ title: `Delete ${which}?`, text: `${ids.length ? "" : "Messages that die until you confirm go too. "}This cannot be undone.`, typed: channel }}
+        ask=${{ title: `Delete ${which}?`, text: `${ids.length ? "" : "This includes messages that become dead letters before you confirm. "}This cannot be undone.`, typed: channel }}
       />`;
   const cells = {
     id: (row) => box(`Select ${row.message_id}`, [row.id]),
@@ -118,5 +118,5 @@ export const letters = {
   Page: (props) =>
     mayAct()
       ? html`<${Letters} ...${props} />`
-      : html`<${Card}><${Empty} text="Dead letters hold payloads, which a read-only login does not see." /><//>`,
+      : html`<${Card}><${Empty} text="Dead letters contain payloads, which a read-only login cannot see." /><//>`,
 };

@@ -22,7 +22,7 @@ export const sessions = list("Sessions", "sessions", {
 });
 export const streams = list("Files", "streams", {
   label: "Files and streams in transfer",
-  empty: "Nothing is in transfer. `dep2p stream send PEER FILE` sends a file.",
+  empty: "No transfer is running. `dep2p stream send PEER FILE` sends a file.",
   cells: {
     file: (row) =>
       row.size_bytes
@@ -37,7 +37,7 @@ export const streams = list("Files", "streams", {
 });
 export const events = list("Events", "events", {
   label: "Last events",
-  empty: "No peer has come or gone since the daemon started.",
+  empty: "No peer has connected or disconnected since the daemon started.",
 });
 export const log = list("Log", "log", { label: "Last lines", empty: "The log is empty at this level." });
 export const settings = list("Configuration", "settings", {

@@ -18,7 +18,7 @@ export function Ping({ row }) {
 function peerActions(row) {
   const ask = {
     title: `Disconnect ${peerLabel(row)}?`,
-    text: "Requests and streams on its connections fail. A member connects again by itself.",
+    text: "Requests and streams on its connections fail. A member reconnects automatically.",
   };
   const run = () => call("DELETE", path`v1/peers/${row.peer}`).then(() => `Disconnected ${peerLabel(row)}.`);
   return html`<${Ping} row=${row} /><${Action} label="Disconnect" about=${peerLabel(row)} ask=${ask} run=${run} />`;
@@ -39,7 +39,7 @@ export const peers = {
       actions=${peerActions}
       without=${["relay"]}
       cells=${{ path: pathCell }}
-      empty="No peer is connected. \`dep2p netcheck\` finds out why."
+      empty="No peer is connected. \`dep2p netcheck\` shows why."
     />`,
 };
 

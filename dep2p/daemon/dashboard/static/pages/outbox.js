@@ -35,7 +35,7 @@ function Waiting({ view }) {
       table=${view.table}
       actions=${actions}
       tools=${html`<${Action} label="Try now" disabled=${!view.table.total} run=${flush} />`}
-      empty="No reliable message waits."
+      empty="No reliable message is waiting."
     />`;
 }
 

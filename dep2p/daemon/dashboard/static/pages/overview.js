@@ -14,7 +14,7 @@ function firstSteps({ realms }) {
   return [
     {
       level: realms.length ? "ok" : "next",
-      text: "Make a realm, or join one",
+      text: "Create a realm, or join one",
       todo: "`dep2p realm new team` or `dep2p realm join`",
     },
     {

@@ -55,7 +55,7 @@ function Queues({ view }) {
   };
   const ask = {
     title: "Create a queue",
-    text: "This node keeps it on its disk.",
+    text: "This node stores it.",
     fields: [{ label: "Name", name: "name", required: true }, placeField(view.realms)],
   };
   const create = ({ name, realm }) =>
@@ -65,7 +65,7 @@ function Queues({ view }) {
     table=${view.table}
     cells=${cells}
     tools=${html`<${Action} label="Create" tone="primary" ask=${ask} run=${create} />`}
-    empty="This node keeps no queue. \`dep2p queue create jobs\` makes one."
+    empty="This node hosts no queue. \`dep2p queue create jobs\` creates one."
   /><${Elsewhere} realms=${view.realms} />`;
 }
 
@@ -76,7 +76,7 @@ function channelActions({ queue, name: channel, realm, state, waiting, deferred 
   const [label, verb] = state === "paused" ? ["Resume", "resume"] : ["Pause", "pause"];
   const ask = {
     title: `Empty ${queue} / ${channel}?`,
-    text: `The channel loses all that waits, now ${counted(waiting + deferred, "message")}. This cannot be undone.`,
+    text: `The channel loses all that is waiting, currently ${counted(waiting + deferred, "message")}. This cannot be undone.`,
     typed: channel,
   };
   return html`<${Action}
@@ -113,7 +113,7 @@ function Oldest({ name, realm }) {
       columns=${OLDEST}
       rows=${rows ?? []}
       cells=${{ body: (row) => html`<${Payload} data=${row.body} />` }}
-      empty=${rows ? "The queue is empty." : "A peek shows ten messages, and takes none from a consumer."}
+      empty=${rows ? "The queue is empty." : "A peek shows ten messages without consuming them."}
     />
   <//>`;
 }
@@ -157,7 +157,7 @@ function Queue({ view, params: { name, realm = "" } }) {
   }
   const ask = info && {
     title: `Delete ${name}?`,
-    text: `Its channels go with it, and now ${counted(info.messages, "message")} and ${counted(info.dead, "dead letter")}. This cannot be undone.`,
+    text: `This also deletes its channels, which currently have ${counted(info.messages, "message")} and ${counted(info.dead, "dead letter")}. This cannot be undone.`,
     typed: name,
   };
   const settings = Object.entries({ ...info?.options, ...info?.access }).map(([key, value]) => [
@@ -180,7 +180,7 @@ function Queue({ view, params: { name, realm = "" } }) {
       cells=${{ dead: deadLink }}
       actions=${(row) => channelActions(row, info?.is_paused)}
       tools=${html`<${Action} label="${label} the queue" run=${toggle} />`}
-      empty="No channel yet: the first consumer makes one."
+      empty="No channel yet: the first consumer creates one."
     />
     <${Delays} name=${name} realm=${realm} time_s=${view.time_s} />
     ${mayAct() && html`<${Oldest} name=${name} realm=${realm} />`}

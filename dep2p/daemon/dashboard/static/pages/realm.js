@@ -16,7 +16,7 @@ const LIVES = [
   ["604800", "a week"],
 ];
 const FIRST_ROTATION =
-  "From then on the realm's secret and its earlier invites admit no node, and members that this node does not know are out too.";
+  "From then on the realm's secret and its earlier invites admit no node, and members that this node does not know are excluded too.";
 
 function Invite({ realm: { name: realm, kind } }) {
   const role = kind === "governed" ? [{ label: "Role", name: "role", options: ROLES }] : [];
@@ -53,7 +53,7 @@ function realmActions(realm) {
   const isFirst = realm.kind === "shared secret";
   const ask = {
     title: `Rotate the key of ${realm.name}?`,
-    text: `Each member gets a new key, also one that is away. ${isFirst ? FIRST_ROTATION : ""}`,
+    text: `Each member gets a new key, including those that are offline. ${isFirst ? FIRST_ROTATION : ""}`,
     typed: isFirst && "rotate",
   };
   const rotate = async () => `Epoch ${(await post(path`v1/realms/${realm.name}/epochs`)).epoch} has begun.`;
@@ -69,15 +69,15 @@ function memberActions(row) {
   // The user types the end of the id: a member of a realm without a ledger chooses its own name.
   const removal = {
     title: `Remove ${name} (${shortPeer(peer)}) from ${realm}?`,
-    text: `Every member cuts its connections, and this identity can never come back. ${row.role ? "" : FIRST_ROTATION}`,
-    fields: [{ label: "Reason, which it gets too", name: "reason" }],
+    text: `All members disconnect from it, and this identity can never rejoin. ${row.role ? "" : FIRST_ROTATION}`,
+    fields: [{ label: "Reason, which the member also sees", name: "reason" }],
     typed: peer.slice(-6),
   };
   const remove = ({ reason }) =>
     post(path`v1/realms/${realm}/removals`, { peer, reason }).then(() => `Removed ${name}.`);
   const change = {
     title: `Change the role of ${name}`,
-    text: "Making or unmaking an admin needs the command line.",
+    text: "Use the command line to appoint or demote an admin.",
     fields: [{ label: "Role", name: "role", value: row.role, options: ROLES }],
   };
   const admit = ({ role }) =>
@@ -114,7 +114,7 @@ export const members = tab("members", {
 export const realms = tab("realms", {
   label: "Joined realms",
   actions: realmActions,
-  empty: "This node is in no realm: `dep2p realm new team` or `dep2p realm join`.",
+  empty: "This node is not in any realm: `dep2p realm new team` or `dep2p realm join`.",
 });
 export const invites = tab("invites", {
   label: "Invites with limits",

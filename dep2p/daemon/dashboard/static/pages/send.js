@@ -49,7 +49,7 @@ async function request({ peer, name, realm, data }) {
 
 async function sendReliably(values) {
   const { id } = await post("v1/deliveries", { ...values, encoding, when_full: "error" });
-  return `Accepted as ${id}. The outbox has it until the member has handled it.`;
+  return `Accepted as ${id}. It stays in the outbox until the member has handled it.`;
 }
 
 async function put({ queue, realm, data }) {
@@ -59,7 +59,7 @@ async function put({ queue, realm, data }) {
 
 function Send({ view, params }) {
   const [followed, setFollowed] = useState(null);
-  if (!mayAct()) return html`<${Card}><${Empty} text="A read-only login sends nothing." /><//>`;
+  if (!mayAct()) return html`<${Card}><${Empty} text="A read-only login cannot send messages." /><//>`;
   const realm = {
     label: "Realm",
     name: "realm",

@@ -23,7 +23,7 @@ export const topics = {
       label="Joined topics"
       table=${view.table}
       cells=${topicCells}
-      empty="This node is in no topic. \`dep2p subscribe chat\` joins one."
+      empty="This node has not joined any topic. \`dep2p subscribe chat\` joins one."
     />`,
 };
 
@@ -96,9 +96,9 @@ export function Samples({ name, realm, on = true, names, actions }) {
     ),
   );
   const empty = !on
-    ? "Follow the topic to see its messages. That takes none from a program."
+    ? "Follow the topic to see its messages. Programs still get all of them."
     : seen
-      ? "Listening. No message has come yet."
+      ? "Listening. No message has arrived yet."
       : "Joining…";
   return html`<${Failure} problem=${problem} />
     <${Table}
@@ -137,7 +137,7 @@ function Spread({ message, realm, names }) {
   return html`<${Card} title="Spread: ${times.length} of ${counted(rows.length, "node")}">
     <${Table} label="Spread" columns=${ARRIVALS} rows=${rows} cells=${{ after_ms: after }} />
     <p class="card-foot">
-      A node sees only its own topics, and remembers a message for two minutes unless it is set otherwise.
+      A node sees only its own topics, and remembers a message for two minutes by default.
       ${data.unasked > 0 && ` Not asked: ${counted(data.unasked, "member")}.`}
     </p>
   <//>`;
