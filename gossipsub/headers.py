@@ -137,7 +137,7 @@ def message_headers(
     encoded = head(MAP, len(entries)) + b"".join([key + value for key, value in entries])
     most = min(bytes_max, HEADERS_BYTES_MAX)
     if len(encoded) > most:
-        raise ValueError(f"headers of {len(encoded)} bytes: at most {most} are allowed")
+        raise ValueError(f"the headers have {len(encoded)} bytes: at most {most} are allowed")
     return MessageHeaders(kept, dict(own or {}), encoded)
 
 
@@ -188,7 +188,7 @@ def read_headers(reader: CborReader) -> MessageHeaders:
     encoded = reader.data[start : reader.position]
     if not count or len(encoded) > HEADERS_BYTES_MAX:
         raise ProtocolError(
-            f"headers of {len(encoded)} bytes: they must have 1 to {HEADERS_BYTES_MAX} bytes and at least one entry"
+            f"the headers have {len(encoded)} bytes: they need at least one entry and at most {HEADERS_BYTES_MAX} bytes"
         )
     return MessageHeaders(app, own, encoded)
 

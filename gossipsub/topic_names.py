@@ -12,7 +12,7 @@ def check_topic_length(name: object, bytes_max: int) -> None:
     except UnicodeEncodeError:
         raise ValueError("a topic name must be text that UTF-8 can encode") from None
     if not 0 < size <= bytes_max:
-        raise ValueError(f"a topic name of {size} bytes: it must have between 1 and {bytes_max}")
+        raise ValueError(f"the topic name has {size} bytes: it must have between 1 and {bytes_max}")
 
 
 def check_topic_name(name: str, bytes_max: int, *, has_patterns: bool) -> None:

@@ -157,7 +157,7 @@ class DeliveryTopics:
             and checked.size_bytes + len(topic.encode()) + _OWN_HEADERS_BYTES > headers_bytes_max
         ):
             raise ValueError(
-                f"headers of {checked.size_bytes} bytes: with the topic's name at most {headers_bytes_max} are allowed"
+                f"the headers have {checked.size_bytes} bytes: with the topic's name, the limit is {headers_bytes_max}"
             )
         direct = _DATA + self._delivery.context.gate.sealer.outgoing("topic", topic, body)
         receipts: dict[PeerId, Receipt] = {}

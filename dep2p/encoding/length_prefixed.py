@@ -81,7 +81,7 @@ async def read_length_prefixed(stream: ByteReader, bytes_max: int) -> bytes:
 def _check(size: int, bytes_max: int) -> None:
     if size > bytes_max:
         raise ProtocolError(
-            f"a message of {size} bytes: at most {bytes_max} are allowed here", ErrorCode.MESSAGE_TOO_LARGE
+            f"the message has {size} bytes: at most {bytes_max} are allowed here", ErrorCode.MESSAGE_TOO_LARGE
         )
 
 

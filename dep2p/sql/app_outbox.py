@@ -225,7 +225,7 @@ def outbox_row(table: str, queue: str, body: Payload, options: MessageOptions) -
     try:
         attributes = encode_options(**options)
     except MessageTooLargeError as error:
-        raise ValueError(f"the attributes do not fit: {error}") from None
+        raise ValueError(f"the message's attributes are too large: {error}") from None
     return queue, attributes, encoded, _checksum(queue, attributes, encoded)
 
 

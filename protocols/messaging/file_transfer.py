@@ -173,7 +173,7 @@ class FileSender:
         """Account for one data item and return it."""
         self._expect(_Step.DATA)
         if not 0 < len(data) <= min(DATA_ITEM_BYTES_MAX, self._left):
-            raise LocalProtocolError(f"a data item of {len(data)} bytes with {self._left} bytes left")
+            raise LocalProtocolError(f"a data item has {len(data)} bytes, but only {self._left} remain")
         self._left -= len(data)
         if not self._left:
             self._step = _Step.END
@@ -228,7 +228,7 @@ class FileReceiver:
         step = self._step
         if step is _Step.DATA:
             if not 0 < len(item) <= min(DATA_ITEM_BYTES_MAX, self._left):
-                raise ProtocolError(f"file transfer: a data item of {len(item)} bytes, {self._left} bytes are left")
+                raise ProtocolError(f"file transfer: a data item has {len(item)} bytes, but only {self._left} remain")
             self._left -= len(item)
             if not self._left:
                 self._step = _Step.END

@@ -149,7 +149,7 @@ class StreamMachine:
     def open(self, head: bytes, data: bytes, now: float) -> bytes:
         """Return the REQUEST that opens the stream; ``head`` is the encoded header map. Raises MessageTooLargeError."""
         if self.state != "idle" or not self._is_opener:
-            raise LocalProtocolError(f"open() in state {self.state}")
+            raise LocalProtocolError(f"open() is not allowed in state {self.state}")
         if len(data) > self._limits.message_bytes_max:
             raise MessageTooLargeError(
                 f"first data of {len(data)} bytes: at most {self._limits.message_bytes_max} are allowed"
@@ -162,7 +162,7 @@ class StreamMachine:
     def accept(self) -> bytes:
         """Return the RESPONSE by which the acceptor takes the stream."""
         if self.state != "opening" or self._is_opener:
-            raise LocalProtocolError(f"accept() in state {self.state}")
+            raise LocalProtocolError(f"accept() is not allowed in state {self.state}")
         self.state = "open"
         return encode_frame(_RESPONSE, b"", req_id=REQ_ID)
 
@@ -173,7 +173,7 @@ class StreamMachine:
             raise LocalProtocolError("the stream does not accept items: it is not open, or was ended by this side")
         size = len(item)
         if size > self._item_bytes_max:
-            raise MessageTooLargeError(f"item of {size} bytes: at most {self._item_bytes_max} are allowed")
+            raise MessageTooLargeError(f"the item has {size} bytes: at most {self._item_bytes_max} are allowed")
         if size <= self._part_bytes:
             return [self._part(item, FINAL)]
         view = memoryview(item)
@@ -190,7 +190,7 @@ class StreamMachine:
     def end(self) -> bytes:
         """Return the STREAM_END that half-closes this side."""
         if self.state != "open" or self.sent_end:
-            raise LocalProtocolError(f"end() in state {self.state}")
+            raise LocalProtocolError(f"end() is not allowed in state {self.state}")
         self.sent_end = True
         return encode_frame(_END, b"", req_id=REQ_ID)
 
@@ -237,7 +237,7 @@ class StreamMachine:
         if type_ == _ERROR and self.state != "idle":
             return self._error(frame)
         if frame.req_id != REQ_ID:
-            raise ProtocolError(f"req_id {frame.req_id} on a stream: it is {REQ_ID}")
+            raise ProtocolError(f"a stream frame has req_id {frame.req_id} instead of {REQ_ID}")
         if self.state == "open" and type_ == _DATA:
             return self._data(frame)
         if self.state == "open" and type_ == _END:

@@ -86,7 +86,7 @@ def encode_attributes(attributes: Attributes) -> bytes:
         raise ValueError(f"the key, tags and headers of a message cannot be encoded: {error}") from error
     if len(encoded) > ATTRIBUTES_BYTES_MAX:
         raise HeadersTooLargeError(
-            f"key, tags and headers of {len(encoded)} bytes together: at most {ATTRIBUTES_BYTES_MAX} are allowed; "
+            f"the key, tags and headers have {len(encoded)} bytes: at most {ATTRIBUTES_BYTES_MAX} are allowed; "
             "put the rest into the body"
         )
     return encoded

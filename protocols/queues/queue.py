@@ -408,7 +408,7 @@ class Queue:
                 )
             if len(body) > bytes_max:
                 raise MessageTooLargeError(
-                    f"a message of {len(message.body)} bytes: the queue {self.name!r} accepts at most "
+                    f"the message has {len(message.body)} bytes: the queue {self.name!r} accepts at most "
                     f"{self.options.message_bytes_max}"
                 )
             if not 0 <= message.delay_s <= self.options.defer_max_s:

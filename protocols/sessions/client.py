@@ -225,7 +225,7 @@ class ClientSession:
         """
         if len(data) > self.options.message_bytes_max:
             raise MessageTooLargeError(
-                f"message of {len(data)} bytes: at most {self.options.message_bytes_max} are allowed"
+                f"the message has {len(data)} bytes: at most {self.options.message_bytes_max} are allowed"
             )
         if self.ended:
             raise SessionClosedError("the session has ended")

@@ -101,7 +101,7 @@ class ServerSession:
             raise SessionClosedError("this side has ended the session")
         if len(data) > self.options.message_bytes_max:
             raise MessageTooLargeError(
-                f"message of {len(data)} bytes: at most {self.options.message_bytes_max} are allowed"
+                f"the message has {len(data)} bytes: at most {self.options.message_bytes_max} are allowed"
             )
 
     def fill(self, seq: int, kind: int, data: bytes) -> None:

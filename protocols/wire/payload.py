@@ -137,7 +137,7 @@ class HeaderEncoder:
             own[HeaderKey.IDEMPOTENT] = True
         encoded = encode_headers(own, app)
         if len(encoded) > self._bytes_max:
-            raise HeadersTooLargeError(f"headers of {len(encoded)} bytes: at most {self._bytes_max} are allowed")
+            raise HeadersTooLargeError(f"the headers have {len(encoded)} bytes: at most {self._bytes_max} are allowed")
         if not app:
             if len(self._known) >= _CACHE_MAX:
                 self._known.clear()
@@ -162,7 +162,7 @@ def compressed_body(compression: Compression | None, body: bytes | memoryview) -
 def check_body(body: bytes, bytes_max: int) -> None:
     """Raises MessageTooLargeError for a body that must not be sent."""
     if len(body) > bytes_max:
-        raise MessageTooLargeError(f"message of {len(body)} bytes: at most {bytes_max} are allowed")
+        raise MessageTooLargeError(f"the message has {len(body)} bytes: at most {bytes_max} are allowed")
 
 
 def required_name(headers: HeaderMap) -> str:

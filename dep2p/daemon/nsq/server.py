@@ -337,7 +337,7 @@ def nsq_server(config: NsqConfig, node: NodeInterface, tokens: TokenTable, data_
     if config.lookupd and not (config.listen and config.http):
         raise ConfigError("[nsq] lookupd: an nsqlookupd needs both ports of a node. Set listen and http, too.")
     if config.tls_client_ca_file and not config.https:
-        raise ConfigError("[nsq] tls_client_ca_file is for clients of https. Set https, too.")
+        raise ConfigError("[nsq] tls_client_ca_file applies only to the https listener. Set https, too.")
     if (config.tls_cert_file == "auto") != (config.tls_key_file == "auto"):
         raise ConfigError("[nsq] tls_cert_file and tls_key_file must be set together. Set both, or neither.")
     listeners = open_listeners(config)

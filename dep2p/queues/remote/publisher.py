@@ -153,7 +153,7 @@ class PeerPublisher:
             size += len(attributes) + len(body)
             if len(body) > self._limits.message_bytes_max:
                 raise MessageTooLargeError(
-                    f"a message of {len(body)} bytes: at most {self._limits.message_bytes_max} are allowed in a queue"
+                    f"the message has {len(body)} bytes: a queue accepts at most {self._limits.message_bytes_max}"
                 )
         if len(messages) > wire.BATCH_ITEMS_MAX or (size > 4 * _BATCH_BYTES and len(messages) > 1):
             raise MessageTooLargeError(

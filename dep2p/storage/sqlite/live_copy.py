@@ -27,7 +27,7 @@ async def copy_live(store: CopiedStore, in_steps: InSteps, target: Path) -> None
     free = shutil.disk_usage(target.parent).free
     if needed > free:  # the attempt would fill the disk, and new messages would be refused
         raise StoreFullError(
-            f"a backup needs {needed:,} bytes in {target.parent}, and {free:,} are free: free some, or use "
+            f"a backup needs {needed:,} bytes in {target.parent}, and {free:,} are free: free some space, or use "
             "`dep2p queue export`, which needs none"
         )
     await in_steps(partial(store.copy_to, target))

@@ -123,7 +123,7 @@ class Placement:
             routes, locations = RouteTable.from_value(value["table"]), locations_from(value["places"])
             found = cls(routes, locations, order)
             if len(locations) != len(found.partitions):
-                raise ValueError("a place of no partition")
+                raise ValueError("it does not have one place for each partition")
             return found
         except (KeyError, TypeError, ValueError) as error:
             raise ProtocolError(f"invalid placement: {error}") from None

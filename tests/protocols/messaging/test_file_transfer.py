@@ -55,7 +55,7 @@ def test_a_file_arrives_whole_from_any_offset(content: bytes, cut: float, chunk:
 def test_a_sender_starts_from_zero_when_the_prefix_differs() -> None:
     sender, receiver = answered(FileOffer("a", 10), 4)
     assert receiver.on_item(sender.start_item(0)) == FileStart(0)
-    with pytest.raises(ProtocolError, match="10 bytes are left"):
+    with pytest.raises(ProtocolError, match="only 10 remain"):
         receiver.on_item(b"x" * 11)
 
 
