@@ -62,7 +62,7 @@ class CollectorFolder:
 
     def __init__(self, place: Place) -> None:
         self.place = place
-        self.may_have_rival = False
+        self.may_have_rival: bool = False
         """Whether another collector may still be writing. Only an object store, which has no locks, can have one."""
         self._id = secrets.token_hex(8)
         self._lock: BinaryIO | None = None
@@ -79,7 +79,7 @@ class CollectorFolder:
             except BlockingIOError:
                 raise CollectorTakenError(f"another collector is writing to {self.place}") from None
         saved = self._load()
-        self.may_have_rival = self._lock is None and bool(saved.collector)
+        self.may_have_rival: bool = self._lock is None and bool(saved.collector)
         self._write(saved.members, self._id)
         return saved.members
 
