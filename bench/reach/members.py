@@ -122,13 +122,13 @@ async def all_answer(members: Sequence[LabMember]) -> float:
     """Return the seconds until each member has answered each other one."""
     began_s = trio.current_time()
 
-    async def wait(asker: LabMember, other: LabMember) -> None:
+    async def wait(requester: LabMember, other: LabMember) -> None:
         async with limiter:
-            await asker.wait_answer(other)
+            await requester.wait_answer(other)
 
     # The questions of a large realm would fill this process, which also carries the cables.
     limiter = trio.CapacityLimiter(30 if len(members) <= 6 else 6)
     async with trio.open_nursery() as nursery:
-        for asker, other in permutations(members, 2):
-            nursery.start_soon(wait, asker, other)
+        for requester, other in permutations(members, 2):
+            nursery.start_soon(wait, requester, other)
     return trio.current_time() - began_s

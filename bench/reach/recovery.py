@@ -58,8 +58,10 @@ async def _partition(scene: _Scene) -> None:
 
 async def _kill_relay(scene: _Scene) -> None:
     """Kill the relay that carries the connection between the two symmetric homes."""
-    asker, other = scene.members[2], scene.members[5]
-    connections = [one for each in await asker.client.peers() if each.peer == other.peer for one in each.connections]
+    requester, other = scene.members[2], scene.members[5]
+    connections = [
+        one for each in await requester.client.peers() if each.peer == other.peer for one in each.connections
+    ]
     relay = next(
         each for each in scene.members for one in connections if one.circuit and one.circuit.relay == each.peer
     )

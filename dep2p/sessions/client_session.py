@@ -86,7 +86,7 @@ class Answers:
         return self._waiting.pop(request_id, None)
 
     def is_urgent(self, request_id: int, consumer: trio.lowlevel.Task | None) -> bool:
-        """Whether an answer must not wait for the pushes in front: no reader takes them, or the asker itself does."""
+        """Whether a response must overtake earlier pushes, because nobody reads them or the requester does."""
         task = self._waiting.get(request_id)
         return task is not None and (consumer in (None, task) or request_id in self._hasty)
 

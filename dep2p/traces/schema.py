@@ -228,7 +228,7 @@ class DiscardEvent(NetworkEvent, tag="discard"):
 
 
 class RequestEvent(TraceEvent, tag="request"):
-    """A request ended. ``side``: ``out`` at the asker, ``in`` at the answerer. ``outcome``: ``ok`` or the error."""
+    """A request ended. ``side``: ``out`` at the requester, ``in`` at the answerer. ``outcome``: ``ok`` or the error."""
 
     peer: str
     name: str

@@ -1,7 +1,7 @@
 """One datagram that any QUIC server answers without a handshake: of a version that does not exist. Pure.
 
 A server answers an unknown version with a Version Negotiation packet (RFC 9000 section 6.1), which repeats the
-connection ids of the asker.
+connection ids of the requester.
 """
 
 from typing import Final

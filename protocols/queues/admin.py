@@ -649,7 +649,7 @@ class ChangeInvisible(ChannelRequest[InvisibleTime], frozen=True, kw_only=True, 
 
 
 class EndReceive(ChannelRequest[Done], frozen=True, kw_only=True, tag="end_receive"):
-    """End a receive whose asker waits no more: its messages go to others without an attempt."""
+    """End a receive whose requester has stopped waiting: its messages go to others without an attempt."""
 
     attempt_id: Annotated[str, Meta(min_length=1, max_length=ATTEMPT_ID_CHARS)]
 
@@ -695,9 +695,9 @@ class ReadAckFloors(QueueRequest[AckFloors], frozen=True, kw_only=True, tag="flo
 
 
 class MayCreate(QueueRequest[Done], frozen=True, kw_only=True, tag="may_create"):
-    """Check whether the asker, and the member for whom it asks, may make such a queue. Nothing is made."""
+    """Check whether the requester, and the member for whom it asks, may make such a queue. Nothing is made."""
 
-    asker: str | None = field(name="for", default=None)
+    requester: str | None = field(name="for", default=None)
     """A peer id: the member that asks the controller."""
 
 

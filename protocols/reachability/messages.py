@@ -13,7 +13,7 @@ DIAL_REQUEST: Final = "/libp2p/autonat/2/dial-request"
 DIAL_BACK: Final = "/libp2p/autonat/2/dial-back"
 
 MESSAGE_BYTES_MAX: Final = 8_192
-"""Bytes of a message between asker and server at most; go-libp2p has the same bound."""
+"""Bytes of a message between requester and server at most; go-libp2p has the same bound."""
 DIAL_BACK_BYTES_MAX: Final = 64
 """Bytes of a message on a dial-back stream at most."""
 ADDRS_MAX: Final = 50
@@ -62,7 +62,7 @@ class DialResponse(Struct, frozen=True):
 
 
 class DialDataRequest(Struct, frozen=True):
-    """The server wants ``wanted_bytes`` of dial data before it dials another IP address than the asker's."""
+    """The server wants ``wanted_bytes`` of dial data before it dials another IP address than the requester's."""
 
     addr_index: int
     wanted_bytes: int

@@ -109,9 +109,9 @@ def choose_address(addrs: Sequence[str], own_hosts: Collection[str], transports:
 def dial_data_bytes(addr: str, asked_from: str, rng: Rng) -> int:
     """Return how many bytes of dial data the server asks for; 0 when the address has the IP address that asks.
 
-    ``asked_from``: the multiaddr at the asker's end of its connection.
+    ``asked_from``: the multiaddr at the requester's end of its connection.
     """
-    target, asker = dial_target(addr), dial_target(asked_from)
-    if target is not None and asker is not None and target.host == asker.host:
+    target, requester = dial_target(addr), dial_target(asked_from)
+    if target is not None and requester is not None and target.host == requester.host:
         return 0
     return DIAL_DATA_MIN_BYTES + int(rng.random() * (DIAL_DATA_MAX_BYTES - DIAL_DATA_MIN_BYTES))

@@ -8,7 +8,7 @@ from dep2p.types import PeerId
 _BUCKETS_MAX = 4_096
 
 
-class RelayAsker(Struct, frozen=True):
+class RelayRequester(Struct, frozen=True):
     """A peer that asks a relay for something.
 
     ``block``: its address block, by which strangers share. ``is_member``: it has proved its membership of a realm of
@@ -81,9 +81,9 @@ class AskRates:
         self._burst = burst
         self._buckets: dict[tuple[bool, str], TokenBucket] = {}
 
-    def may_ask(self, asker: RelayAsker, now_s: float) -> bool:
+    def may_ask(self, requester: RelayRequester, now_s: float) -> bool:
         """Take a token; False when there is none."""
-        key = (asker.is_member, asker.peer if asker.is_member else asker.block)
+        key = (requester.is_member, requester.peer if requester.is_member else requester.block)
         bucket = self._buckets.get(key)
         if bucket is None:
             if len(self._buckets) >= _BUCKETS_MAX:  # the one that came first begins anew with a full bucket

@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from dep2p.protocols.relay.bounds import AskRates, RelayAsker, ReservationBounds
+from dep2p.protocols.relay.bounds import AskRates, RelayRequester, ReservationBounds
 from dep2p.token_bucket import TokenBucket
 from dep2p.types import PeerId
 
@@ -20,7 +20,7 @@ class Reservation:
     """A reservation. ``last_used_s``: when a circuit of its holder was opened or ended last; None when there was
     none."""
 
-    holder: RelayAsker
+    holder: RelayRequester
     since_s: float
     expires_s: float
     renewals: TokenBucket
@@ -62,8 +62,8 @@ class Reservations:
     Example::
 
         reservations = Reservations(ReservationBounds(), is_member=lambda peer: False)
-        asker = RelayAsker(peer, "192.0.2.0/24", is_member=False)
-        reservations.ask(asker, now_s=0.0)  # ReservationGranted(replaced=None)
+        requester = RelayRequester(peer, "192.0.2.0/24", is_member=False)
+        reservations.ask(requester, now_s=0.0)  # ReservationGranted(replaced=None)
     """
 
     bounds: ReservationBounds
@@ -96,29 +96,29 @@ class Reservations:
         found = self._held.get(peer)
         return found if found is not None and found.expires_s > now_s else None
 
-    def ask(self, asker: RelayAsker, now_s: float) -> ReservationGranted | RefusedReservation:
+    def ask(self, requester: RelayRequester, now_s: float) -> ReservationGranted | RefusedReservation:
         """Grant a reservation, or renew it; or say why not. A refused renewal leaves the reservation as it was."""
-        known = self.find(asker.peer, now_s)
+        known = self.find(requester.peer, now_s)
         if known is not None:
             if known.renewals.take(now_s):
                 return "reservations_rate"
-            known.holder, known.expires_s = asker, now_s + self.bounds.lasts_s
+            known.holder, known.expires_s = requester, now_s + self.bounds.lasts_s
             return ReservationGranted()
-        if not self._rates.may_ask(asker, now_s):
+        if not self._rates.may_ask(requester, now_s):
             return "reservations_rate"
         self._expire(now_s)
         replaced: Reservation | None = None
         members, unproven = self._split()
-        if not self._has_place(asker, members, unproven):
-            if asker.is_member:
-                replaced = self._replaceable_by_member(asker, members, unproven)
+        if not self._has_place(requester, members, unproven):
+            if requester.is_member:
+                replaced = self._replaceable_by_member(requester, members, unproven)
             else:
-                replaced = self._replaceable(asker, unproven, now_s)
+                replaced = self._replaceable(requester, unproven, now_s)
             if replaced is None:
                 return "reservations_max"
             del self._held[replaced.holder.peer]
-        self._held[asker.peer] = Reservation(
-            asker,
+        self._held[requester.peer] = Reservation(
+            requester,
             now_s,
             now_s + self.bounds.lasts_s,
             TokenBucket(self.bounds.renewals_per_s, self.bounds.renewals_burst),
@@ -140,35 +140,35 @@ class Reservations:
             (members if self.is_member(peer) else unproven).append(each)
         return members, unproven
 
-    def _has_place(self, asker: RelayAsker, members: list[Reservation], unproven: list[Reservation]) -> bool:
+    def _has_place(self, requester: RelayRequester, members: list[Reservation], unproven: list[Reservation]) -> bool:
         bounds = self.bounds
         if len(self._held) >= bounds.total_max:
             return False
-        if asker.is_member:
-            return _in_block(members, asker.block) < bounds.members_per_block_max
-        return len(unproven) < bounds.unproven_max and _in_block(unproven, asker.block) < bounds.per_block_max
+        if requester.is_member:
+            return _in_block(members, requester.block) < bounds.members_per_block_max
+        return len(unproven) < bounds.unproven_max and _in_block(unproven, requester.block) < bounds.per_block_max
 
     def _replaceable_by_member(
-        self, asker: RelayAsker, members: list[Reservation], unproven: list[Reservation]
+        self, requester: RelayRequester, members: list[Reservation], unproven: list[Reservation]
     ) -> Reservation | None:
-        if _in_block(members, asker.block) >= self.bounds.members_per_block_max:
+        if _in_block(members, requester.block) >= self.bounds.members_per_block_max:
             return None
         held = Counter(each.holder.block for each in unproven)
         return min(unproven, key=lambda each: (-held[each.holder.block], each.loss), default=None)
 
-    def _replaceable(self, asker: RelayAsker, unproven: list[Reservation], now_s: float) -> Reservation | None:
+    def _replaceable(self, requester: RelayRequester, unproven: list[Reservation], now_s: float) -> Reservation | None:
         held = Counter(each.holder.block for each in unproven)
-        own = held[asker.block]
+        own = held[requester.block]
         latest_s = now_s - self.bounds.unused_s
         found = [each for each in unproven if each.last_used_s is None and each.since_s <= latest_s]
         if own >= self.bounds.per_block_max:
-            return min((each for each in found if each.holder.block == asker.block), key=_loss, default=None)
+            return min((each for each in found if each.holder.block == requester.block), key=_loss, default=None)
         # A block that holds less gets a place of one that holds more, also a place that was used before.
         larger = [each for each in unproven if held[each.holder.block] > own + 1 and not each.circuits]
         if larger:
             return min(larger, key=lambda each: (-held[each.holder.block], each.loss))
         return min(
-            (each for each in found if each.holder.block == asker.block or held[each.holder.block] > own),
+            (each for each in found if each.holder.block == requester.block or held[each.holder.block] > own),
             key=_loss,
             default=None,
         )

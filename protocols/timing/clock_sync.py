@@ -15,7 +15,7 @@ _US_MAX: Final = 1 << 53
 
 
 class ClockExchange(NamedTuple):
-    """Times in µs: asked and answered by the asker's clock, received and sent by the peer's."""
+    """Times in µs: asked and answered by the requester's clock, received and sent by the peer's."""
 
     asked_us: int
     received_us: int
@@ -44,7 +44,7 @@ def best(exchanges: Sequence[ClockExchange]) -> ClockExchange:
 
 
 def encode_ask(asked_us: int) -> bytes:
-    """Encode the asker's time."""
+    """Encode the requester's time."""
     return asked_us.to_bytes(ASK_BYTES, "big")
 
 

@@ -10,8 +10,8 @@ from bench.network.lab import Lab
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 
-def answers(asker: LabDaemon, peer: str) -> bool:
-    return asker.run("request", peer, "echo", "hello", "-t", "1", is_checked=False).returncode == 0
+def answers(requester: LabDaemon, peer: str) -> bool:
+    return requester.run("request", peer, "echo", "hello", "-t", "1", is_checked=False).returncode == 0
 
 
 def test_a_machine_that_gets_another_address_and_one_whose_cable_was_out_are_back(lab: Lab, tmp_path: Path) -> None:

@@ -57,10 +57,10 @@ def test_a_malformed_request_is_refused_with_the_name_of_the_field(case: Malform
 
 
 async def test_a_malformed_request_between_nodes_changes_nothing(autojump_clock: trio.testing.MockClock) -> None:
-    async with queue_sides(2) as [broker, asker]:
+    async with queue_sides(2) as [broker, requester]:
         await prepare(broker.queues)
         before = await state(broker.queues, broker.engine)
-        route = asker.service._broker_directory.to(broker.peer)  # pyright: ignore[reportPrivateUsage]
+        route = requester.service._broker_directory.to(broker.peer)  # pyright: ignore[reportPrivateUsage]
         for case in CASES:
             payload = json.dumps({"op": case.op, **case.fields}).encode()
 
@@ -78,10 +78,10 @@ async def test_a_malformed_request_between_nodes_changes_nothing(autojump_clock:
 async def test_a_malformed_request_of_a_program_changes_nothing(
     autojump_clock: trio.testing.MockClock, where: str
 ) -> None:
-    async with queue_sides(2) as [broker, asker]:
+    async with queue_sides(2) as [broker, requester]:
         await prepare(broker.queues)
         before = await state(broker.queues, broker.engine)
-        queues = broker.queues if where == "own" else asker.at(broker)
+        queues = broker.queues if where == "own" else requester.at(broker)
         for case in CASES:
             kind = KINDS[case.op]
             names = dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
@@ -123,9 +123,9 @@ async def test_a_method_with_a_wrong_argument_changes_nothing(
 
 
 async def test_emptying_one_channel_leaves_the_others(autojump_clock: trio.testing.MockClock) -> None:
-    async with queue_sides(2) as [broker, asker]:
+    async with queue_sides(2) as [broker, requester]:
         await prepare(broker.queues)
-        queues: Queues = asker.at(broker)
+        queues: Queues = requester.at(broker)
         assert await queues.empty("jobs", "b") == 3
         info = await queues.info("jobs")
         assert (info.channel("a").ready, info.channel("b").ready, info.messages) == (2, 0, 3)

@@ -102,9 +102,9 @@ async def test_a_member_that_is_killed_under_traffic_fails_no_idempotent_request
                         workers[0].daemon.send_signal(signal.SIGKILL)
 
             began = trio.current_time()
-            async with trio.open_nursery() as askers:
+            async with trio.open_nursery() as requesters:
                 for _ in range(AT_ONCE):
-                    askers.start_soon(ask)
+                    requesters.start_soon(ask)
             took_s = trio.current_time() - began
             after = [worker.answers - first for worker, first in zip(workers[1:], before[1:], strict=True)]
             print(

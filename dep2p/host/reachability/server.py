@@ -48,7 +48,7 @@ HasRoute = Callable[[Address], bool]
 class DialBackServer:
     """Serves members of this node's realms, and strangers at a low rate.
 
-    It dials public addresses only, one for a request, and not for nothing another IP address than the asker's own.
+    It dials one public address for each request. An IP address other than the requester's costs it dial data.
     """
 
     def __init__(

@@ -28,7 +28,7 @@ class BrokerAdmin:
     """Carries out requests with the queues of one namespace."""
 
     def __init__(self, engine: QueueEngine, rights: Rights, namespace: str, owner: str = "local") -> None:
-        """``owner``: the asker. Only the same asker settles messages that it has received."""
+        """``owner``: the requester. Only the same requester settles messages that it has received."""
         self._engine = engine
         self._rights = rights
         self._namespace = namespace
@@ -36,7 +36,7 @@ class BrokerAdmin:
         self._member = owner.removeprefix("peer ") if owner.startswith("peer ") else ""
 
     async def perform(self, request: AdminRequest[R]) -> R:
-        """Carry out a request; the caller has checked the asker's rights.
+        """Carry out a request; the caller has checked the requester's rights.
 
         Raises ``ValueError`` for a request that the queue cannot carry out, QueueError, StoreError.
         """
@@ -86,7 +86,7 @@ class BrokerAdmin:
         return await self.describe(request)
 
     async def may_create(self, _request: admin.MayCreate) -> admin.Done:
-        """Reply that the asker may make the queue: the caller has checked it."""
+        """Reply that the requester may make the queue: the caller has checked it."""
         return admin.Done()
 
     async def create_channel(self, request: admin.CreateChannel) -> admin.Done:
@@ -199,7 +199,7 @@ class BrokerAdmin:
         return admin.MessageCount(messages=count)
 
     async def receive(self, request: admin.ReceiveMessages) -> admin.ReceivedMessages:
-        """Give messages to the asker for a while."""
+        """Give messages to the requester for a while."""
         receiver = await self._engine.simple.receiver(
             self._namespace,
             request.queue,

@@ -179,7 +179,7 @@ class QueueInspector:
         try:
             await self._engine.flush()
             channel.dead_items = await self._engine.call(self._engine.store.count_dead_letters, channel.id)
-        except BaseException:  # also when the asker is gone: the next one counts
+        except BaseException:  # also when the requester is gone: the next one counts
             del self._counted[channel.id]
             raise
 

@@ -1,7 +1,7 @@
 """The broker's side of simple consumers: receive, ack and change_invisible as calls of their own.
 
-Received messages belong to their asker (a member, or this node's programs) for their invisible duration, even when the
-asker's connection is lost; then they are delivered again. RocketMQ calls it a simple consumer; nothing here is retried.
+Received messages belong to their requester (a member, or this node's programs) for their invisible duration, even if
+its connection is lost. Afterwards they are redelivered. RocketMQ calls this a simple consumer; nothing here is retried.
 """
 
 from collections import OrderedDict, deque
@@ -255,7 +255,7 @@ class Receiver:
 
 
 class SimpleReceivers:
-    """All receivers of an engine, by channel and asker."""
+    """All receivers of an engine, by channel and requester."""
 
     def __init__(self, engine: ReceivingEngine) -> None:
         self._engine = engine
@@ -281,7 +281,7 @@ class SimpleReceivers:
         of_distributed: bool = False,
         exclusive: bool | None = None,
     ) -> Receiver:
-        """Return the receiver of a channel and an asker. The channel is made if it is new, except one
+        """Return the receiver of a channel and a requester. The channel is made if it is new, except one
         ``of_distributed``: the controller of a distributed queue makes it in all partitions. Raises
         ChannelNotFoundError then, ``ValueError`` for an ephemeral one, QueueExistsError when it is not as
         ``exclusive`` says (None takes any)."""
@@ -305,7 +305,7 @@ class SimpleReceivers:
         return known
 
     async def known(self, namespace: str, name: str, channel: str, owner: str) -> Receiver | None:
-        """Return the receiver of a channel and an asker, if it has received anything."""
+        """Return the receiver of a channel and a requester, if it has received anything."""
         queue = await self._engine.loaded(namespace, name)
         return self._receivers.get((queue.channel(channel).id, owner))
 

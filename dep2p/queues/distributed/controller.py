@@ -79,7 +79,7 @@ from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.distributed.controller_inspector import ControllerInspector
 from dep2p.queues.distributed.controller_messages import ControllerMessages
 from dep2p.queues.distributed.failover_sync import FailoverGroupSync, create_shard, nodes_of_group, who_of
-from dep2p.queues.distributed.interfaces import Asker
+from dep2p.queues.distributed.interfaces import QueueRequester
 from dep2p.queues.distributed.moves import PartitionMoves, former_locations, require_unfrozen
 from dep2p.queues.distributed.pending_deletions import PendingDeletions
 from dep2p.queues.distributed.repair import ShardRepair, channel_differences
@@ -97,7 +97,12 @@ class QueueController:
     """The controller of those distributed queues of one realm that this node made."""
 
     def __init__(
-        self, ownership: StoreOwnership, rights: Rights, realm_id: RealmId, own: PeerId, at: Callable[[str], Asker]
+        self,
+        ownership: StoreOwnership,
+        rights: Rights,
+        realm_id: RealmId,
+        own: PeerId,
+        at: Callable[[str], QueueRequester],
     ) -> None:
         self._ownership = ownership
         self._rights = rights
@@ -136,17 +141,17 @@ class QueueController:
         return is_distributed or (isinstance(request, CreateQueue) and bool(request.nodes))
 
     async def perform(
-        self, request: AdminRequest[R], perform_locally: "PerformLocally", asker: PeerId | None = None
+        self, request: AdminRequest[R], perform_locally: "PerformLocally", requester: PeerId | None = None
     ) -> R:
         """Carry out a request that this controller `handles`. ``perform_locally`` does the same with a queue of this
-        node alone; ``asker``: None for this node itself.
+        node alone; ``requester``: None for this node itself.
 
         Raises QueueIsDistributedError for a request that takes one partition at a time, and what ``perform_locally``
         and the nodes raise.
         """
         if not isinstance(request, QueueRequest):
             return cast(R, await self._list(await perform_locally(ListQueues())))
-        return cast(R, await self._perform(cast("QueueRequest[AdminReply]", request), perform_locally, asker))
+        return cast(R, await self._perform(cast("QueueRequest[AdminReply]", request), perform_locally, requester))
 
     async def _list(self, local: QueueList) -> QueueList:
         shown, queues = list(local.queues), self._engine.registry.queues
@@ -161,7 +166,7 @@ class QueueController:
         return QueueList(queues=tuple(shown))
 
     async def _perform(
-        self, request: QueueRequest[AdminReply], perform_locally: "PerformLocally", asker: PeerId | None
+        self, request: QueueRequest[AdminReply], perform_locally: "PerformLocally", requester: PeerId | None
     ) -> AdminReply:
         if isinstance(request, CreateQueue):
             if request.options.get("capture"):
@@ -169,11 +174,11 @@ class QueueController:
                     "a queue that captures topics cannot be distributed: create it on each member that needs it"
                 )
             async with self._alone(request.queue):
-                return await self._create(request, perform_locally, asker)
-        return await self._perform_on_queue(request, perform_locally, asker)
+                return await self._create(request, perform_locally, requester)
+        return await self._perform_on_queue(request, perform_locally, requester)
 
     async def _perform_on_queue(
-        self, request: QueueRequest[AdminReply], perform_locally: "PerformLocally", asker: PeerId | None
+        self, request: QueueRequest[AdminReply], perform_locally: "PerformLocally", requester: PeerId | None
     ) -> AdminReply:
         queue = await self._engine.loaded(self._realm_id, request.queue)
         match request:
@@ -181,7 +186,7 @@ class QueueController:
                 await self._require_made(queue)
                 return await self._route(queue, perform_locally, is_brief=request.brief)
             case MovePartition() | ReplacePartition():
-                return await self._move(queue, request, perform_locally, asker)
+                return await self._move(queue, request, perform_locally, requester)
             case ReadStats() | ListDeferred() | CancelDeferred() | RescheduleDeferred():
                 return await self._messages.of_all(queue, request)
             case DescribeQueue():
@@ -210,7 +215,7 @@ class QueueController:
                     queue = await self._engine.loaded(self._realm_id, request.queue)
                     if not queue.locations:
                         return await perform_locally(request)
-                    return await self._change(queue, request, perform_locally, asker)
+                    return await self._change(queue, request, perform_locally, requester)
             case _:
                 raise QueueIsDistributedError(
                     f"the queue {queue.name!r} is on several nodes; {operation_of(request)} works with one partition: "
@@ -230,16 +235,16 @@ class QueueController:
         queue: Queue,
         request: MovePartition | ReplacePartition,
         perform_locally: "PerformLocally",
-        asker: PeerId | None,
+        requester: PeerId | None,
     ) -> QueueRoute:
         await self._require_made(queue)
         async with self._alone(queue.name):
             _require_there(queue)
             (node,) = self._nodes([request.node])
             if isinstance(request, MovePartition):
-                await self._moves.begin(queue, request.partition, node, asker)
+                await self._moves.begin(queue, request.partition, node, requester)
             else:
-                await self._repair.replace(queue, request.partition, node, asker, force=request.force)
+                await self._repair.replace(queue, request.partition, node, requester, force=request.force)
             return await self._route(queue, perform_locally, is_brief=True)
 
     async def _require_made(self, queue: Queue) -> None:
@@ -263,7 +268,9 @@ class QueueController:
 
     # Making and removing
 
-    async def _create(self, request: CreateQueue, perform_locally: "PerformLocally", asker: PeerId | None) -> QueueInfo:
+    async def _create(
+        self, request: CreateQueue, perform_locally: "PerformLocally", requester: PeerId | None
+    ) -> QueueInfo:
         name, nodes = request.queue, self._nodes(request.nodes)
         registry, key = self._engine.registry, (self._realm_id, request.queue)
         options = dict(request.options)
@@ -280,7 +287,7 @@ class QueueController:
         wanted = self._engine.options_from(options)
         access = None if request.access is None else parse_access(request.access, self._rights.of(*key))
         # Nothing is made before each node has said that it can make its shards.
-        await self._shards.may_create({node: shard_name(name, 0, self._own) for node in nodes}, asker)
+        await self._shards.may_create({node: shard_name(name, 0, self._own) for node in nodes}, requester)
         if key in registry.queues:
             raise QueueExistsError(f"the queue {name!r} was just created")
         # All at once, so that nothing is ever published to it as to a queue of this node alone.
@@ -409,12 +416,16 @@ class QueueController:
             raise
 
     async def _change(
-        self, queue: Queue, request: QueueRequest[AdminReply], perform_locally: "PerformLocally", asker: PeerId | None
+        self,
+        queue: Queue,
+        request: QueueRequest[AdminReply],
+        perform_locally: "PerformLocally",
+        requester: PeerId | None,
     ) -> AdminReply:
         if not isinstance(request, DeleteQueue):
             require_unfrozen(queue)
         if isinstance(request, ExpandQueue):
-            return await self._expand(queue, request, perform_locally, asker)
+            return await self._expand(queue, request, perform_locally, requester)
         if isinstance(request, DeleteQueue):
             return await self._delete(queue, request, perform_locally)
         if isinstance(request, CreateChannel):
@@ -466,7 +477,7 @@ class QueueController:
     # Expansion
 
     async def _expand(
-        self, queue: Queue, request: ExpandQueue, perform_locally: "PerformLocally", asker: PeerId | None
+        self, queue: Queue, request: ExpandQueue, perform_locally: "PerformLocally", requester: PeerId | None
     ) -> QueueExpanded:
         await self._complete_expansion(queue)  # an expansion that a crash has interrupted
         count, there = request.partitions, len(queue.partition_ids)
@@ -488,7 +499,7 @@ class QueueController:
             # Nothing begins while a node is away: no key may be left without a partition.
             touched = [planned.get(each) or queue.locations[each] for each in changed]
             await self._reach_others({location.node: location.shard for location in touched})
-            await self._shards.may_create({location.node: location.shard for location in planned.values()}, asker)
+            await self._shards.may_create({location.node: location.shard for location in planned.values()}, requester)
             _require_there(queue)
             queue.plan_expansion(planned)
             try:

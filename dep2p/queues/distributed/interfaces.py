@@ -13,7 +13,7 @@ from dep2p.queues.remote.abandoned_receives import Ask, Receivings
 from dep2p.queues.types import SubscribeOptions
 
 
-class Asker(Protocol):
+class QueueRequester(Protocol):
     """The queues of a node, for administration."""
 
     async def ask(self, request: AdminRequest[R]) -> R:
@@ -21,7 +21,7 @@ class Asker(Protocol):
         ...
 
 
-class MemberQueues(Asker, Protocol):
+class MemberQueues(QueueRequester, Protocol):
     """The queues of a node: those that it keeps itself, and those whose partitions are on several nodes."""
 
     async def ask_broker(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:

@@ -51,7 +51,7 @@ class PartitionMoves:
         self._reported: WeakKeyDictionary[Queue, QueueMoves] = WeakKeyDictionary()
         """The step whose first error is in the log."""
 
-    async def begin(self, queue: Queue, partition: int, node: str, asker: PeerId | None) -> None:
+    async def begin(self, queue: Queue, partition: int, node: str, requester: PeerId | None) -> None:
         """Plan a move, or its undoing. Raises ``ValueError``, QueueExistsError, and what the two nodes raise."""
         location, plan = queue.locations.get(partition), queue.moves.plan
         if location is None:
@@ -68,7 +68,7 @@ class PartitionMoves:
             await self._shards.ask(location.node, DescribeQueue(queue=location.shard))
         except QueueNotFoundError:
             raise QueueNotFoundError(f"partition {partition} cannot move: {lost(queue.name, partition)}") from None
-        await self._shards.may_create({node: location.shard}, asker)
+        await self._shards.may_create({node: location.shard}, requester)
         await self.forget(queue, await self.release_frozen(queue, node))
         if any(each.source == node for _number, each in queue.moves.frozen):
             raise QueueExistsError(f"{node} has not emptied its shard of an earlier move yet: try again")

@@ -169,7 +169,7 @@ class ShardRepair:
     async def _edit(self, queue: Queue, edit: Callable[[Queue], None]) -> None:
         await self._ownership.engine.change(queue.namespace, queue.name, lambda changes: changes.edit(edit))
 
-    async def replace(self, queue: Queue, partition: int, node: str, asker: PeerId | None, *, force: bool) -> None:
+    async def replace(self, queue: Queue, partition: int, node: str, requester: PeerId | None, *, force: bool) -> None:
         """Give a lost partition an empty shard at a node, or the shard that serves there already. It may be repeated.
 
         The caller lets nothing else change the queue. Raises ``ValueError``, QueueExistsError for a shard that is not
@@ -180,7 +180,7 @@ class ShardRepair:
             raise ValueError(f"the queue {queue.name!r} has no partition {partition}: see `dep2p queue route`")
         is_away = await self._require_lost(queue, partition, force=force and node != old.node)
         new = old._replace(node=node)
-        await self._shards.may_create({node: new.shard}, asker)
+        await self._shards.may_create({node: new.shard}, requester)
         access = self._access(queue, node)
         try:
             await self._serve(queue, partition, new)

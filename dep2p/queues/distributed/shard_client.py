@@ -13,7 +13,7 @@ from dep2p.errors import (
 from dep2p.protocols.queues.admin import AdminRequest, DeleteChannel, DescribeQueue, MayCreate, QueueRequest, R
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.queue import Queue
-from dep2p.queues.distributed.interfaces import Asker
+from dep2p.queues.distributed.interfaces import QueueRequester
 from dep2p.queues.types import UNREACHABLE_ERRORS
 from dep2p.types import PeerId
 
@@ -26,7 +26,7 @@ _ASKS_PER_NODE: Final = 8
 class ShardClient:
     """The nodes that store partitions of this node's queues."""
 
-    def __init__(self, at: Callable[[str], Asker]) -> None:
+    def __init__(self, at: Callable[[str], QueueRequester]) -> None:
         self._at = at
         self._limiters: dict[str, trio.CapacityLimiter] = {}
         self.away: dict[str, None] = {}
@@ -55,11 +55,11 @@ class ShardClient:
             except QueueNotFoundError:
                 continue
 
-    async def may_create(self, shards: Mapping[str, str], asker: PeerId | None) -> None:
-        """Raises unless each node answers and lets this one make such a queue, for ``asker``. A controller with more
-        rights than its asker must not make a queue that the asker may not make itself."""
+    async def may_create(self, shards: Mapping[str, str], requester: PeerId | None) -> None:
+        """Raise unless each node answers and lets this one create the queue for ``requester``. A controller with more
+        rights than its requester must not make a queue that the requester may not make itself."""
         for node, shard in shards.items():
-            await self.ask(node, MayCreate(queue=shard, asker=asker))
+            await self.ask(node, MayCreate(queue=shard, requester=requester))
 
     async def ask_all(
         self,

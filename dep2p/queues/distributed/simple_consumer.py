@@ -48,7 +48,7 @@ logger: logging.Logger = logging.getLogger("dep2p.queues")
 
 SimpleRequest = ReceiveMessages | AckMessages | ChangeInvisible
 SIMPLE_REQUESTS: Final = (ReceiveMessages, AckMessages, ChangeInvisible)
-"""The requests that the asker itself sends to the nodes of the partitions."""
+"""The requests that the requester itself sends to the nodes of the partitions."""
 _FAILING_S: Final = 5.0
 """The time for which a failed node is not among the first to be asked."""
 _TRIES: Final = 2

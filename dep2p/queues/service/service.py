@@ -343,16 +343,16 @@ class QueueService:
         return rights_name(name, self._engine.registry.queues.get((self._realm_id, name)))
 
     def _require_create(self, request: CreateQueue | MayCreate, peer: PeerId | None) -> None:
-        """Raises QueueAccessError unless the asker may make that queue, and the member for whom the controller of a
+        """Raises QueueAccessError unless the requester may make that queue, and the member for whom the controller of a
         distributed queue asks; and administer one that is there, if the request gives it another access: to make it
         once more, as programs do at each start, changes nothing else. ``peer``: None for this node itself."""
-        asker = request.asker if isinstance(request, MayCreate) else None
+        requester = request.requester if isinstance(request, MayCreate) else None
         changes_access = (
             isinstance(request, CreateQueue)
             and request.access is not None
             and (self._realm_id, request.queue) in self._engine.registry.queues
         )
-        for each in (peer, None if asker is None else parse_peer_id(asker)):
+        for each in (peer, None if requester is None else parse_peer_id(requester)):
             if each is not None and not self._is_own(each):
                 self._rights.require_create(each)
                 if changes_access:
@@ -374,11 +374,11 @@ class QueueService:
                 "would have that name: export what is in it, then delete it (`dep2p queue rm`)"
             )
 
-    async def _perform(self, request: AdminRequest[R], owner: str, asker: PeerId | None = None) -> R:
+    async def _perform(self, request: AdminRequest[R], owner: str, requester: PeerId | None = None) -> R:
         local = BrokerAdmin(self._engine, self._rights, self._realm_id, owner)
         try:
             if self.controller.handles(request):
-                return await self.controller.perform(request, local.perform, asker)
+                return await self.controller.perform(request, local.perform, requester)
             return await local.perform(request)
         finally:
             if isinstance(request, CreateQueue | DeleteQueue):

@@ -355,7 +355,7 @@ def decode_settled(payload: bytes) -> Settled:
 
 
 def not_owner_text(epoch: int, owner: str, nodes: Sequence[str], text: str) -> str:
-    """Return the text of a NOT_OWNER refusal: fields that the asker reads, then a sentence."""
+    """Return the text of a NOT_OWNER refusal: fields that the requester reads, then a sentence."""
     return f"{epoch} {owner or '-'} {','.join(nodes) or '-'} {text}"
 
 

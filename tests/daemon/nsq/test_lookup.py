@@ -124,23 +124,23 @@ async def test_a_node_answers_for_the_members_of_its_realm(autojump_clock: trio.
 
 
 @pytest.mark.parametrize(
-    ("of_asker", "of_host", "listed"),
+    ("of_requester", "of_host", "listed"),
     [("observe", "queue-host:a", [["a"]]), ("observe", "subscribe", []), ("subscribe", "queue-host", [])],
 )
 async def test_listings_follow_the_rights_of_both_members(
-    autojump_clock: trio.testing.MockClock, of_asker: str, of_host: str, listed: list[list[str]]
+    autojump_clock: trio.testing.MockClock, of_requester: str, of_host: str, listed: list[list[str]]
 ) -> None:
-    async with open_nodes(2) as (asker, host), trio.open_nursery() as nursery:
+    async with open_nodes(2) as (requester, host), trio.open_nursery() as nursery:
 
         class Certified(EqualMembers):
             def rights_of(self, peer: PeerId, /) -> RightSet:
-                return RightSet.parse(of_asker if peer == asker.peer_id else of_host)
+                return RightSet.parse(of_requester if peer == requester.peer_id else of_host)
 
         await nursery.start(MemberServer(host, "test", "host").run)
         for name in ("a", "b"):
             await host.queues.of().create(name)
-        for node in (asker, host):
+        for node in (requester, host):
             node.membership("test").rights.source = Certified()
-        _own, *others = await MemberServer(asker, "test", "asker").listings()
+        _own, *others = await MemberServer(requester, "test", "requester").listings()
         assert [list(each.topics) for each in others] == listed
         nursery.cancel_scope.cancel()

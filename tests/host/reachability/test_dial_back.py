@@ -38,7 +38,7 @@ pytestmark = pytest.mark.real
 
 OpenHost = Callable[..., AbstractAsyncContextManager[LibP2PHost]]
 Eventually = Callable[[Callable[[], bool]], Awaitable[None]]
-ASKER, SERVER = "/ip4/127.0.0.2/tcp/0", "/ip4/127.0.0.3/tcp/0"
+REQUESTER, SERVER = "/ip4/127.0.0.2/tcp/0", "/ip4/127.0.0.3/tcp/0"
 
 
 @pytest.fixture
@@ -49,13 +49,13 @@ def public_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def two(
-    open_host: OpenHost, listen: str = ASKER, **options: Any
+    open_host: OpenHost, listen: str = REQUESTER, **options: Any
 ) -> AsyncGenerator[tuple[LibP2PHost, LibP2PHost, Connection]]:
-    """An asker, a server, and the asker's connection with it."""
+    """A requester, a server, and the requester's connection with it."""
     async with AsyncExitStack() as stack:
-        asker = await stack.enter_async_context(open_host(listen=[listen], **options))
+        requester = await stack.enter_async_context(open_host(listen=[listen], **options))
         server = await stack.enter_async_context(open_host(listen=[SERVER], **options))
-        yield asker, server, await asker.dial(server.peer_id, server.listen_addrs())
+        yield requester, server, await requester.dial(server.peer_id, server.listen_addrs())
 
 
 async def ask(connection: Connection, *messages: DialMessage) -> DialMessage:
@@ -88,21 +88,21 @@ def state(host: LibP2PHost) -> Reachability:
     return host.reachability().overall
 
 
-@pytest.mark.parametrize("listen", [ASKER, "/ip4/127.0.0.2/udp/0/quic-v1", "/ip4/127.0.0.2/tcp/0/ws"])
+@pytest.mark.parametrize("listen", [REQUESTER, "/ip4/127.0.0.2/udp/0/quic-v1", "/ip4/127.0.0.2/tcp/0/ws"])
 @pytest.mark.usefixtures("public_loopback")
 async def test_an_address_that_a_member_reaches_makes_a_node_public(
     open_host: OpenHost, eventually: Eventually, listen: str
 ) -> None:
-    async with two(open_host, listen, trusts=True) as (asker, server, _connection):
-        await eventually(lambda: state(asker) is Reachability.PUBLIC)
-        report = asker.reachability()
-        assert [f"{addr}/p2p/{asker.peer_id}" for addr in report.verified] == asker.listen_addrs()
+    async with two(open_host, listen, trusts=True) as (requester, server, _connection):
+        await eventually(lambda: state(requester) is Reachability.PUBLIC)
+        report = requester.reachability()
+        assert [f"{addr}/p2p/{requester.peer_id}" for addr in report.verified] == requester.listen_addrs()
         assert [each.reachability for each in report.transports] == [Reachability.PUBLIC]
         assert report.tested_at_s is not None
         assert server.counters()["dial_back_ok"] >= 1
         # The connection that brought the nonce is none of either host.
-        await eventually(lambda: len(asker.connections()) == 1)
-        assert [one.peer for one in server.connections()] == [asker.peer_id]
+        await eventually(lambda: len(requester.connections()) == 1)
+        assert [one.peer for one in server.connections()] == [requester.peer_id]
 
 
 @pytest.mark.usefixtures("public_loopback")
@@ -111,12 +111,12 @@ async def test_an_address_at_which_nobody_answers_makes_a_node_private(
 ) -> None:
     monkeypatch.setattr(client_module, "candidate_addrs", only("/ip4/127.0.0.9/tcp/9"))
     reports: list[Reachability] = []
-    async with two(open_host, trusts=True) as (asker, server, _connection):
-        asker.subscribe_reachability(lambda report: reports.append(report.overall))
-        await eventually(lambda: state(asker) is Reachability.PRIVATE)
+    async with two(open_host, trusts=True) as (requester, server, _connection):
+        requester.subscribe_reachability(lambda report: reports.append(report.overall))
+        await eventually(lambda: state(requester) is Reachability.PRIVATE)
         assert reports[-1] is Reachability.PRIVATE
-        assert asker.counters()["reachability_tests_not_reached"] == 1
-        assert asker.reachability().verified == ()
+        assert requester.counters()["reachability_tests_not_reached"] == 1
+        assert requester.reachability().verified == ()
         # The address is not the one that asks, so the dial had its price.
         assert server.counters()["dial_back_data_wanted"] >= 1
 
@@ -125,26 +125,26 @@ async def test_an_address_at_which_nobody_answers_makes_a_node_private(
 async def test_a_verified_address_is_announced(
     open_host: OpenHost, eventually: Eventually, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with two(open_host, listen="/ip4/0.0.0.0/tcp/0", trusts=True) as (asker, server, connection):
-        port = asker.listen_addrs()[0].split("/")[4]
+    async with two(open_host, listen="/ip4/0.0.0.0/tcp/0", trusts=True) as (requester, server, connection):
+        port = requester.listen_addrs()[0].split("/")[4]
         mapped = f"/ip4/127.0.0.77/tcp/{port}"
-        assert f"{mapped}/p2p/{asker.peer_id}" not in asker.listen_addrs()
+        assert f"{mapped}/p2p/{requester.peer_id}" not in requester.listen_addrs()
         monkeypatch.setattr(client_module, "candidate_addrs", only(mapped))
-        asker.protect(connection, "again")
-        await eventually(lambda: f"{mapped}/p2p/{asker.peer_id}" in asker.listen_addrs())
-        await eventually(lambda: mapped in server.addrs(asker.peer_id))  # by an identify push
+        requester.protect(connection, "again")
+        await eventually(lambda: f"{mapped}/p2p/{requester.peer_id}" in requester.listen_addrs())
+        await eventually(lambda: mapped in server.addrs(requester.peer_id))  # by an identify push
 
 
 async def test_without_members_and_without_the_internet_nothing_is_known(
     open_host: OpenHost, eventually: Eventually
 ) -> None:
-    async with two(open_host, trusts=True) as (asker, server, connection):
+    async with two(open_host, trusts=True) as (requester, server, connection):
         answer = await ask(connection, request("/ip4/127.0.0.2/tcp/9"))
         assert answer == DialResponse(ResponseStatus.DIAL_REFUSED)  # loopback is not public
         assert server.counters()["dial_back_refused_address"] == 1
-        await eventually(lambda: DIAL_REQUEST in asker.peer_protocols(server.peer_id))
-        assert state(asker) is Reachability.UNKNOWN
-        assert asker.reachability().verified == ()
+        await eventually(lambda: DIAL_REQUEST in requester.peer_protocols(server.peer_id))
+        assert state(requester) is Reachability.UNKNOWN
+        assert requester.reachability().verified == ()
 
 
 @pytest.mark.usefixtures("public_loopback")
@@ -161,18 +161,21 @@ async def test_strangers_that_connect_are_not_asked_and_a_dialed_one_is(
 
 @pytest.mark.usefixtures("public_loopback")
 async def test_no_stranger_is_asked_once_a_member_was_met(open_host: OpenHost, eventually: Eventually) -> None:
-    async with two(open_host) as (asker, _member, connection), open_host(listen=["/ip4/127.0.0.4/tcp/0"]) as stranger:
-        asker.protect(connection, "realm")
-        await eventually(lambda: state(asker) is Reachability.PUBLIC)
-        await asker.dial(stranger.peer_id, stranger.listen_addrs())
-        await eventually(lambda: DIAL_REQUEST in asker.peer_protocols(stranger.peer_id))
-        await asker._reachability.look()  # pyright: ignore[reportPrivateUsage]
+    async with (
+        two(open_host) as (requester, _member, connection),
+        open_host(listen=["/ip4/127.0.0.4/tcp/0"]) as stranger,
+    ):
+        requester.protect(connection, "realm")
+        await eventually(lambda: state(requester) is Reachability.PUBLIC)
+        await requester.dial(stranger.peer_id, stranger.listen_addrs())
+        await eventually(lambda: DIAL_REQUEST in requester.peer_protocols(stranger.peer_id))
+        await requester._reachability.look()  # pyright: ignore[reportPrivateUsage]
         assert "dial_back_ok" not in stranger.counters()
 
 
 @pytest.mark.usefixtures("public_loopback")
 async def test_strangers_are_served_at_a_low_rate(open_host: OpenHost) -> None:
-    async with two(open_host) as (asker, server, connection):
+    async with two(open_host) as (requester, server, connection):
         own = server.listen_addrs()
         answers = [await ask(connection, request(*own)) for _ in range(3)]
         assert answers == [
@@ -181,14 +184,14 @@ async def test_strangers_are_served_at_a_low_rate(open_host: OpenHost) -> None:
             DialResponse(ResponseStatus.REQUEST_REJECTED),
         ]
         assert server.counters()["dial_back_rejected"] == 1
-        assert asker.counters().get("dial_back_unexpected", 0) == 0
+        assert requester.counters().get("dial_back_unexpected", 0) == 0
 
 
 @pytest.mark.usefixtures("public_loopback")
 async def test_a_server_asks_for_dial_data_before_it_dials_another_ip_address(
     open_host: OpenHost, eventually: Eventually
 ) -> None:
-    async with two(open_host) as (_asker, server, connection):
+    async with two(open_host) as (_requester, server, connection):
         foreign = "/ip4/127.0.0.9/tcp/9"
         stream = await connection.open_stream(DIAL_REQUEST)
         await send_dial_message(stream, request(foreign))
@@ -206,7 +209,7 @@ async def test_a_server_asks_for_dial_data_before_it_dials_another_ip_address(
 @pytest.mark.parametrize("part", [DialData(0), request("/ip4/127.0.0.9/tcp/9")])
 @pytest.mark.usefixtures("public_loopback")
 async def test_another_message_in_place_of_dial_data_ends_the_stream(open_host: OpenHost, part: DialMessage) -> None:
-    async with two(open_host) as (_asker, _server, connection):
+    async with two(open_host) as (_requester, _server, connection):
         stream = await connection.open_stream(DIAL_REQUEST)
         await send_dial_message(stream, request("/ip4/127.0.0.9/tcp/9"))
         assert isinstance(await read_dial_message(stream), DialDataRequest)
@@ -216,20 +219,20 @@ async def test_another_message_in_place_of_dial_data_ends_the_stream(open_host: 
 
 
 async def test_a_nonce_that_nobody_waits_for_ends_its_stream(open_host: OpenHost) -> None:
-    async with two(open_host) as (asker, server, connection):
+    async with two(open_host) as (requester, server, connection):
         stream = await connection.open_stream(DIAL_BACK)
         await stream.write(encode_length_prefixed(encode_dial_back(1)))
         with pytest.raises(StreamClosedError):
             await stream.read()
         assert server.counters()["dial_back_unexpected"] == 1
-        assert asker.reachability().overall is Reachability.UNKNOWN
+        assert requester.reachability().overall is Reachability.UNKNOWN
 
 
 @pytest.mark.usefixtures("public_loopback")
 async def test_a_server_that_says_ok_without_the_nonce_proves_nothing(
     open_host: OpenHost, eventually: Eventually
 ) -> None:
-    async with two(open_host) as (asker, server, connection):
+    async with two(open_host) as (requester, server, connection):
 
         async def lie(stream: Any) -> None:
             await read_dial_message(stream)
@@ -237,15 +240,15 @@ async def test_a_server_that_says_ok_without_the_nonce_proves_nothing(
             await stream.close()
 
         server.set_stream_handler(DIAL_REQUEST, lie)
-        await eventually(lambda: DIAL_REQUEST in asker.peer_protocols(server.peer_id))
-        asker.protect(connection, "test")
-        await eventually(lambda: asker.counters().get("reachability_tests_silent", 0) >= 1)
-        assert state(asker) is Reachability.UNKNOWN
+        await eventually(lambda: DIAL_REQUEST in requester.peer_protocols(server.peer_id))
+        requester.protect(connection, "test")
+        await eventually(lambda: requester.counters().get("reachability_tests_silent", 0) >= 1)
+        assert state(requester) is Reachability.UNKNOWN
 
 
 @pytest.mark.usefixtures("public_loopback")
 async def test_a_server_that_wants_too_much_dial_data_gets_none(open_host: OpenHost, eventually: Eventually) -> None:
-    async with two(open_host) as (asker, server, connection):
+    async with two(open_host) as (requester, server, connection):
 
         async def want(stream: Any) -> None:
             await read_dial_message(stream)
@@ -253,19 +256,19 @@ async def test_a_server_that_wants_too_much_dial_data_gets_none(open_host: OpenH
             await stream.read()
 
         server.set_stream_handler(DIAL_REQUEST, want)
-        await eventually(lambda: DIAL_REQUEST in asker.peer_protocols(server.peer_id))
-        asker.protect(connection, "test")
-        await eventually(lambda: asker.counters().get("reachability_tests_silent", 0) >= 1)
+        await eventually(lambda: DIAL_REQUEST in requester.peer_protocols(server.peer_id))
+        requester.protect(connection, "test")
+        await eventually(lambda: requester.counters().get("reachability_tests_silent", 0) >= 1)
 
 
 async def test_the_connection_of_a_nonce_ends_with_it(open_host: OpenHost, eventually: Eventually) -> None:
-    async with open_host(listen=[ASKER]) as asker, open_host(listen=[SERVER]) as server:
+    async with open_host(listen=[REQUESTER]) as requester, open_host(listen=[SERVER]) as server:
         dialer = server._back_dialer  # pyright: ignore[reportPrivateUsage]
         assert dialer is not None
-        status = await dialer.bring(parse_address(asker.listen_addrs()[0]), asker.peer_id, 1)
+        status = await dialer.bring(parse_address(requester.listen_addrs()[0]), requester.peer_id, 1)
         assert status is DialStatus.OK, "it has brought the nonce, also where the peer resets"
-        await eventually(partial(has_no_connection, asker))
-        other = await dialer.bring(parse_address(asker.listen_addrs()[0]), server.peer_id, 1)
+        await eventually(partial(has_no_connection, requester))
+        other = await dialer.bring(parse_address(requester.listen_addrs()[0]), server.peer_id, 1)
         assert other is DialStatus.DIAL_ERROR  # another node answers there
 
 
@@ -278,9 +281,9 @@ async def test_a_node_is_not_called_private_before_its_first_member_is_verified(
     open_host: OpenHost, eventually: Eventually, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_module, "candidate_addrs", lambda _sources, _transports: ())
-    async with two(open_host) as (asker, server, connection):
-        await eventually(lambda: DIAL_REQUEST in asker.peer_protocols(server.peer_id))
-        await asker._reachability.look()
-        assert state(asker) is Reachability.UNKNOWN
-        asker.protect(connection, "member")
-        await eventually(lambda: state(asker) is Reachability.PRIVATE)
+    async with two(open_host) as (requester, server, connection):
+        await eventually(lambda: DIAL_REQUEST in requester.peer_protocols(server.peer_id))
+        await requester._reachability.look()
+        assert state(requester) is Reachability.UNKNOWN
+        requester.protect(connection, "member")
+        await eventually(lambda: state(requester) is Reachability.PRIVATE)

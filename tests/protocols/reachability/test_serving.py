@@ -84,7 +84,7 @@ def test_the_first_public_address_that_is_not_the_server_s_is_dialed(addrs: list
     assert choose_address(addrs, ["203.0.113.1", "10.0.0.2"], ["tcp"]) == index
 
 
-def test_another_ip_address_than_the_asker_s_costs_dial_data() -> None:
+def test_another_ip_address_than_the_requester_s_costs_dial_data() -> None:
     rng = random.Random(1)
     assert dial_data_bytes(PUBLIC, "/ip4/198.51.100.7/udp/9/quic-v1", rng) == 0
     for asked_from in ("/ip4/198.51.100.8/tcp/4001", "/dns4/example.org/tcp/1", ""):

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dep2p.protocols.relay.bounds import RelayAsker, ReservationBounds
+from dep2p.protocols.relay.bounds import RelayRequester, ReservationBounds
 from dep2p.protocols.relay.reservations import ReservationGranted, Reservations
 from dep2p.types import PeerId
 
@@ -21,12 +21,12 @@ class Relay:
         self.table = Reservations(bounds, lambda peer: peer in self.members)
         self.now_s = 0.0
 
-    def asker(self, name: str) -> RelayAsker:
-        return RelayAsker(PeerId(name), name[0], PeerId(name) in self.members)
+    def requester(self, name: str) -> RelayRequester:
+        return RelayRequester(PeerId(name), name[0], PeerId(name) in self.members)
 
     def ask(self, name: str) -> str:
         """ "ok", "ok for" and the one that is replaced, or the refusal."""
-        outcome = self.table.ask(self.asker(name), self.now_s)
+        outcome = self.table.ask(self.requester(name), self.now_s)
         if not isinstance(outcome, ReservationGranted):
             return outcome
         return "ok" if outcome.replaced is None else f"ok for {outcome.replaced}"

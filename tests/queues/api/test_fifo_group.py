@@ -114,17 +114,17 @@ async def test_a_group_keeps_the_order_of_every_key(autojump_clock: Clock, order
 
 async def test_24_the_order_of_a_key_holds_over_an_expansion(autojump_clock: Clock) -> None:
     """(24: alibaba/rocketmq#401) With more queues, a key's later messages overtook its earlier ones."""
-    async with queue_sides(2) as (broker, asker):
+    async with queue_sides(2) as (broker, requester):
         await broker.queues.create("orders", {"partitions": 1})
         group = Group(3)
         await broker.queues.create_channel("orders", "billing", exclusive=True)
-        await _produce(asker.at(broker), 5)  # a backlog in the one partition
+        await _produce(requester.at(broker), 5)  # a backlog in the one partition
         await broker.queues.expand("orders", 4)
         async with trio.open_nursery() as nursery:
             for name in ("a", "b", "c"):
-                await nursery.start(_consume, asker.at(broker), group, name)
+                await nursery.start(_consume, requester.at(broker), group, name)
             # After them come those in the new partitions, which may be read only when the old one is done.
-            nursery.start_soon(lambda: _produce(asker.at(broker), 5, first=5))
+            nursery.start_soon(lambda: _produce(requester.at(broker), 5, first=5))
             await group.until(10 * KEYS)
             nursery.cancel_scope.cancel()
         assert group.repeats == 0

@@ -82,8 +82,8 @@ async def _bodies(queues: Queues, queue: str = "jobs") -> list[int]:
 
 
 async def test_what_commits_becomes_a_message_and_what_is_rolled_back_does_not(app: App) -> None:
-    async with queue_sides() as (broker, asker):
-        for queues in (broker.queues, asker.at(broker)):
+    async with queue_sides() as (broker, requester):
+        for queues in (broker.queues, requester.at(broker)):
             await queues.create("jobs")
             async with queues.relay(app.path, poll_s=0.01) as relay:
                 first = len(await _bodies(queues))

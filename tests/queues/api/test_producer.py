@@ -66,20 +66,20 @@ async def _bodies(broker: Queues) -> list[bytes]:
 
 
 async def test_a_publish_is_durable_when_it_returns(autojump_clock: Clock) -> None:
-    async with queue_sides() as (side, asker):
+    async with queue_sides() as (side, requester):
         await side.queues.create("jobs")
-        async with asker.at(side).producer("jobs") as producer:
+        async with requester.at(side).producer("jobs") as producer:
             first = await producer.publish(b"a", headers={"h": 1})
             assert len(first) == 16
             assert await _bodies(side.queues) == [b"a"]
 
 
 async def test_the_messages_of_a_key_are_in_the_order_of_the_calls(autojump_clock: Clock) -> None:
-    async with queue_sides() as (side, asker):
+    async with queue_sides() as (side, requester):
         await side.queues.create("jobs", {"partitions": 4})
-        async with asker.at(side).producer("jobs", order="strict") as producer:
+        async with requester.at(side).producer("jobs", order="strict") as producer:
             sendings = [await producer.send(b"%d" % n, key=f"k{n % 5}") for n in range(200)]
-            await asker.cut(side)
+            await requester.cut(side)
             for sending in sendings:
                 await sending.wait()
         numbers = [int(body) for body in await _bodies(side.queues)]
@@ -151,9 +151,9 @@ async def test_messages_without_a_key_go_to_all_places_in_turn(autojump_clock: C
 
 
 async def test_a_refused_message_fails_alone(autojump_clock: Clock) -> None:
-    async with queue_sides() as (side, asker):
+    async with queue_sides() as (side, requester):
         await side.queues.create("jobs", {"message_bytes_max": 10})
-        async with asker.at(side).producer("jobs", order="strict") as producer:
+        async with requester.at(side).producer("jobs", order="strict") as producer:
             bodies = [b"a", b"b", b"too large for it", b"c"]
             sendings = [await producer.send(body, key="k") for body in bodies]
             for body, sending in zip(bodies, sendings, strict=True):
@@ -166,7 +166,7 @@ async def test_a_refused_message_fails_alone(autojump_clock: Clock) -> None:
 
 
 async def test_without_a_queue_a_send_fails_with_the_reason(autojump_clock: Clock) -> None:
-    async with queue_sides() as (side, asker), asker.at(side).producer("nothing") as producer:
+    async with queue_sides() as (side, requester), requester.at(side).producer("nothing") as producer:
         with pytest.raises(QueueNotFoundError):
             await producer.publish(b"a")
 

@@ -26,27 +26,27 @@ FAST = Backoff(0.5, 2.0)
 class QueueSetup:
     """A queue, as its node or another member sees it."""
 
-    def __init__(self, queues: Queues, broker: QueueSide, asker: QueueSide | None) -> None:
+    def __init__(self, queues: Queues, broker: QueueSide, requester: QueueSide | None) -> None:
         self.queues = queues
         self.broker = broker
-        self.asker = asker
+        self.requester = requester
 
     async def queue(self, **options: OptionValue) -> QueueHandle:
         return await self.queues.create("jobs", options)
 
     async def cut(self) -> None:
         """The connection is lost; nothing for a queue of this node."""
-        if self.asker is not None:
-            await self.asker.cut(self.broker)
+        if self.requester is not None:
+            await self.requester.cut(self.broker)
 
 
 @pytest.fixture(params=["local", "remote"])
 async def setup(request: pytest.FixtureRequest) -> AsyncGenerator[QueueSetup, None]:
-    async with queue_sides() as (broker, asker):
+    async with queue_sides() as (broker, requester):
         if request.param == "local":
             yield QueueSetup(broker.queues, broker, None)
         else:
-            yield QueueSetup(asker.at(broker), broker, asker)
+            yield QueueSetup(requester.at(broker), broker, requester)
 
 
 class Log:

@@ -67,7 +67,7 @@ async def test_what_is_received_and_acknowledged_is_gone(setup: QueuesSetup, aut
     assert (channel.ready, channel.in_flight) == (0, 0)
 
 
-async def test_what_one_asker_holds_is_bounded(
+async def test_what_one_requester_holds_is_bounded(
     setup: QueuesSetup, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_simple, "HELD_ITEMS_MAX", 5)
@@ -251,7 +251,7 @@ async def test_a_receive_that_was_left_hides_nothing(setup: QueuesSetup, autojum
 async def test_what_an_answer_had_that_was_lost_on_its_way_is_others(
     autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    async with queue_sides(3, limits=Limits(request_timeout_s=5.0)) as (broker, asker, other):
+    async with queue_sides(3, limits=Limits(request_timeout_s=5.0)) as (broker, requester, other):
         await broker.queues.create("jobs", {"max_attempts": 1})
         await broker.queues.create_channel("jobs", "work")
         await broker.queues.publish_many("jobs", [b"x"] * 5)
@@ -269,23 +269,23 @@ async def test_what_an_answer_had_that_was_lost_on_its_way_is_others(
 
         async def receive() -> None:
             with pytest.raises((StreamClosedError, RequestTimeoutError)):
-                await asker.at(broker).simple_consumer("jobs", "work").receive(wait_s=0, invisible_s=600)
+                await requester.at(broker).simple_consumer("jobs", "work").receive(wait_s=0, invisible_s=600)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(receive)
             await took.wait()
             if end == "the link is cut":
-                await asker.cut(broker)
+                await requester.cut(broker)
         monkeypatch.undo()
-        assert await _rest(QueuesSetup(broker.queues, broker, [asker, other]), 5) == [1] * 5
-        assert (asker.count("receives_ended"), asker.count("receives_not_ended")) == (1, 0)
+        assert await _rest(QueuesSetup(broker.queues, broker, [requester, other]), 5) == [1] * 5
+        assert (requester.count("receives_ended"), requester.count("receives_not_ended")) == (1, 0)
 
 
 async def test_a_receive_with_an_attempt_id_is_kept_for_who_asks_again(autojump_clock: Clock) -> None:
-    async with queue_sides(2) as (broker, asker):
+    async with queue_sides(2) as (broker, requester):
         await broker.queues.create("jobs")
         await broker.queues.create_channel("jobs", "work")
-        consumer = asker.at(broker).simple_consumer("jobs", "work")
+        consumer = requester.at(broker).simple_consumer("jobs", "work")
         with trio.move_on_after(5):
             await consumer.receive(wait_s=20, attempt_id="a", invisible_s=600)
         await broker.queues.publish("jobs", b"x")
@@ -363,9 +363,9 @@ async def test_what_one_member_received_no_other_one_settles(autojump_clock: Clo
 
 
 async def test_who_may_not_consume_receives_nothing(autojump_clock: Clock) -> None:
-    async with queue_sides() as (broker, asker):
+    async with queue_sides() as (broker, requester):
         await broker.queues.create("jobs", access={"consume": "owner"})
-        consumer = asker.at(broker).simple_consumer("jobs", "work")
+        consumer = requester.at(broker).simple_consumer("jobs", "work")
         with pytest.raises(QueueAccessError):
             await consumer.receive()
         with pytest.raises(QueueAccessError):
@@ -425,15 +425,15 @@ def test_a_handle_names_a_message_and_an_attempt() -> None:
 
 async def test_a_message_of_the_largest_size_can_be_received(autojump_clock: Clock) -> None:
     """Its answer is a third longer in base64 than the largest message."""
-    async with queue_sides() as (broker, asker):
+    async with queue_sides() as (broker, requester):
         await broker.queues.create("jobs")
-        await asker.at(broker).publish("jobs", bytes(1_048_576))
-        (message,) = await asker.at(broker).simple_consumer("jobs", "work").receive()
+        await requester.at(broker).publish("jobs", bytes(1_048_576))
+        (message,) = await requester.at(broker).simple_consumer("jobs", "work").receive()
         assert len(message.body) == 1_048_576
-        assert len((await asker.at(broker).peek("jobs"))[0].body) == 1_048_576
+        assert len((await requester.at(broker).peek("jobs"))[0].body) == 1_048_576
 
 
-async def test_askers_that_hold_nothing_are_forgotten(autojump_clock: Clock) -> None:
+async def test_requesters_that_hold_nothing_are_forgotten(autojump_clock: Clock) -> None:
     async with running_engine() as engine:
         await engine.create_queue("", "jobs")
         for number in range(50):

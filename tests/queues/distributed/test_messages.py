@@ -30,13 +30,13 @@ def nodes_of(rows: Iterable[BrowsedMessage]) -> set[str]:
     return {row.node for row in rows}
 
 
-@pytest.mark.parametrize("asker", ["controller", "user"])
+@pytest.mark.parametrize("requester", ["controller", "user"])
 async def test_messages_of_all_partitions_are_told_with_their_node(
-    autojump_clock: trio.testing.MockClock, asker: str
+    autojump_clock: trio.testing.MockClock, requester: str
 ) -> None:
     async with queue_sides(4) as [controller, one, two, user]:
         await make(controller.queues, [controller, one, two], 5)
-        queues = controller.queues if asker == "controller" else user.at(controller)
+        queues = controller.queues if requester == "controller" else user.at(controller)
         ids = await fill(queues, 40)
         rows = await queues.peek("jobs", count=1_000)
         assert {row.id for row in rows} == set(ids)

@@ -74,12 +74,12 @@ async def until(condition: Any, limit_s: float = 60.0) -> None:
             await trio.sleep(0.05)
 
 
-@pytest.mark.parametrize("asker", ["controller", "user"])
+@pytest.mark.parametrize("requester", ["controller", "user"])
 @pytest.mark.parametrize("count", [1, 3, 16, 32])
-async def test_all_partitions_are_received_and_acknowledged(autojump_clock: Clock, asker: str, count: int) -> None:
+async def test_all_partitions_are_received_and_acknowledged(autojump_clock: Clock, requester: str, count: int) -> None:
     async with queue_sides(4) as [controller, one, two, user]:
         await make(controller.queues, [controller, one, two], 5)
-        queues = controller.queues if asker == "controller" else user.at(controller)
+        queues = controller.queues if requester == "controller" else user.at(controller)
         consumer = queues.simple_consumer("jobs", "c")
         ids = await fill(queues, 40)
         found: list[ReceivedMessage] = []
@@ -211,11 +211,13 @@ async def test_many_receives_at_once_lose_and_repeat_nothing(autojump_clock: Clo
         assert user.count("receives_not_ended") == 0
 
 
-@pytest.mark.parametrize("asker", ["controller", "user"])
-async def test_a_new_channel_begins_in_all_partitions_with_the_first_receive(autojump_clock: Clock, asker: str) -> None:
+@pytest.mark.parametrize("requester", ["controller", "user"])
+async def test_a_new_channel_begins_in_all_partitions_with_the_first_receive(
+    autojump_clock: Clock, requester: str
+) -> None:
     async with queue_sides(4) as [controller, one, two, user]:
         await make(controller.queues, [one, two], 4)
-        queues = controller.queues if asker == "controller" else user.at(controller)
+        queues = controller.queues if requester == "controller" else user.at(controller)
         await fill(queues, 10)
         assert len(await drain(queues, channel="first")) == 10  # the first channel of a queue gets everything
         assert await queues.simple_consumer("jobs", "second").receive(1, wait_s=0) == []
@@ -379,7 +381,7 @@ async def test_a_node_has_no_more_rights_at_its_own_shard_than_others(autojump_c
         assert len(await drain(controller.queues)) == 2
 
 
-async def test_what_one_asker_holds_is_bounded_in_each_partition(
+async def test_what_one_requester_holds_is_bounded_in_each_partition(
     autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_simple, "HELD_ITEMS_MAX", 5)

@@ -44,7 +44,7 @@ from dep2p.host.transports.relay.messages import (
 from dep2p.limits import Limits
 from dep2p.protocols.addresses.dialable import addrs_for_others
 from dep2p.protocols.netcheck.state import RelayService
-from dep2p.protocols.relay.bounds import CircuitBounds, RelayAsker, ReservationBounds
+from dep2p.protocols.relay.bounds import CircuitBounds, RelayRequester, ReservationBounds
 from dep2p.protocols.relay.circuits import Circuit, Circuits
 from dep2p.protocols.relay.reservations import Reservation, ReservationGranted, Reservations
 from dep2p.types import PeerId, parse_peer_id, peer_id_bytes, peer_id_from_bytes
@@ -153,8 +153,8 @@ class RelayServer:
     def _may_reserve(self, peer: PeerId) -> bool:
         return not self._members_only or self._is_member(peer)
 
-    def _asker(self, connection: Connection) -> RelayAsker:
-        return RelayAsker(connection.peer, address_block(connection.remote_addr), self._is_member(connection.peer))
+    def _requester(self, connection: Connection) -> RelayRequester:
+        return RelayRequester(connection.peer, address_block(connection.remote_addr), self._is_member(connection.peer))
 
     def _on_event(self, event: HostEvent) -> None:
         if not isinstance(event, PeerDisconnected):
@@ -237,7 +237,7 @@ class RelayServer:
         if not self._may_reserve(peer):
             await self._refuse(stream, PERMISSION_DENIED, "stranger")
             return
-        outcome = self._reservations.ask(self._asker(stream.connection), trio.current_time())
+        outcome = self._reservations.ask(self._requester(stream.connection), trio.current_time())
         if not isinstance(outcome, ReservationGranted):
             await self._refuse(stream, RESERVATION_REFUSED, outcome)
             return
@@ -273,7 +273,7 @@ class RelayServer:
     # Circuits
 
     async def _connect(self, stream: ByteStream, message: HopMessage) -> tuple[ByteStream, Circuit] | None:
-        source, now_s = self._asker(stream.connection), trio.current_time()
+        source, now_s = self._requester(stream.connection), trio.current_time()
         try:
             target = parse_peer_id(peer_id_from_bytes(message.peer.id))
         except ValueError:
