@@ -79,7 +79,7 @@ class CollectorFolder:
             except BlockingIOError:
                 raise CollectorTakenError(f"another collector is writing to {self.place}") from None
         saved = self._load()
-        self.may_have_rival: bool = self._lock is None and bool(saved.collector)
+        self.may_have_rival = self._lock is None and bool(saved.collector)
         self._write(saved.members, self._id)
         return saved.members
 

@@ -51,7 +51,7 @@ def test_with_json_the_failure_is_a_problem_on_stderr(cli: Callable[..., Any]) -
         (["listen", "x", "--jsno"], "no such option: --jsno", "dep2p listen --json "),
         (["listen"], "missing argument 'NAME'", "dep2p listen --help"),
         (["listen", "x", "--count", "many"], "invalid value for '--count' / '-n'", "dep2p listen --help"),
-        (["request", "self"], "NAME is missing: give PEER NAME [BODY|-]", "with --all"),
+        (["request", "self"], "NAME is missing: give PEER NAME [BODY|-]", "use --all"),
         (["request", "self", "greet", "two", "words"], "too many arguments for PEER NAME [BODY|-]", "quote"),
         (["request", "self", ""], "'' is not a valid name", "--help"),
         (["reply", "x"], "exactly one of --command, --file, --script or --echo", "--help"),

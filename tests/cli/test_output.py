@@ -277,7 +277,7 @@ def test_an_invite_says_from_where_it_works(
     assert done.out == f"{line}\n" and says in done.err
     assert ("it works in" in done.err or "it works on" in done.err or "no address" in done.err) == (reach != "anywhere")
     shown = cli("realm", "invite", "team", "--json").json
-    assert shown["role"] == "admin" and "has the role admin" in done.err
+    assert shown["role"] == "admin" and "gets the role admin" in done.err
     assert (shown["reach"], [each["addr"] for each in shown["addrs"]]) == (reach, list(addrs))
 
 

@@ -53,7 +53,7 @@ def test_a_realm_is_founded_gains_a_laptop_loses_it_and_changes_its_authority(
         run(laptop, "realm join -", ended, fails="invite is withdrawn")
         invite = run(desk, "realm invite --expires 1h --uses 1 --role member --name laptop --qr")
         assert len(invite.out.splitlines()) == 1 and "█ ▄▄▄▄▄ █" in invite.err
-        assert "has the role member" in invite.err
+        assert "gets the role member" in invite.err
         run(laptop, "realm join -", invite.out)
         wait_for("the admission", lambda: "(laptop)" in run(desk, "realm members").out)
         run(laptop, "peer ping desk --count 1")
@@ -99,7 +99,7 @@ def test_a_device_is_named_and_replaced_and_the_last_admin_stays(cli, tmp_path_f
         run(old, "realm join - --name pi", run(desk, "realm invite --uses 9 --role reader").out)
         wait_for("the admission", lambda: "(pi)" in run(desk, "realm members").out)
         replacement = run(desk, "realm invite --replace pi")
-        assert "is now withdrawn" in replacement.err and "has the role reader" in replacement.err
+        assert "is now withdrawn" in replacement.err and "gets the role reader" in replacement.err
         run(new, "realm join -", replacement.out)
         run(desk, "realm set name=Reception")
         wait_for("the chosen name", lambda: "Reception" in run(new, "realm members").out)

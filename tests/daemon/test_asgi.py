@@ -44,7 +44,7 @@ def test_the_routes_of_queues_and_no_others_have_their_prefix() -> None:
 
 
 def test_a_wrong_method_is_answered_with_all_methods_of_the_path() -> None:
-    with pytest.raises(Problem, match=r"takes GET, HEAD, POST$"):
+    with pytest.raises(Problem, match=r"accepts only GET, HEAD, POST$"):
         find_route(all_routes(), "PUT", "/v1/peers")
 
 

@@ -18,7 +18,7 @@ def dump_settings():
             entries[f"setting {key}"] = {"default": cells[1].strip("`")}
             entries[f"variable {cells[2].strip('`')}"] = {"setting": key}
     in_code = set(re.findall(r"[\"'](DEP2P_\w+[A-Z])[\"']", "\n".join(sources().values())))
-    for_tests = set(re.findall(r"`(DEP2P_\w+)` \| A length of tests", documents()))
+    for_tests = set(re.findall(r"`(DEP2P_\w+)` \| (?:A length of tests|Controls how long some tests)", documents()))
     for name in sorted(in_code & words_in_code() - for_tests):
         entries.setdefault(f"variable {name}", {})
     return entries
