@@ -323,6 +323,10 @@ def public_members(cls: type) -> dict[str, object]:
 
 def attributes(cls: type) -> Iterator[tuple[str, str, str, str]]:
     """The public attributes: name, type, default, docstring. Those of the class, then those that ``__init__`` sets."""
+    settings = getattr(sys.modules[cls.__module__], cls.__name__.removesuffix("Options") + "Settings", None)
+    if typing.is_typeddict(cls) and settings is not None:  # keyword arguments, whose defaults are in that class
+        yield from (each for each in attributes(settings) if each[0] in cls.__annotations__)
+        return
     seen: dict[str, None] = dict.fromkeys(parts_of(cls))
     for base in own_bases(cls):
         if issubclass(cls, BaseException) and base is not cls:

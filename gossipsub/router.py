@@ -425,7 +425,7 @@ class Router:
     # The heartbeat ---------------------------------------------------------------------------------------------------
 
     def _heartbeat(self, now: float) -> None:
-        """In go's order; see docs/design/pubsub.md."""
+        """Run the steps in the same order as go-libp2p-pubsub."""
         core = self._core
         core.tick += 1
         if core.tick % _BACKOFF_SWEEP_TICKS == 0:

@@ -52,7 +52,7 @@ class Gathering:
 
     @property
     def asked(self) -> tuple[PeerId, ...]:
-        """The subscribers that this node knew at the time of the publish: neighbours, and this node itself."""
+        """The subscribers that this node knew of when it published, including itself and those that are down."""
         return self._asked
 
     def published_to(self, peers: list[PeerId]) -> None:

@@ -75,8 +75,8 @@ class GatherResult:
     failed: Mapping[PeerId, str]
     """The peers whose program could not answer, with its error text. Display it with `dep2p.outside_text`."""
     missing: tuple[PeerId, ...]
-    """The subscribers that the node knew when it published and that did not answer: neighbours, and the node itself.
-    Members that are not its neighbours may also have received the message.
+    """The subscribers that the node knew of when it published and that did not answer, including those that went down
+    recently. Subscribers that it did not know of may also have received the message.
     """
     has_quorum: bool
     """Whether as many peers answered as were asked for; always true when no quorum was set."""

@@ -3,7 +3,7 @@
 Nothing that the sender accepted is lost. Nothing is handled twice when the sender is killed; when the receiver is, only
 what was handled and not on disk yet (docs/spec/delivery.md, 3).
 
-``DEP2P_KILLS=100 DEP2P_MESSAGES=100000`` makes it the long run of docs/howto/delivery.md.
+``DEP2P_KILLS=100 DEP2P_MESSAGES=100000`` makes it a long run.
 """
 
 import itertools

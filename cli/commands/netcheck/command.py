@@ -7,13 +7,12 @@ import typer
 
 from dep2p.cli.commands.netcheck.text import report_text
 from dep2p.cli.framework.command import Invocation, command
-from dep2p.cli.framework.payloads import RealmOption
 from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
 
 
 def netcheck(
     run: Invocation,
-    realm: RealmOption = None,
+    realm: Annotated[str | None, typer.Option("--realm", help="Check only this realm, by name or id.")] = None,
     timeout: Annotated[
         float,
         typer.Option("--timeout", "-t", help="Timeout in seconds for each step with each member.", min=0.1, max=60),

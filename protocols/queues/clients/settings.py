@@ -16,21 +16,23 @@ class ConsumerSettings:
     """``fifo``: of an order key one message at a time, in the order of publishing, however many consumers there are:
     each has partitions of its own (an exclusive channel)."""
     concurrency: int = 16
-    """Handlers at once."""
+    """The number of handlers that run at once."""
     cache_items: int = 0
-    """Messages that are held here at most, in handlers and waiting for one; 0: 16 for each handler, at most 4,096. What
-    is held when the connection is lost has had an attempt."""
+    """The most messages to hold, in handlers or prefetched; 0 means 16 for each handler, up to 4,096. If the connection
+    is lost, each held message uses up an attempt."""
     cache_bytes: int = 67_108_864
-    """Bytes of their bodies at which no more are taken."""
+    """Prefetching stops when the bodies of the held messages reach this size."""
     max_attempts: int | None = None
-    """Tries of a message before it becomes a dead letter, in FIFO mode; None: the queue's. In normal mode the queue
-    counts."""
+    """In FIFO mode, the attempts before a message becomes a dead letter; None uses the queue's limit. Normal mode
+    always uses the queue's."""
     retry: Backoff = field(default_factory=lambda: Backoff(1.0, 30.0))
-    """Delays between the tries of a message."""
+    """The delays between the attempts of a message."""
     drain_timeout_s: float = 10.0
-    """When the block of the consumer ends, running handlers may finish for so long; then they are cancelled."""
+    """How long running handlers get to finish when the consumer's block ends, before they are cancelled."""
     from_start: bool = False
+    """Whether a new channel also gets the messages that are already stored."""
     filter: str = ""
+    """A new channel gets only the messages that match this expression."""
 
     def __post_init__(self) -> None:
         if self.mode not in ("normal", "fifo"):
@@ -55,7 +57,7 @@ class ConsumerSettings:
 
 
 class ConsumerOptions(TypedDict, total=False):
-    """The settings of :class:`ConsumerSettings` besides ``mode``, as keyword arguments."""
+    """The keyword arguments of a push consumer, besides ``mode``."""
 
     concurrency: int
     cache_items: int
@@ -76,16 +78,17 @@ class ProducerSettings:
     same broker until it is taken. ``best_effort``: it may go to another broker, and after ``max_attempts`` it fails and
     its key queue goes on."""
     max_attempts: int = 3
-    """Tries of a message that is not in a strict key queue."""
+    """The attempts to send a message, unless it has a key and the order is strict."""
     send_timeout_s: float = 10.0
-    """The longest time of one try of such a message."""
+    """The timeout of each such attempt."""
     retry: Backoff = field(default_factory=lambda: Backoff(0.05, 5.0))
-    """Delays between tries at the same broker."""
+    """The delays between attempts at the same broker."""
     items_max: int = 10_000
-    """Messages that wait here at most; `Producer.send` waits for room then."""
+    """The most unsent messages to buffer; beyond that, `Producer.send` waits."""
     bytes_max: int = 67_108_864
+    """The same limit in bytes."""
     close_timeout_s: float = 10.0
-    """When the block of the producer ends, brokers may take waiting messages for so long; then they fail."""
+    """How long the producer keeps sending when its block ends, before the remaining messages fail."""
 
     def __post_init__(self) -> None:
         if self.order not in ("strict", "best_effort"):
@@ -103,7 +106,7 @@ class ProducerSettings:
 
 
 class ProducerOptions(TypedDict, total=False):
-    """The settings of :class:`ProducerSettings` besides ``order``, as keyword arguments."""
+    """The keyword arguments of a producer, besides ``order``."""
 
     max_attempts: int
     send_timeout_s: float

@@ -2,7 +2,7 @@
 
 A change is a plan: it checks the request, writes the outcome into a batch, changes nothing else, and returns the step
 that changes memory. The owner commits that batch alone and runs the step on success, before it takes another batch. So
-no message becomes visible between the two. Reasons: docs/design/queue-stores.md.
+no message becomes visible between the two. Reasons: docs/design/queues.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence

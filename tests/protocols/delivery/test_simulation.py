@@ -1,4 +1,4 @@
-"""Reliable delivery under faults, for many seeds. ``DEP2P_SEEDS=10000`` runs as many (see docs/howto/delivery.md)."""
+"""Reliable delivery under faults, for many seeds. ``DEP2P_SEEDS=10000`` runs as many."""
 
 import os
 
