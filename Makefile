@@ -2,6 +2,8 @@
 PY := .venv/bin/python
 # A file stays with one worker, which starts its daemons once. Unsorted, a slow file with one test does not come last.
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder
+# Collecting all other tests takes longer than looking for these.
+SPARK_TESTS = tests/spark $(shell grep -rl --include='*.py' --exclude-dir=spark 'mark\.spark' tests)
 FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -23,11 +25,11 @@ test: test-tools  ## set up, then everything that CI runs, the fast tests first
 	$(PYTEST) -n 3 -m "(real or interop or fuzz) and not spark and not long"
 
 test-spark: spark  ## the tests of trace analysis, which share one Spark session
-	$(PYTEST) -m "spark and not long"
+	$(PYTEST) -m "spark and not long" $(SPARK_TESTS)
 
 test-long: test-tools  ## the matrices, soaks and benchmark runs that `make test` leaves out
 	$(PYTEST) -n 2 -m "long and not spark"
-	$(PYTEST) -m "long and spark"
+	$(PYTEST) -m "long and spark" $(SPARK_TESTS)
 
 test-tools: setup
 	@$(MAKE) -j --no-print-directory services interop-peer linters spark

@@ -22,6 +22,12 @@ def python_files(*folders: str) -> list[Path]:
     return sorted(path for name in folders for path in (ROOT / name).rglob("*.py") if not installed & {*path.parts})
 
 
+def tree_of(path, wanted):
+    """The file's syntax tree, or an empty one if its text lacks the pattern. Parsing every file takes seconds."""
+    text = path.read_text()
+    return ast.parse(text if re.search(wanted, text) else "")
+
+
 _IS_OPTION = re.compile(r"Annotated\[|\w+(?:Option|Argument)$|Invocation$|QueueTarget$")
 
 
@@ -55,7 +61,7 @@ def test_the_library_never_uses_the_root_logger_or_prints() -> None:
     for path in python_files("dep2p", *CORES):
         if path.name in ("__main__.py",):
             continue
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in ast.walk(tree_of(path, r"\bprint\b|\blogging\b")):
             if not isinstance(node, ast.Call):
                 continue
             if isinstance(node.func, ast.Name):
@@ -73,7 +79,7 @@ def test_the_library_reads_no_environment() -> None:
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in python_files("dep2p", *CORES)
         if path not in programs
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in ast.walk(tree_of(path, "getenv|environ"))
         if isinstance(node, ast.Attribute | ast.Name)
         if (node.attr if isinstance(node, ast.Attribute) else node.id) in ("getenv", "getenvb", "environb")
         or ast.unparse(node) == "os.environ"
@@ -99,7 +105,7 @@ def test_deep_nesting_is_an_error_like_others_wherever_json_or_toml_is_read() ->
     for path in python_files("dep2p", *CORES, "cli", "spark_analytics"):
         if path.parent.name == "client":
             continue
-        tree = ast.parse(path.read_text())
+        tree = tree_of(path, r"json\.load|tomllib|json\.decode")
         guarded = [
             call
             for node in ast.walk(tree)
@@ -117,8 +123,7 @@ def test_nothing_is_raised_in_a_handler_of_exception_groups() -> None:
     found = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples")
-        if "except*" in (text := path.read_text())
-        for block in ast.walk(ast.parse(text))
+        for block in ast.walk(tree_of(path, r"except\*"))
         if isinstance(block, ast.TryStar)
         for node in ast.walk(ast.Module(block.handlers, []))
         if (isinstance(node, ast.Raise) and node.exc)

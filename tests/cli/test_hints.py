@@ -33,7 +33,9 @@ def likely_mistakes(parameters: list[Any]) -> Iterator[str]:
                 yield "--" + near
 
 
-@pytest.mark.parametrize("path", list(ALL))
+@pytest.mark.parametrize(
+    "path", [path for path in ALL if any(widens(name) for each in ALL[path] for name in each.opts)]
+)
 def test_no_hint_widens_a_command(path: str) -> None:
     parameters = ALL[path]
     known = {option for each in parameters for option in each.opts}

@@ -24,6 +24,7 @@ def test_each_attack_of_the_simulator_is_named(attack: str) -> None:
 
 
 @pytest.mark.parametrize("name", HEALTHY)
+@pytest.mark.long_except("healthy", "churn", "partition")
 def test_faults_and_missing_traces_are_no_attack(name: str) -> None:
     assert not judge(name, 18, 2)["named"]
 

@@ -66,6 +66,7 @@ def test_following_gives_what_the_batch_gives_and_goes_on_where_it_was(engine: A
 @pytest.mark.real
 @pytest.mark.timeout(60 + 120 * (KILLS + 2))
 @pytest.mark.parametrize("name", ["local", "spark"])
+@pytest.mark.long_except("local")
 def test_killed_in_the_middle_nothing_is_twice_or_missing(
     name: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -47,6 +47,7 @@ def run_in_process(seed: int, hash_seed: str, attack: str) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("attack", list(ATTACKS))
+@pytest.mark.long_except("covert-flash", "message-spam")
 def test_one_seed_is_one_run_under_any_hash_seed(attack: str) -> None:
     first, second = run_in_process(7, "1", attack), run_in_process(7, "4242", attack)
     assert first == second
@@ -115,6 +116,7 @@ def test_time_for_validation_is_paid_at_every_hop() -> None:
     assert slow.deliveries.latency_ms.p50 > plain.deliveries.latency_ms.p50 + 100
 
 
+@pytest.mark.long
 def test_copies_per_delivery_with_go_s_defaults_are_as_published() -> None:
     """6.29 in gerbil-simsub's scenario: 1,000 nodes, 60 messages."""
     report = simulate(Scenario(nodes=1_000, publishers=10, messages=60, seed=7, params=go_defaults()))
