@@ -367,7 +367,7 @@ def attribute_of(statement: ast.stmt, *, is_enum: bool) -> tuple[str, str, str] 
         return None
     name = target.attr if isinstance(target, ast.Attribute) else target.id if isinstance(target, ast.Name) else ""
     default = "" if is_of_self or statement.value is None else ast.unparse(statement.value)
-    return name, annotation, default
+    return name, annotation, re.sub(r"^field\(default_factory=lambda: (.*)\)$", r"\1", default)
 
 
 def given_attribute(statement: ast.stmt, starts: list[ast.FunctionDef]) -> tuple[str, str, str] | None:

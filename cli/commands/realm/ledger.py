@@ -291,7 +291,8 @@ def register(sub: typer.Typer) -> None:
             ("dep2p realm rotate team", "after the secret or an invite has leaked"),
             ("dep2p realm rotate team --without laptop", "and remove a member"),
         ],
-        notes="The first rotation of an open realm records the nodes in `dep2p realm members` as its members; one that has "
-        "been offline for over half a day may be missing. From then on, the secret, a passphrase and earlier invites no longer "
-        "admit new nodes, nodes running older versions are excluded, and an admin's node rotates the key once a day.",
+        notes="The first rotation of an open realm records the nodes in `dep2p realm members` as its members; one that "
+        "has been offline for over half a day may be missing. From then on, the secret, a passphrase and earlier "
+        "invites no longer admit new nodes, nodes running older versions are excluded, and an admin's node rotates the "
+        "key once a day.",
     )(rotate)
