@@ -18,26 +18,24 @@ from msgspec.msgpack import Decoder
 from dep2p.arguments import check_decorated, check_handler, checks_arguments
 from dep2p.client.background import Background, tasks
 from dep2p.client.delivery import FULL_TIMEOUT_S, ClientOutbox, ClientReceipt, ClientTopicPublish
-from dep2p.client.gathers import GatherClientApi
+from dep2p.client.gathers import ClientGathering
 from dep2p.client.governance import ClientGovernance
-from dep2p.client.members import MemberClientApi
+from dep2p.client.members import MEMBER_EVENT_TYPES, member_update_of
 from dep2p.client.messages import ClientStreamHandler, Incoming
 from dep2p.client.models import Event, FeedInterrupted, FeedResumed, NoticingEventStream, line_or_lag, realm_text
-from dep2p.client.monitor import MonitorClientApi
-from dep2p.client.network import NetworkClientApi
 from dep2p.client.opening import transport_to
 from dep2p.client.publish_buffer import PublishBuffer
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
 from dep2p.client.reconnection.outages import ReconnectOptions, reconnect_bounds, repeated_while_peer_restarts
-from dep2p.client.rights import ClientBlockList, RightsClientApi
-from dep2p.client.services import ServiceClientApi
+from dep2p.client.rights import ClientBlockList
 from dep2p.client.sessions.sessions import ClientSessions
 from dep2p.client.streams import ClientStream
 from dep2p.client.topics import ClientSubscription, ClientTopic, TopicPlace, publish, publish_from, publish_reliably
 from dep2p.client.traces import ClientTracer
-from dep2p.client.transport import LOOK_TIMEOUT_S, Transport
+from dep2p.client.transport import LOOK_TIMEOUT_S, AnswerLines, Transport
 from dep2p.config.target import TargetArguments
 from dep2p.control_api.calls import (
+    CheckNetwork,
     ConnectPeer,
     InviteToRealm,
     JoinRealm,
@@ -45,11 +43,19 @@ from dep2p.control_api.calls import (
     OpenStreamCall,
     PingPeer,
     RequestMember,
+    SetFields,
     base64_text,
 )
-from dep2p.control_api.encoding import encode_headers
+from dep2p.control_api.dashboard import DashboardClosed, DashboardLink, OpenDashboard
+from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
+from dep2p.control_api.encoding import encode_headers, fields_of
 from dep2p.control_api.errors import ControlError, error_from_problem
-from dep2p.control_api.link import NotifyOp, RequestOp, SendOp
+from dep2p.control_api.gathers import (
+    GatherAskedLine,
+    GatherCall,
+)
+from dep2p.control_api.link import NotifyOp, RequestAnyOp, RequestOp, SendOp
+from dep2p.control_api.monitor import MonitorQuery, MonitorView
 from dep2p.control_api.replies import (
     BroadcastReply,
     Configuration,
@@ -60,6 +66,7 @@ from dep2p.control_api.replies import (
     EventLine,
     InviteReply,
     LimitsSummary,
+    MemberFields,
     MemberForgotten,
     MemberList,
     MemberResult,
@@ -72,11 +79,23 @@ from dep2p.control_api.replies import (
     RealmLeft,
     RealmList,
     RealmSummary,
+    RequestReply,
+    ServiceAnswer,
+    ServiceAnswers,
+    ServiceList,
+    ServiceSummary,
     ShutdownState,
     StreamOpenedReply,
     TopicList,
     TopicPeers,
     TopicSummary,
+    parse_reply,
+)
+from dep2p.control_api.rights import (
+    CreatedToken,
+    CreateToken,
+    TokenList,
+    TokenSummary,
 )
 from dep2p.deprecated.hooks import has_old_names
 from dep2p.encoding.bodies import Payload, T, decoder_of, encode_message, encode_with_options
@@ -96,6 +115,10 @@ from dep2p.gossipsub.topic_types import (
     catch_up_of,
 )
 from dep2p.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY
+from dep2p.protocols.messaging.answers import (
+    GATHER_TIMEOUT_S,
+    GatherOptions,
+)
 from dep2p.protocols.messaging.incoming import (
     IncomingRequest,
     Notification,
@@ -103,7 +126,9 @@ from dep2p.protocols.messaging.incoming import (
     SendOptions,
     check_request_options,
 )
-from dep2p.protocols.services.options import ServiceOptions
+from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
+from dep2p.protocols.realm.member_update import MemberUpdate
+from dep2p.protocols.services.options import AnyOptions, ServiceOptions
 from dep2p.types import Headers, PeerId
 
 if TYPE_CHECKING:
@@ -113,16 +138,22 @@ if TYPE_CHECKING:
 
 _MARGIN_S: Final = 10.0  # how much longer than the daemon the client waits for a call that has a timeout of its own
 _LONGEST_S: Final = 3_600.0  # for a call whose time the daemon chooses
+_REQUEST_ANY_TIMEOUT_S: Final = 30.0
+_SERVICE_INFO_TIMEOUT_S: Final = 60.0
+_NETCHECK_ROUNDS_MAX: Final = (
+    200  # a check asks eight members at a time; each may take four timeouts
+)
 _EVERYONE: Final = "*"
 _NOT_CONNECTED: Final = "D4005"
 _BYTES: Final = Decoder(bytes).decode
+_REPLY: Final = Decoder(RequestReply).decode
 _NOTHING: Final = Decoder(None).decode
 _RECEIPT: Final = Decoder(DeliveryReceipt).decode
 
 
 @has_old_names
 @checks_arguments
-class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientApi, ServiceClientApi, GatherClientApi):
+class Client:
     """A client of one daemon. Created by :meth:`open` or :meth:`embedded`; any number of tasks may use it at once.
 
     ``realm`` may be omitted while the daemon is in exactly one realm; it is a `Realm`, its name, its id or a unique
@@ -303,6 +334,58 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         async with opened_feed(self._transport, feed) as lines:
             yield NoticingEventStream(lines, _event)
 
+    # Monitor and tokens
+
+    async def monitor(self, query: MonitorQuery | None = None) -> MonitorView:
+        """Return what the dashboard shows: rates, what needs attention, and the page of a table that ``query`` names.
+
+        The first call starts the daemon's monitor; rates are None until a call at least a second later.
+
+        Raises ControlError D1005 for an unknown table or column, QueueNotFoundError for an unknown subject.
+        """
+        params = {
+            name: "1" if value is True else str(value) for name, value in fields_of(query or MonitorQuery()).items()
+        }
+        return await self._transport.ask("GET", "/v1/monitor", MonitorView, params=params)
+
+    async def dashboard_link(self, *, read_only: bool = False) -> DashboardLink:
+        """Return a link that logs one browser in to the web dashboard, once, within five minutes.
+
+        With ``read_only`` the login cannot change anything or read payloads. Raises ControlError D6020 when the
+        dashboard is switched off.
+        """
+        return await self._transport.ask(
+            "POST", "/v1/dashboard/logins", DashboardLink, OpenDashboard(read_only=read_only)
+        )
+
+    async def dashboard_logout(self) -> int:
+        """End the logins of all browsers, and all unused links; return the number of logins."""
+        return (await self._transport.ask("DELETE", "/v1/dashboard/logins", DashboardClosed)).logins
+
+    async def create_token(
+        self, name: str, rights: Sequence[str], *, expires_s: float | None = None, member: str | None = None
+    ) -> CreatedToken:
+        """Issue a token with ``rights``, such as ``["publish:sensors.>", "observe"]``, for ``expires_s`` seconds or
+        until it is revoked. Another program passes its ``secret`` as the ``token`` of :meth:`open`. With ``member``, a
+        peer id or a name, the token also expires when a realm removes that member.
+
+        Raises ControlError D1005 for a malformed name or right, and D4042 when the name is taken; AccessDeniedError
+        unless this client is the owner's.
+        """
+        call = CreateToken(name=name, rights=tuple(rights), expires_s=expires_s, member=member)
+        return await self._transport.ask("POST", "/v1/tokens", CreatedToken, call)
+
+    async def tokens(self) -> list[TokenSummary]:
+        """List the issued tokens, the oldest first. Raises AccessDeniedError unless this client is the owner's."""
+        return list((await self._transport.ask("GET", "/v1/tokens", TokenList)).tokens)
+
+    async def revoke_token(self, name: str) -> TokenSummary:
+        """Revoke a token now, and end its subscriptions, handlers and consumers; return its last state.
+
+        Raises ControlError D4041 for an unknown name; AccessDeniedError unless this client is the owner's.
+        """
+        return await self._transport.ask("DELETE", f"/v1/tokens/{quote(name, safe='')}", TokenSummary)
+
     # Peers
 
     async def peer_id(self) -> PeerId:
@@ -344,6 +427,20 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         if rtt_ms is None:
             raise RequestTimeoutError(f"no answer from {peer} to a ping within {timeout_s:g} s")
         return rtt_ms / 1000
+
+    async def network(self) -> NetworkSummary:
+        """How others reach the daemon's node, as far as the node currently knows."""
+        return (await self._transport.ask("GET", "/v1/status", DaemonStatus, timeout_s=LOOK_TIMEOUT_S)).network
+
+    async def netcheck(self, *, realm: "RealmChoice" = None, timeout_s: float = NETCHECK_TIMEOUT_S) -> NetworkReport:
+        """Check the network of the daemon's node; see :meth:`dep2p.Node.netcheck`.
+
+        Raises NotInRealmError for a realm that the node is not in.
+        """
+        call = CheckNetwork(realm=realm_text(realm), timeout_s=timeout_s)
+        return await self._transport.ask(
+            "POST", "/v1/netcheck", NetworkReport, call, timeout_s=LOOK_TIMEOUT_S + _NETCHECK_ROUNDS_MAX * timeout_s
+        )
 
     # Realms
 
@@ -388,6 +485,43 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
     def governance(self, realm: "RealmChoice" = None) -> ClientGovernance:
         """Return the calls that invite, admit and remove the members of a realm."""
         return ClientGovernance(self._transport, lambda: self._realm_path(realm))
+
+    async def fields(self, *, realm: "RealmChoice" = None) -> Mapping[str, str]:
+        """Return the fields of the daemon's node in a realm, by key. Raises NotInRealmError."""
+        text = realm_text(realm)
+        params = {} if text is None else {"realm": text}
+        path, timeout_s = "/v1/fields", LOOK_TIMEOUT_S
+        return (await self._transport.ask("GET", path, MemberFields, params=params, timeout_s=timeout_s)).fields
+
+    async def set_fields(self, fields: Mapping[str, str | None], *, realm: "RealmChoice" = None) -> Mapping[str, str]:
+        """Announce signed fields about the daemon's node to all members of a realm, and return all its fields.
+
+        All programs of one daemon share the node's fields: a value of None removes a field, and fields that are not
+        named are kept. The limits and update rate are those of :meth:`dep2p.Node.set_fields`. The fields last until the
+        daemon's process exits.
+
+        Raises ControlError D1005 when a limit is exceeded, in which case nothing changes; NotInRealmError.
+        """
+        call = SetFields(fields=dict(fields), realm=realm_text(realm))
+        return (await self._transport.ask("POST", "/v1/fields", MemberFields, call, repeatable=True)).fields
+
+    @asynccontextmanager
+    async def watch_members(
+        self, *, realm: "RealmChoice" = None
+    ) -> AsyncGenerator[AsyncIterator[MemberUpdate | Lagged], None]:
+        """Yield member changes in every realm, or in ``realm``, from now on.
+
+        To miss none, list the members inside the block. A reader that is too slow loses the oldest changes and gets a
+        :class:`Lagged` with their count. If the daemon becomes unreachable, the loop waits for it and resumes; list the
+        members again after the :class:`FeedResumed`. Raises NotInRealmError.
+        """
+        params = {"types": MEMBER_EVENT_TYPES}
+        text = realm_text(realm)
+        if text is not None:
+            params["realm"] = text
+        feed = FeedCall("GET", "/v1/events", "changes of members", loses=True, params=params)
+        async with opened_feed(self._transport, feed) as lines:
+            yield NoticingEventStream(lines, member_update_of)
 
     async def _realm_path(self, realm: "RealmChoice") -> str:
         """Return the path of a realm, of the only one when none is named. Raises NotInRealmError."""
@@ -629,6 +763,107 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         accepted = await self._transport.perform(op, _RECEIPT, FULL_TIMEOUT_S)
         return ClientReceipt(self._transport, accepted, name)
 
+    # Services
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: None = None,
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> bytes: ...
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: type[T],
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> T: ...
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object,
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any: ...
+
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object = None,
+        realm: "RealmChoice" = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any:
+        """Send a request to any member that offers the service ``name``, and return its response; see
+        :meth:`dep2p.Node.request_any`.
+
+        Raises ServiceNotFoundError, ServiceUnavailableError, RequestTimeoutError, StreamClosedError (each lists the
+        members tried), HandlerError, MessageTooLargeError, NotInRealmError.
+        """
+        if response_type is not None:
+            decoder = decoder_of(response_type)
+            return decoder.answer(await self.request_any(name, body, realm=realm, **options))
+        body = encode_with_options(body, options)
+        given_s = options.get("timeout_s")
+        timeout_s = _REQUEST_ANY_TIMEOUT_S if given_s is None else given_s
+        headers = options.get("headers")
+        op = RequestAnyOp(
+            name,
+            body,
+            timeout_s,
+            options.get("idempotent", False),
+            encode_headers(headers) if headers else None,
+            realm_text(realm),
+            options.get("group"),
+            options.get("version"),
+            options.get("schema"),
+        )
+
+        async def ask(left_s: float | None) -> bytes:
+            op.timeout_s = left_s
+            return (await self._transport.perform(op, _REPLY, timeout_s + _MARGIN_S, repeatable=op.idempotent)).data
+
+        if op.idempotent:
+            return await repeated_while_peer_restarts(self._transport.watch, ask, timeout_s)
+        return await ask(timeout_s)
+
+    async def offered_services(self, *, realm: "RealmChoice" = None) -> Mapping[str, Sequence[ServiceSummary]]:
+        """The services of a realm, by name, and the members that offer each. Raises NotInRealmError."""
+        text = realm_text(realm)
+        params = {} if text is None else {"realm": text}
+        found = await self._transport.ask("GET", "/v1/services", ServiceList, params=params, timeout_s=LOOK_TIMEOUT_S)
+        by_name: dict[str, list[ServiceSummary]] = {}
+        for each in found.services:
+            by_name.setdefault(each.name, []).append(each)
+        return by_name
+
+    async def service_info(
+        self, name: str, *, realm: "RealmChoice" = None
+    ) -> Mapping[PeerId, ServiceAnswer | Dep2pError]:
+        """Ask each member that offers the service for its metadata, counters and timings. Returns an answer or an error
+        for each member.
+
+        Raises ServiceNotFoundError when no member offers it, NotInRealmError.
+        """
+        text = realm_text(realm)
+        params = {} if text is None else {"realm": text}
+        path = f"/v1/services/{quote(name, safe='')}"
+        found = await self._transport.ask("GET", path, ServiceAnswers, params=params, timeout_s=_SERVICE_INFO_TIMEOUT_S)
+        return {each.peer: each if each.error is UNSET else error_from_problem(each.error) for each in found.members}
+
     # Pub/sub
 
     async def join(self, topic: str, *, realm: "RealmChoice" = None, public: bool = False) -> ClientTopic:
@@ -745,6 +980,31 @@ class Client(MemberClientApi, MonitorClientApi, NetworkClientApi, RightsClientAp
         catch_up = catch_up_of(history, group=group, public=public)
         place = TopicPlace(topic=topic, realm=realm_text(realm), public=public)
         return ClientSubscription(self._transport, place, buffer_items, buffer_bytes, on_full, group, catch_up)
+
+    @asynccontextmanager
+    async def gather(
+        self, topic: str, body: Payload, *, realm: "RealmChoice" = None, **options: Unpack[GatherOptions]
+    ) -> AsyncGenerator[ClientGathering, None]:
+        """Publish a message that asks its subscribers for answers, and yield the answers as they arrive; see
+        :meth:`dep2p.Node.gather`.
+
+        Raises NoPeersSubscribedError, RequestTimeoutError (nothing could be published in time), OverloadedError,
+        MessageTooLargeError, NotInRealmError, ControlError D1005 for a quorum or a time that is not allowed.
+        """
+        body = encode_with_options(body, options)
+        headers, quorum = options.get("headers"), options.get("quorum")
+        call = GatherCall(
+            data=base64_text(body),
+            realm=realm_text(realm),
+            headers=encode_headers(headers) if headers else None,
+            quorum=quorum,
+            timeout_s=options.get("timeout_s", GATHER_TIMEOUT_S),
+        )
+        path = f"/v1/topics/{quote(topic, safe='')}/gathers"
+        async with self._transport.opened("POST", path, body=fields_of(call)) as answer:
+            lines = AnswerLines(answer)
+            asked = parse_reply(await lines.next_line(), GatherAskedLine)
+            yield ClientGathering(lines, asked.asked, quorum)
 
     async def topics(self) -> list[TopicSummary]:
         """List the joined topics with their counts: first those of all realms, then those of the public network."""

@@ -1,42 +1,31 @@
-"""The client's requests over topics, and its answers to those of others."""
+"""The answers that a client gathers over a topic, and those that it gives."""
 
 import time
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, Self, Unpack
-from urllib.parse import quote
+from collections.abc import Mapping
+from typing import Final, Self
 
 from msgspec import UNSET
 
-from dep2p.arguments import as_bytes, check_text, checks_arguments
-from dep2p.client.models import realm_text
+from dep2p.arguments import as_bytes, check_text
 from dep2p.client.transport import AnswerLines, Transport
 from dep2p.control_api.calls import base64_text
-from dep2p.control_api.encoding import decode_headers, encode_headers, fields_of
+from dep2p.control_api.encoding import decode_headers, encode_headers
 from dep2p.control_api.gathers import (
     AnswerCall,
     AnswerOutcomeReply,
     GatherAnswerLine,
-    GatherAskedLine,
-    GatherCall,
     GatherResultLine,
 )
 from dep2p.control_api.replies import parse_reply
-from dep2p.encoding.bodies import Payload, encode_with_options
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import ReplyWanted, message_headers
 from dep2p.gossipsub.topic_types import GiveAnswer
 from dep2p.protocols.messaging.answers import (
-    GATHER_TIMEOUT_S,
-    GatherOptions,
     GatherResult,
     TopicAnswer,
     read_outcome,
 )
 from dep2p.types import AnswerOutcome, PeerId
-
-if TYPE_CHECKING:
-    from dep2p.realm.credentials import RealmChoice
 
 _MARGIN_S: Final = 10.0
 
@@ -80,38 +69,6 @@ class ClientGathering:
         if self._result is not None:
             return self._result
         return GatherResult.of(self._answered, self._asked, self._quorum, {})
-
-
-@checks_arguments
-class GatherClientApi:
-    """The part of :class:`dep2p.client.Client` about requests over topics."""
-
-    _transport: Transport
-
-    @asynccontextmanager
-    async def gather(
-        self, topic: str, body: Payload, *, realm: "RealmChoice" = None, **options: Unpack[GatherOptions]
-    ) -> AsyncGenerator[ClientGathering, None]:
-        """Publish a message that asks its subscribers for answers, and yield the answers as they arrive; see
-        :meth:`dep2p.Node.gather`.
-
-        Raises NoPeersSubscribedError, RequestTimeoutError (nothing could be published in time), OverloadedError,
-        MessageTooLargeError, NotInRealmError, ControlError D1005 for a quorum or a time that is not allowed.
-        """
-        body = encode_with_options(body, options)
-        headers, quorum = options.get("headers"), options.get("quorum")
-        call = GatherCall(
-            data=base64_text(body),
-            realm=realm_text(realm),
-            headers=encode_headers(headers) if headers else None,
-            quorum=quorum,
-            timeout_s=options.get("timeout_s", GATHER_TIMEOUT_S),
-        )
-        path = f"/v1/topics/{quote(topic, safe='')}/gathers"
-        async with self._transport.opened("POST", path, body=fields_of(call)) as answer:
-            lines = AnswerLines(answer)
-            asked = parse_reply(await lines.next_line(), GatherAskedLine)
-            yield ClientGathering(lines, asked.asked, quorum)
 
 
 def giving(transport: Transport, realm: str | None) -> GiveAnswer:

@@ -2,21 +2,19 @@
 
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Protocol, Unpack
+from contextlib import asynccontextmanager
+from typing import Protocol
 
 import trio
 
-from dep2p.arguments import checks_arguments
 from dep2p.control_api.errors import ControlError
 from dep2p.errors import HandlerError
 from dep2p.gossipsub.topic_types import Lagged
-from dep2p.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY
-from dep2p.messaging.offered_services import OfferedService, offered_service
+from dep2p.limits import NOTIFY_CONCURRENCY
+from dep2p.messaging.offered_services import OfferedService
 from dep2p.messaging.service import MessageStream, Messaging
 from dep2p.node.until_denied import until_denied
 from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request
-from dep2p.protocols.services.options import ServiceOptions
 from dep2p.realm.credentials import RealmChoice
 from dep2p.rights.roster import NodeRoster
 
@@ -34,53 +32,8 @@ class HandlesMessages(Protocol):
     def handle(self, realm: RealmChoice, register: Callable[[Messaging], Callable[[], None]]) -> Callable[[], None]: ...
 
 
-@checks_arguments
-class NodeIncoming:
-    """The part of :class:`dep2p.node.node.Node` that takes messages by iterating.
-
-    Each loop raises AccessDeniedError when this node is removed, and that of a service when it loses ``serve``.
-    """
-
-    async def handlers_ready(self) -> None:
-        """Return when every added handler is registered. In a node, registration is immediate."""
-        await trio.lowlevel.checkpoint()
-
-    def reply(
-        self: HandlesMessages,
-        name: str,
-        *,
-        realm: RealmChoice = None,
-        concurrency: int = HANDLER_CONCURRENCY,
-        rate_per_s: float = 0.0,
-        **service: Unpack[ServiceOptions],
-    ) -> AbstractAsyncContextManager[AsyncIterator[IncomingRequest]]:
-        """Answer requests named ``name`` while the block runs; at most ``concurrency`` await a response at a time.
-
-        Raises ``ValueError`` when the name already has a handler.
-        """
-        return _reply(self, name, realm, concurrency, rate_per_s, offered_service(name, service))
-
-    def listen(
-        self: HandlesMessages, name: str, *, realm: RealmChoice = None, rate_per_s: float = 0.0
-    ) -> AbstractAsyncContextManager[AsyncIterator[Notification | Lagged]]:
-        """Yield notifications named ``name`` from every realm (or from ``realm``) from now on. Senders wait for a slow
-        loop, so that none is lost. Raises ``ValueError`` when the name already has a handler.
-        """
-        return _listen(self, name, realm, rate_per_s)
-
-    def accept(
-        self: HandlesMessages, name: str, *, realm: RealmChoice = None
-    ) -> AbstractAsyncContextManager[AsyncIterator[MessageStream]]:
-        """Yield streams named ``name`` that members open to this node; use each as an async context manager.
-
-        Leaving the block closes the streams that are still open. Raises ``ValueError`` when the name already has a
-        handler.
-        """
-        return _accept(self, name, realm, HANDLER_CONCURRENCY)
-
-
 @asynccontextmanager
-async def _listen(
+async def listen(
     node: HandlesMessages, name: str, realm: RealmChoice, rate_per_s: float
 ) -> AsyncGenerator[AsyncIterator[Notification | Lagged], None]:
     """See `Node.listen`."""
@@ -102,7 +55,7 @@ async def _listen(
 
 
 @asynccontextmanager
-async def _reply(
+async def reply(
     node: HandlesMessages,
     name: str,
     realm: RealmChoice,
@@ -165,7 +118,7 @@ class _PendingAnswer:
 
 
 @asynccontextmanager
-async def _accept(
+async def accept(
     node: HandlesMessages, name: str, realm: RealmChoice, concurrency: int
 ) -> AsyncGenerator[AsyncIterator[MessageStream], None]:
     """See `Node.accept`."""

@@ -2,7 +2,7 @@
 
 import logging
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
@@ -18,20 +18,24 @@ from dep2p.arguments import (
     unchecked,
 )
 from dep2p.concurrency.exception_groups import unwrap_single
+from dep2p.control_api.defaults import NETCHECK_TIMEOUT_S
 from dep2p.control_api.replies import (
     ConnectedPeer,
     MemberSummary,
     PeerSummary,
     RealmSummary,
+    TopicPeers,
+    TopicSummary,
 )
 from dep2p.delivery.journal import Journal
-from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.deprecated.hooks import OldKeywords, given_body, has_old_names, reads_old_keywords
 from dep2p.encoding.bodies import Payload, T, decoder_of, encode_message, encode_with_options
 from dep2p.encoding.typed_handlers import AnsweringHandler, Handler, TakingHandler, notify_handler, request_handler
 from dep2p.errors import (
     Dep2pError,
+    GovernanceError,
     NotInRealmError,
     NotMemberError,
     PeerNotFoundError,
@@ -39,10 +43,20 @@ from dep2p.errors import (
     TooManyTopicsError,
 )
 from dep2p.gossipsub.params import GossipParams
+from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.scoring.params import ScoreParams
 from dep2p.gossipsub.topic_types import (
+    BUFFER_BYTES,
+    BUFFER_ITEMS,
+    Acknowledgement,
+    HistoryOptions,
+    Lagged,
+    OnFull,
     OnNoPeers,
+    PublishedMany,
     PublishResult,
+    WaitFor,
+    catch_up_of,
 )
 from dep2p.host.interface import Host, HostEvent
 from dep2p.identity import Identity
@@ -51,11 +65,10 @@ from dep2p.member_names import NAME_LENGTH_MAX
 from dep2p.messaging.context import MessageCall
 from dep2p.messaging.offered_services import offered_service
 from dep2p.messaging.service import MessageStream, Messaging, StreamHandler
+from dep2p.node import incoming
 from dep2p.node.host_factory import NetworkOptions, libp2p_host
-from dep2p.node.incoming import NodeIncoming
 from dep2p.node.joined_realm import Joined, chosen_realm, counters_of, warn_if_last_admin
-from dep2p.node.members import NodeMembers
-from dep2p.node.network import NodeNetwork
+from dep2p.node.member_watch import MemberWatch
 from dep2p.node.outbox import Outbox
 from dep2p.node.pubsub_networks import PubSubs
 from dep2p.node.queue_store import NodeQueueStore
@@ -65,31 +78,46 @@ from dep2p.node.sessions import Sessions
 from dep2p.node.summaries import (
     connected_peer,
     member_summaries,
+    network_summary,
     peer_summaries,
     realm_summary,
+    topic_peers,
+    topic_summaries,
 )
-from dep2p.node.topics import NodeTopics
 from dep2p.node.tracer import Tracer, make_tracer, share_trace
 from dep2p.node.validation import check_arguments, split_addr
+from dep2p.protocols.addresses.dialable import addrs_for_others
 from dep2p.protocols.fairness.ledger import MemberUsage
+from dep2p.protocols.messaging.answers import GatherOptions
 from dep2p.protocols.messaging.incoming import (
+    IncomingRequest,
+    Notification,
     RequestOptions,
     SendOptions,
     check_request_options,
 )
+from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
+from dep2p.protocols.realm.member_table import RealmMember
+from dep2p.protocols.realm.member_update import MemberUpdate
 from dep2p.protocols.rights.sealing import SealedNames
-from dep2p.protocols.services.options import ServiceOptions
+from dep2p.protocols.services.options import AnyOptions, ServiceOptions
+from dep2p.pubsub.publish_all import publish_all
 from dep2p.pubsub.service import PubSub
+from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import Topic
 from dep2p.pubsub.wire_formats import PublicPubSub
 from dep2p.queues.settings import QueueSettings
 from dep2p.realm.credentials import Realm, RealmChoice
 from dep2p.realm.handshake_responder import RealmResponder
 from dep2p.realm.interface import MemberEvent
+from dep2p.realm.invite_addrs import check_invitable
+from dep2p.realm.ledger.governance import Governance
 from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.rights.block_list import BlockList
 from dep2p.rights.roster import NodeRoster
 from dep2p.secret_text import SecretText
+from dep2p.services.gathers import Gathering
+from dep2p.services.service import ServiceMember, ServiceMemberInfo
 from dep2p.storage.losses import LossRecord
 from dep2p.tracing.settings import TraceSettings, TraceSharing
 from dep2p.types import Headers, PeerId, RealmId, parse_peer_id
@@ -108,7 +136,7 @@ H = TypeVar("H", bound=Handler)
 
 @has_old_names
 @checks_arguments
-class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
+class Node:
     """A running node. Created by :meth:`open`; call its methods only from the trio thread that opened it.
 
     Messaging methods take ``realm``, which may be omitted while the node is in exactly one realm; they raise
@@ -503,6 +531,79 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
             raise NotInRealmError("this node is closed: its `async with Node.open(…)` block has ended")
         return chosen_realm(joined, realm)
 
+    # Members
+
+    def governance(self, realm: RealmChoice = None) -> Governance:
+        """Return the API whose methods invite, admit and remove the members of a realm. Raises NotInRealmError."""
+        return self.membership(realm).governance
+
+    def invite(self, realm: RealmChoice = None, addrs: Sequence[str] = ()) -> str:
+        """Create an invite without limits: a string that contains the realm's secret and ``addrs``.
+
+        When ``addrs`` is empty, this node's own addresses are used, except loopback addresses if it has others. Raises
+        NotInRealmError, or GovernanceError in a realm with a ledger, where `Governance.invite` creates invites. Raises
+        ``ValueError`` for an address that no node can dial.
+        """
+        membership = self.membership(realm)
+        if membership.has_ledger:
+            raise GovernanceError(
+                "the secret alone no longer admits a node to this realm: create an invite with `governance().invite()`"
+            )
+        check_invitable(addrs)
+        return membership.realm.invite(addrs or addrs_for_others(self.listen_addrs()))
+
+    def forget_member(self, peer: str, *, realm: RealmChoice = None) -> None:
+        """Stop listing and dialing a member that will not come back. ``peer`` is its id or its name.
+
+        Only this node forgets it, and it keeps its rights: it is listed again if it returns. `Governance.remove` ends
+        a membership at all nodes.
+
+        Raises PeerNotFoundError if no such member is listed, ``ValueError`` if it is connected, NotInRealmError.
+        """
+        membership = self.membership(realm)
+        membership.forget(membership.peer_named(peer) or PeerId(peer))
+
+    def fields(self, *, realm: RealmChoice = None) -> Mapping[str, str]:
+        """Return the fields of this node in a realm, by key. Raises NotInRealmError."""
+        return self.membership(realm).fields
+
+    def set_fields(self, fields: Mapping[str, str | None], *, realm: RealmChoice = None) -> Mapping[str, str]:
+        """Publish fields about this node to all members of a realm, in its signed member record; return all its fields.
+
+        A value of None removes a field; fields that are not named are unchanged. ``app``, ``version``, ``load`` and
+        ``status`` are conventional keys; any others are allowed. The limits are 16 fields, 32 bytes per key, 256 bytes
+        per value and 1,024 bytes in total. Members see a change within seconds. Rapid changes are batched into one
+        record every 5 s, less often in a realm of more than a hundred members. The fields last only while this node
+        runs: state belongs in a database.
+
+        Raises ``ValueError`` when a limit is exceeded, in which case nothing changes; NotInRealmError.
+        """
+        return self.membership(realm).set_fields(fields)
+
+    @asynccontextmanager
+    async def watch_members(
+        self, *, realm: RealmChoice = None
+    ) -> AsyncGenerator[AsyncIterator[MemberUpdate | Lagged], None]:
+        """Yield membership changes in every realm, or in ``realm``, from now on.
+
+        To miss none, list the members inside the block. A reader that is 1,024 changes behind loses the oldest and gets
+        a `Lagged` with the number lost. Raises NotInRealmError.
+        """
+        only = None if realm is None else self.membership(realm).realm_id
+
+        def find(realm_id: RealmId, peer: PeerId) -> RealmMember | None:
+            try:
+                return self.membership(realm_id).member(peer)
+            except NotInRealmError:
+                return None
+
+        watch = MemberWatch(find, only)
+        end = self.subscribe_members(watch.put)
+        try:
+            yield watch
+        finally:
+            end()
+
     # Peers
 
     def peers(self) -> list[PeerSummary]:
@@ -554,6 +655,25 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
     def _notify_members(self, realm_id: RealmId, event: MemberEvent) -> None:
         for on_event in list(self._member_listeners.values()):
             on_event(realm_id, event)
+
+    def network(self) -> NetworkSummary:
+        """How others reach this node, as far as it knows now: reachability, relays, hole punches, port mappings."""
+        return network_summary(self.host)
+
+    async def netcheck(self, *, realm: RealmChoice = None, timeout_s: float = NETCHECK_TIMEOUT_S) -> NetworkReport:
+        """Check the network: connect to the members of the realm (of all realms without one), at most 64 of each, and
+        ask them for their clocks and for their own network reports.
+
+        ``timeout_s`` applies to each member, once for connecting and again for its response; members are asked eight at
+        a time. Failures are listed in the report. A large message is sent to each, so on a path that drops full-size
+        packets the connection to that member may close and be reopened. Raises NotInRealmError for a realm that this
+        node is not in, ``ValueError`` for a negative timeout.
+        """
+        from dep2p.node.network_check import NetworkCheck
+
+        if timeout_s < 0:
+            raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
+        return await NetworkCheck(self.host, self.joined_realms(realm), timeout_s).run()
 
     # Messaging
 
@@ -755,6 +875,85 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
             raise ValueError("ttl_s applies only to reliable messages: others are never stored")
         return self.messaging(realm).notify(peer, name, body, headers=headers)
 
+    # Services
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: None = None,
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> bytes: ...
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: type[T],
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> T: ...
+
+    @overload
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object,
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any: ...
+
+    async def request_any(
+        self,
+        name: str,
+        body: Payload,
+        *,
+        response_type: object = None,
+        realm: RealmChoice = None,
+        **options: Unpack[AnyOptions],
+    ) -> Any:
+        """Send a request to any member that offers the service ``name`` (possibly this node), and return the response.
+
+        While no member offers it, the call waits for one, within ``timeout_s``. ``body`` and ``response_type`` are as
+        for :meth:`request`.
+
+        The node chooses a member based on its own requests in flight and on past response times. A request that was
+        definitely not handled (no handler, no connection, the member is overloaded or about to stop) is retried on
+        another member. An ``idempotent`` request is also retried after a timeout or a lost connection; while other
+        members remain, each attempt gets half of the remaining time. ``group``, ``version`` and ``schema`` filter the
+        offers.
+
+        Raises ServiceNotFoundError (a NoHandlerError: no member offered it in time), ServiceUnavailableError,
+        RequestTimeoutError, StreamClosedError (each says which members were tried), HandlerError (a member's handler
+        failed: that counts as a response), MessageTooLargeError, NotInRealmError, or ``ValueError``.
+        """
+        decoder = None if response_type is None else decoder_of(response_type)
+        body = encode_with_options(body, options)
+        answer = (await self.services(realm).services.request_any(name, body, options)).data
+        return answer if decoder is None else decoder.answer(answer)
+
+    def offered_services(self, *, realm: RealmChoice = None) -> Mapping[str, Sequence[ServiceMember]]:
+        """The services of a realm, by name, and the members that offer each. Raises NotInRealmError."""
+        services = self.services(realm).services
+        return {name: services.members(name) for name in services.names()}
+
+    async def service_info(
+        self, name: str, *, realm: RealmChoice = None
+    ) -> Mapping[PeerId, ServiceMemberInfo | Dep2pError]:
+        """Ask each member that offers the service for its metadata, counters and timings.
+
+        Returns a response or an error for each member. Raises ServiceNotFoundError when no member offers it,
+        NotInRealmError.
+        """
+        return await self.services(realm).services.infos(name)
+
     # Pub/sub
 
     async def join(self, topic: str, *, realm: RealmChoice = None, public: bool = False) -> Topic:
@@ -788,6 +987,120 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         if type(body) is not bytes:
             body, headers = encode_message(body, headers, public=public)
         return await pubsub.publish(topic, body, wait=wait, on_no_peers=on_no_peers, headers=headers)
+
+    async def publish_from(
+        self,
+        topic: str,
+        messages: AsyncIterator[bytes],
+        *,
+        on_no_peers: OnNoPeers = "error",
+        headers: Headers | None = None,
+        realm: RealmChoice = None,
+        public: bool = False,
+    ) -> PublishedMany:
+        """Publish messages in order, each as soon as ``messages`` yields it and as fast as they are accepted.
+
+        Raises the same errors as :meth:`publish`; the messages before the one that failed have been published. An
+        exception from ``messages`` also ends the call.
+        """
+        return await publish_all(self.pubsub(realm, public=public), topic, messages, on_no_peers, headers)
+
+    async def publish_reliably(
+        self,
+        topic: str,
+        body: Payload,
+        critical_peers: Sequence[str] | None = None,
+        wait_for: WaitFor = "all",
+        realm: RealmChoice = None,
+        *,
+        ttl_s: float | None = None,
+        headers: Headers | None = None,
+    ) -> TopicPublish:
+        """Publish without joining the topic; see :meth:`Topic.publish` with ``reliable``."""
+        topics = self.delivery(realm).topics
+        assert topics is not None  # every realm has pub/sub
+        body, headers = encode_message(body, headers)
+        by = Acknowledgement(critical_peers, wait_for, ttl_s)
+        return await topics.publish(topic, body, by, wait=True, headers=headers)
+
+    @asynccontextmanager
+    async def subscribe(
+        self,
+        topic: str,
+        *,
+        buffer_items: int = BUFFER_ITEMS,
+        buffer_bytes: int = BUFFER_BYTES,
+        on_full: OnFull = "drop_oldest",
+        group: str | None = None,
+        realm: RealmChoice = None,
+        public: bool = False,
+        **history: Unpack[HistoryOptions],
+    ) -> AsyncGenerator[Subscription, None]:
+        """Join a topic and read it while the block runs; see :meth:`Topic.subscribe`. Raises NotInRealmError,
+        TooManyTopicsError.
+
+        In a realm, a pattern (``sensors.*.temp``, ``sensors.>``) receives the messages of every matching topic,
+        including topics that appear later.
+
+        With ``last``, ``since_s`` or ``durable`` (:class:`HistoryOptions`) it begins with history from a queue that
+        captures the topics, and continues with live messages, without gaps or duplicates. It then ignores ``on_full``
+        and drops nothing; a :class:`HistoryGap` says where history is missing. Raises NotCapturedError, and
+        SubscriptionTakenError when a later subscription takes over its durable name.
+        """
+        if catch_up := catch_up_of(history, group=group, public=public):
+            async with self.services(realm).captures.subscribe(topic, catch_up, buffer_items, buffer_bytes) as stored:
+                yield stored
+            return
+        if has_wildcard(topic):
+            if public:
+                raise ValueError(
+                    f"{topic[:80]!r} is a pattern: patterns match topics of realms. join(…) takes it as a name"
+                )
+            async with self.pubsub(realm).subscribe_pattern(
+                topic, buffer_items=buffer_items, buffer_bytes=buffer_bytes, on_full=on_full, group=group
+            ) as matching:
+                yield matching
+            return
+        async with (
+            await self.join(topic, realm=realm, public=public) as joined,
+            joined.subscribe(
+                buffer_items=buffer_items, buffer_bytes=buffer_bytes, on_full=on_full, group=group
+            ) as messages,
+        ):
+            yield messages
+
+    def gather(
+        self, topic: str, body: Payload, *, realm: RealmChoice = None, **options: Unpack[GatherOptions]
+    ) -> AbstractAsyncContextManager[Gathering]:
+        """Publish a message that asks its subscribers for answers, and yield them as they arrive: ``async with
+        node.gather("inventory", b"screws", quorum=3, timeout_s=2.0) as answers: async for answer in answers``.
+
+        The loop ends when ``quorum`` members have answered (by default there is no quorum) or after ``timeout_s``
+        (default 2.0), counted from the call. ``answers.result()`` says who answered, and which known subscribers did
+        not. Subscribers answer with `TopicMessage.reply`; only one answer per member counts. Programs on this node are
+        asked, too.
+
+        Entering raises what `publish` raises, including NoPeersSubscribedError; RequestTimeoutError when nothing could
+        be published in time, OverloadedError above 256 concurrent gathers, ``ValueError``, NotInRealmError. The public
+        network does not support answers.
+        """
+        return self.services(realm).gathers.gather(topic, encode_with_options(body, options), options)
+
+    def topics(self) -> list[TopicSummary]:
+        """Statistics of the joined topics: those of all realms, then those of the public network."""
+        names = {realm.realm_id: realm.name for realm in self.realms()}
+        return [
+            each
+            for pubsub in self.all_pubsubs()
+            for each in topic_summaries(pubsub, None if pubsub.realm_id is None else names.get(pubsub.realm_id, ""))
+        ]
+
+    def topic_peers(self, topic: str, *, realm: RealmChoice = None, public: bool = False) -> TopicPeers:
+        """The neighbours that are in a topic, those in the mesh, and their scores.
+
+        Raises TopicNotFoundError when neither this node nor a neighbour is in it.
+        """
+        return topic_peers(self.pubsub(realm, public=public), topic)
 
     # Handlers
 
@@ -858,6 +1171,45 @@ class Node(NodeMembers, NodeNetwork, NodeTopics, NodeIncoming):
         """Register a handler on every realm joined now or later (or the given one); returns a function that ends it."""
         only = None if realm is None else self._pick(realm).realm.realm_id
         return self._registrations.add(only, register, self._joined.values())
+
+    async def handlers_ready(self) -> None:
+        """Return when every added handler is registered. In a node, registration is immediate."""
+        await trio.lowlevel.checkpoint()
+
+    def reply(
+        self,
+        name: str,
+        *,
+        realm: RealmChoice = None,
+        concurrency: int = HANDLER_CONCURRENCY,
+        rate_per_s: float = 0.0,
+        **service: Unpack[ServiceOptions],
+    ) -> AbstractAsyncContextManager[AsyncIterator[IncomingRequest]]:
+        """Answer requests named ``name`` while the block runs; at most ``concurrency`` await a response at a time.
+
+        Raises ``ValueError`` when the name already has a handler. The loop raises AccessDeniedError when this node is
+        removed, or when it offers a service and loses the right ``serve``.
+        """
+        return incoming.reply(self, name, realm, concurrency, rate_per_s, offered_service(name, service))
+
+    def listen(
+        self, name: str, *, realm: RealmChoice = None, rate_per_s: float = 0.0
+    ) -> AbstractAsyncContextManager[AsyncIterator[Notification | Lagged]]:
+        """Yield notifications named ``name`` from every realm (or from ``realm``) from now on. Senders wait for a slow
+        loop, so that none is lost. Raises ``ValueError`` when the name already has a handler. The loop raises
+        AccessDeniedError when this node is removed.
+        """
+        return incoming.listen(self, name, realm, rate_per_s)
+
+    def accept(
+        self, name: str, *, realm: RealmChoice = None
+    ) -> AbstractAsyncContextManager[AsyncIterator[MessageStream]]:
+        """Yield streams named ``name`` that members open to this node; use each as an async context manager.
+
+        Leaving the block closes the streams that are still open. Raises ``ValueError`` when the name already has a
+        handler. The loop raises AccessDeniedError when this node is removed.
+        """
+        return incoming.accept(self, name, realm, HANDLER_CONCURRENCY)
 
     # Running it
 
