@@ -189,7 +189,7 @@ def test_wrong_use_says_what_to_do(people: tuple[Person, Person]) -> None:
         (("send", bob.peer_id, "", "x", "--reliable"), "name"),
         (("publish", "prices", "x", "--critical", bob.peer_id), "--reliable"),
         (("publish", "prices", "x", "--any"), "--reliable"),
-        (("publish", "prices", "--lines", "--reliable"), "one message"),
+        (("publish", "prices", "--lines", "--reliable"), "a single message"),
         (("publish", "prices", "x", "--reliable", "--public"), "in a realm"),
     ):
         assert said in ann.run(*words, expect=2, data="").stderr, words
