@@ -175,7 +175,7 @@ def read_headers(reader: CborReader) -> MessageHeaders:
         else:
             name = reader.text(HEADERS_BYTES_MAX)
             if not name:
-                raise ProtocolError("a header without a name")
+                raise ProtocolError("a header has no name")
         key = reader.data[key_start : reader.position]
         if key <= last:
             raise ProtocolError("the headers are not in order")

@@ -140,9 +140,7 @@ _MARGIN_S: Final = 10.0  # how much longer than the daemon the client waits for 
 _LONGEST_S: Final = 3_600.0  # for a call whose time the daemon chooses
 _REQUEST_ANY_TIMEOUT_S: Final = 30.0
 _SERVICE_INFO_TIMEOUT_S: Final = 60.0
-_NETCHECK_ROUNDS_MAX: Final = (
-    200  # a check asks eight members at a time; each may take four timeouts
-)
+_NETCHECK_ROUNDS_MAX: Final = 200  # a check asks eight members at a time; each may take four timeouts
 _EVERYONE: Final = "*"
 _NOT_CONNECTED: Final = "D4005"
 _BYTES: Final = Decoder(bytes).decode

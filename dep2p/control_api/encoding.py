@@ -120,6 +120,6 @@ class LineSplitter:
         self._buffer += piece
         *lines, rest = self._buffer.split(b"\n")
         if len(rest) > self._line_bytes_max:
-            raise ValueError(f"a line of more than {self._line_bytes_max} bytes")
+            raise ValueError(f"a line is longer than {self._line_bytes_max} bytes")
         self._buffer = rest
         return deque(bytes(line) for line in lines if line)

@@ -138,7 +138,7 @@ class ReceiveLink:
                 kind, _flags, number, payload = frame
                 if kind == _ACK_REQUESTS:
                     if self.window is None:
-                        raise ProtocolError("a message before HELLO")
+                        raise ProtocolError("a message arrived before HELLO")
                     headers, bodies = decode_batch(frame, self._payloads.split_headers)
                     inbox.extend(zip(range(number, number + len(bodies)), repeat(headers), bodies))
                     number += len(bodies) - 1
@@ -148,7 +148,7 @@ class ReceiveLink:
                 elif not number:
                     self._on_hello(decode_hello(frame))
                 elif self.window is None:
-                    raise ProtocolError("a message before HELLO")
+                    raise ProtocolError("a message arrived before HELLO")
                 else:
                     inbox.append((number, frame, payload))
                     size += len(payload) + _OVERHEAD_BYTES

@@ -74,7 +74,7 @@ def _parsed(headers: HeaderMap, body: bytes) -> tuple[str, bytes, MessageHeaders
     """Return the topic, seqno and app's headers of a reliable message. Raises ProtocolError."""
     topic, seqno = headers.get(HeaderKey.TOPIC), headers.get(HeaderKey.SEQNO)
     if not isinstance(topic, str) or not isinstance(seqno, bytes) or len(seqno) != _SEQNO_BYTES:
-        raise ProtocolError("a message for a topic without its TOPIC and SEQNO")
+        raise ProtocolError("a topic message lacks its TOPIC and SEQNO")
     if body[:1] not in (_ASK, _DATA, _SIGNED):
         raise ProtocolError("a reliable topic message is neither a request for an acknowledgement nor data")
     try:

@@ -45,11 +45,11 @@ def find_varint(
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
             if value > _UINT64_MAX:
-                raise ProtocolError("a number above 64 bits")
+                raise ProtocolError("a varint exceeds 64 bits")
             return value, index + 1
         shift += 7
     if end - position >= bytes_max:
-        raise ProtocolError(f"a number in more than {bytes_max} bytes")
+        raise ProtocolError(f"a varint is longer than {bytes_max} bytes")
     return None
 
 

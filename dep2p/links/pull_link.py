@@ -159,7 +159,7 @@ class SessionLink(Link):
         """Act on the other end's refusal, which closes the link."""
         try:
             if frame.flags:
-                raise ProtocolError(f"flags 0x{frame.flags:04x} on an ERROR")
+                raise ProtocolError(f"an ERROR frame has the unexpected flags 0x{frame.flags:04x}")
             code, text = decode_error(frame.payload)
         except ProtocolError as error:
             self.violate(error)

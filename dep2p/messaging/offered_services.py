@@ -89,7 +89,7 @@ class _ServiceGroup:
                 return answer
             finally:
                 self.turns.done(handler)
-        raise HandlerGoneError("no program answers any more", has_begun=False)
+        raise HandlerGoneError("the service has no handler any more", has_begun=False)
 
     def info(self) -> ServiceInfo:
         """Describe the service."""

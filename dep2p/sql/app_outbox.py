@@ -246,7 +246,7 @@ def _may_have_checksum(connection: SqlConnection, table: str) -> bool:
 def _dialect(connection: SqlConnection) -> _Dialect:
     module = type(connection).__module__.partition(".")[0]
     if module in ("aiosqlite", "asyncpg") or inspect.iscoroutinefunction(getattr(connection, "execute", None)):
-        raise ValueError("an asynchronous connection: await publish_in_async or create_outbox_async")
+        raise ValueError("this connection is asynchronous: await publish_in_async or create_outbox_async")
     for each in type(connection).__mro__:
         found = _DIALECTS.get(each.__module__.partition(".")[0])
         if found is not None:

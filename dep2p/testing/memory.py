@@ -641,7 +641,7 @@ class MemoryHost:
 
     def add_signed_record(self, peer: PeerId, envelope: bytes, *, ttl_s: float) -> None:
         """Always raises ProtocolError."""
-        raise ProtocolError("hosts in memory read no signed records")
+        raise ProtocolError("in-memory hosts do not support signed records")
 
     def keep_connected(self, peer: PeerId, by: str) -> None:
         """Dial the peer, and redial every second after the connection is lost, until `forget`."""

@@ -169,14 +169,14 @@ class Libp2pCodec:
         while reader.next():
             if reader.number == 2:
                 if len(messages) >= limits.messages_max:
-                    raise ProtocolError(f"an RPC with more than {limits.messages_max} messages")
+                    raise ProtocolError(f"an RPC has more than {limits.messages_max} messages")
                 start, end = reader.span(len(payload))
                 message = self._message(payload, start, end)
                 if message is not None:
                     messages.append(message)
             elif reader.number == 1:
                 if len(subscriptions) >= limits.subscriptions_max:
-                    raise ProtocolError(f"an RPC with more than {limits.subscriptions_max} subscriptions")
+                    raise ProtocolError(f"an RPC has more than {limits.subscriptions_max} subscriptions")
                 subscriptions.append(_subscription(reader.sub(), limits))
             elif reader.number == 3:
                 control = control or _Control(limits)
@@ -344,18 +344,18 @@ class _Control:
             number = reader.number
             if number == 1:
                 if len(self.ihave) >= limits.subscriptions_max:
-                    raise ProtocolError(f"an RPC with more than {limits.subscriptions_max} IHAVE")
+                    raise ProtocolError(f"an RPC has more than {limits.subscriptions_max} IHAVE")
                 topic, ids = self._topic_and_ids(reader.sub(), 1, 2)
                 self.ihave.append(IHave(topic, tuple(ids)))
             elif number == 2:
                 self.iwant += self._topic_and_ids(reader.sub(), 0, 1)[1]
             elif number == 3:
                 if len(self.graft) >= limits.grafts_max:
-                    raise ProtocolError(f"an RPC with more than {limits.grafts_max} GRAFT")
+                    raise ProtocolError(f"an RPC has more than {limits.grafts_max} GRAFT")
                 self.graft.append(self._topic_and_ids(reader.sub(), 1, 0)[0])
             elif number == 4:
                 if len(self.prune) >= limits.prunes_max:
-                    raise ProtocolError(f"an RPC with more than {limits.prunes_max} PRUNE")
+                    raise ProtocolError(f"an RPC has more than {limits.prunes_max} PRUNE")
                 self.prune.append(self._prune(reader.sub()))
             elif number == 5:
                 self.idontwant += self._topic_and_ids(reader.sub(), 0, 1)[1]
@@ -372,7 +372,7 @@ class _Control:
             elif reader.number == ids_field:
                 self._ids_left -= 1
                 if self._ids_left < 0:
-                    raise ProtocolError(f"an RPC with more than {limits.ids_max} message ids")
+                    raise ProtocolError(f"an RPC has more than {limits.ids_max} message ids")
                 ids.append(reader.bytes_(limits.id_bytes_max))
             else:
                 reader.skip()

@@ -424,7 +424,7 @@ class RealmCodec:
                     raise ProtocolError("a message's proof is malformed")
             check_parts(author, topic, signature, mac)
             if len(data) + headers.size_bytes > self._message_bytes_max:
-                raise ProtocolError(f"a message and its headers of over {self._message_bytes_max} bytes together")
+                raise ProtocolError(f"a message and its headers exceed {self._message_bytes_max} bytes")
             message_id = hashlib.sha256(author + seqno).digest()[:16]
             message = RpcMessage(message_id, author, seqno, topic, data, signature, b"", mac, proof, headers=headers)
             message.wire = payload[start : reader.position]

@@ -295,7 +295,7 @@ class LinkCaller:
         elif kind == _ERROR:
             self.notices.append(self._error_of(_PROBLEM.decode(payload)))
         else:
-            raise ProtocolError(f"a frame of type 0x{kind:02x} without a call")
+            raise ProtocolError(f"a frame of type 0x{kind:02x} belongs to no call")
 
     def feed_eof(self) -> None:
         """Note that the daemon sends no more."""

@@ -45,7 +45,7 @@ class ReceiveWindow:
         """Take a HELLO: the sender has settled everything up to a number. Raises :class:`ProtocolError` for another
         epoch."""
         if hello.epoch != self.epoch:
-            raise ProtocolError("HELLO of another epoch than the link's first one")
+            raise ProtocolError("a second HELLO changed the link's epoch")
         if hello.settled > self.floor:
             if hello.settled - self.floor <= len(self._done) + len(self._rejected):
                 for number in range(self.floor + 1, hello.settled + 1):

@@ -164,7 +164,7 @@ class FileSender:
         """Return the START item; ``offset`` is the answer's, or 0."""
         self._expect(_Step.START)
         if not 0 <= offset <= self.offer.size:
-            raise LocalProtocolError(f"start at {offset} of a file of {self.offer.size} bytes")
+            raise LocalProtocolError(f"cannot start at offset {offset}: the file has {self.offer.size} bytes")
         self._left = self.offer.size - offset
         self._step = _Step.DATA if self._left else _Step.END
         return encode_headers({}, {"kind": "start", "offset": offset})
@@ -257,7 +257,9 @@ class FileReceiver:
         if self._step is not _Step.ANSWER or self.offer is None:
             raise LocalProtocolError(f"expected {self._step.value}, not the answer")
         if not 0 <= offset <= self.offer.size:
-            raise LocalProtocolError(f"an answer of {offset} for a file of {self.offer.size} bytes")
+            raise LocalProtocolError(
+                f"the receiver asked for offset {offset}, but the file has {self.offer.size} bytes"
+            )
         self._answered = offset
         self._step = _Step.START
         return encode_headers({}, {"kind": "answer", "offset": offset, "sha256": sha256})

@@ -106,7 +106,7 @@ class NotifyInbox:
     def _unpack(self, frame: Frame) -> None:
         _, flags, count, payload = frame
         if flags != HEADERS or not 1 <= count <= NOTIFIES_MAX:
-            raise ProtocolError(f"NOTIFIES with other flags than HEADERS, or not 1 to {NOTIFIES_MAX} of them")
+            raise ProtocolError(f"NOTIFIES must have 1 to {NOTIFIES_MAX} items, and no flag but HEADERS")
         headers, body = self._payloads.split_headers(payload)
         required_name(headers)
         sizes: tuple[int, ...] = struct.unpack_from(f">{count}H", body) if len(body) >= 2 * count else ()

@@ -269,7 +269,7 @@ class StreamMachine:
             return Item(b"") if flags & FINAL else None
         if flags & COMPRESSED:
             if self._zstd is None:
-                raise ProtocolError("flag COMPRESSED without zstd having been offered")
+                raise ProtocolError("the flag COMPRESSED is set, but zstd was not offered")
             part = self._zstd.decompress(frame.payload)
         else:
             part = frame.payload

@@ -124,7 +124,7 @@ def split_mpub(body: bytes, limits: NsqLimits) -> tuple[bytes, ...]:
         found.append(body[at : at + size])
         at += size
     if at != len(body):
-        raise NsqError("E_BAD_BODY", f"MPUB has {len(body) - at} bytes behind its {count} messages")
+        raise NsqError("E_BAD_BODY", f"MPUB has {len(body) - at} extra bytes after its {count} messages")
     return tuple(found)
 
 

@@ -50,7 +50,7 @@ class DeflateCompression:
     def read(self) -> bytes:
         """See `StreamCompression`."""
         if self._in.eof and self._waiting:  # zlib would keep all of it
-            raise NsqError("E_INVALID", "bytes behind the end of the deflate stream")
+            raise NsqError("E_INVALID", "the deflate stream has trailing bytes")
         try:
             plain = self._in.decompress(self._waiting, PIECE_BYTES)
         except zlib.error as error:
@@ -88,7 +88,7 @@ class SnappyCompression:
         while len(waiting) >= _CHUNK_HEAD_BYTES:
             size = int.from_bytes(waiting[1:_CHUNK_HEAD_BYTES], "little")
             if size > _CHUNK_BYTES_MAX:
-                raise NsqError("E_INVALID", f"a snappy chunk of {size} bytes: at most {_CHUNK_BYTES_MAX}")
+                raise NsqError("E_INVALID", f"a snappy chunk has {size} bytes (limit {_CHUNK_BYTES_MAX})")
             end = _CHUNK_HEAD_BYTES + size
             if len(waiting) < end:
                 break

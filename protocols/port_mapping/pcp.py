@@ -105,7 +105,7 @@ def decode_answer(data: bytes) -> PcpAnswer | None:
         raise ProtocolError(f"a PCP message has {len(data)} bytes")
     version, opcode, result, lifetime_s, epoch_s = _HEADER.unpack_from(data)
     if version != _VERSION or opcode not in (_RESPONSE | _ANNOUNCE, _RESPONSE | _MAP):
-        raise ProtocolError(f"version {version} and opcode {opcode} belong to no PCP answer")
+        raise ProtocolError(f"not a PCP response: version {version}, opcode {opcode}")
     if result == _UNSUPPORTED_VERSION:
         return None
     if opcode == _RESPONSE | _ANNOUNCE:

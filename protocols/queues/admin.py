@@ -687,7 +687,7 @@ class ServeRange(QueueRequest[RangeServed], frozen=True, kw_only=True, tag="serv
 
     def __post_init__(self) -> None:
         if self.low >= self.high:
-            raise ValueError(f"a shard serves no range from {self.low} to {self.high}")
+            raise ValueError(f"invalid range for a shard: {self.low} to {self.high}")
 
 
 class ReadAckFloors(QueueRequest[AckFloors], frozen=True, kw_only=True, tag="floors"):

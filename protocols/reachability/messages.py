@@ -151,7 +151,7 @@ def _dial_request(fields: ProtoReader) -> DialRequest:
     while fields.next():
         if fields.number == 1:
             if len(addrs) >= ADDRS_MAX:
-                raise ProtocolError(f"a dial request of more than {ADDRS_MAX} addresses")
+                raise ProtocolError(f"a dial request has more than {ADDRS_MAX} addresses")
             addrs.append(fields.bytes_(ADDR_BYTES_MAX))
         elif fields.number == 2:
             nonce = fields.fixed64()

@@ -130,7 +130,7 @@ def check_features(features: Sequence[str]) -> tuple[str, ...]:
         raise ValueError(f"{len(features)} features: at most {FEATURES_MAX} can be offered")
     for feature in features:
         if not _is_feature(feature):
-            raise ValueError(f"feature {feature!r}: 1 to {FEATURE_BYTES_MAX} printable ASCII characters")
+            raise ValueError(f"the feature {feature!r} must have 1 to {FEATURE_BYTES_MAX} printable ASCII characters")
     return tuple(features)
 
 
@@ -319,10 +319,10 @@ class HandshakeInitiator(_Handshake):
             raise ProtocolError(f"frame type 0x{frame.type:02x} with req_id {frame.req_id} in a realm handshake")
         if self._state == _SECOND:
             if body:
-                raise ProtocolError("the end of a realm handshake carries bytes")
+                raise ProtocolError("the last frame of a realm handshake must be empty")
             return [self._succeed()]
         if len(body) != NONCE_BYTES + PROOF_BYTES:
-            raise ProtocolError(f"a realm proof of {len(body)} bytes instead of {NONCE_BYTES + PROOF_BYTES}")
+            raise ProtocolError(f"the realm proof has {len(body)} bytes instead of {NONCE_BYTES + PROOF_BYTES}")
         nonce_r, proof = body[:NONCE_BYTES], body[NONCE_BYTES:]
         if equal_in_constant_time(nonce_r, self._nonce):
             raise ProtocolError("the peer sent our own nonce back")
@@ -373,7 +373,7 @@ class HandshakeResponder(_Handshake):
             raise ProtocolError(f"frame type 0x{frame.type:02x} with req_id {frame.req_id} in a realm handshake")
         if expected == _FIRST:
             if len(body) != NONCE_BYTES + TAG_BYTES:
-                raise ProtocolError(f"a first message of {len(body)} bytes instead of {NONCE_BYTES + TAG_BYTES}")
+                raise ProtocolError(f"the first message has {len(body)} bytes instead of {NONCE_BYTES + TAG_BYTES}")
             self._nonce_i = body[:NONCE_BYTES]
             self._recognise(body[NONCE_BYTES:])
             answer = self._nonce + self._proof("R")

@@ -89,7 +89,7 @@ def check_fields(fields: Mapping[str, str]) -> None:
 def check_offers(services: Sequence[ServiceOffer], groups: Sequence[TopicGroup]) -> None:
     """Raises ``ValueError`` when a member may not offer these services and read in these groups."""
     if len(services) > SERVICES_MAX:
-        raise ValueError(f"{len(services)} services: a member offers at most {SERVICES_MAX}")
+        raise ValueError(f"too many services ({len(services)}): a member offers at most {SERVICES_MAX}")
     if len(groups) > GROUPS_MAX:
         raise ValueError(f"{len(groups)} subscription groups: a member can be in at most {GROUPS_MAX}")
     size = 0

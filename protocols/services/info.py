@@ -76,7 +76,7 @@ def check_metadata(metadata: dict[str, str]) -> None:
     size = sum(len(key.encode()) + len(value.encode()) for key, value in metadata.items())
     if len(metadata) > METADATA_MAX or size > METADATA_BYTES_MAX:
         raise ValueError(
-            f"metadata of {len(metadata)} entries and {size} bytes: at most {METADATA_MAX} entries and "
+            f"metadata has {len(metadata)} entries and {size} bytes: use at most {METADATA_MAX} entries and "
             f"{METADATA_BYTES_MAX} bytes in all"
         )
 

@@ -70,7 +70,7 @@ class Bindings:
         for an id that no request can have.
         """
         if not 1 <= request_id <= REQUEST_MAX:
-            raise ValueError(f"request id {request_id}: ids go from 1 to {REQUEST_MAX}")
+            raise ValueError(f"invalid request id {request_id}: ids go from 1 to {REQUEST_MAX}")
         if request_id <= self.taken and request_id not in self._open:
             if kind == BEFORE:
                 raise AlreadyRespondedError(f"request {request_id} was answered: no push can precede the response now")

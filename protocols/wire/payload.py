@@ -53,7 +53,7 @@ class PayloadReader:
         headers, body = self._headers.split(frame.payload) if flags & HEADERS else (_NO_HEADERS, frame.payload)
         if flags & COMPRESSED:
             if self._zstd is None:
-                raise ProtocolError("flag COMPRESSED without zstd having been offered")
+                raise ProtocolError("the flag COMPRESSED is set, but zstd was not offered")
         elif len(body) > self.body_bytes_max:
             raise too_large(self.body_bytes_max)
         return headers, body

@@ -155,7 +155,7 @@ async def test_a_batch_before_hello_is_a_violation(autojump_clock: MockClock) ->
     async with pubsub_nodes(2) as (a, b):
         raw = await Raw.open(a, b)
         raw.send(*encode_batch(1, HEAD, [b"", b""]))
-        assert (await raw.refused())[1] == "a message before HELLO"
+        assert (await raw.refused())[1] == "a message arrived before HELLO"
 
 
 async def test_what_came_before_is_not_handled_again_in_a_batch(autojump_clock: MockClock) -> None:

@@ -474,7 +474,7 @@ async def test_a_full_disk_refuses_and_later_accepts(tmp_path: Path) -> None:
     ("frames", "words"),
     [
         ([encode_ack(Ack(handled=[(1, 1)]))], "from a receiver|on a delivery link"),
-        ([encode_hello(Hello(b"12345678", 0)), encode_hello(Hello(b"87654321", 0))], "another epoch"),
+        ([encode_hello(Hello(b"12345678", 0)), encode_hello(Hello(b"87654321", 0))], "changed the link's epoch"),
         ([encode_hello(Hello(b"12345678", 0))[:12] + b"short"], ""),
     ],
 )

@@ -107,7 +107,7 @@ async def _send(a: Node, b: Node, data: bytes) -> Receipt:
 VIOLATIONS = {
     "a message before HELLO": (message(1), "before HELLO"),
     "an ACK from the sender": (hello() + encode_ack(Ack(handled=[(1, 1)])), "on a delivery link"),
-    "another epoch": (hello() + hello(epoch=b"87654321"), "another epoch"),
+    "another epoch": (hello() + hello(epoch=b"87654321"), "changed the link's epoch"),
     "a short HELLO": (encode_frame(FrameType.ACK_REQUEST, b"short"), "HELLO"),
     "flags on HELLO": (encode_frame(FrameType.ACK_REQUEST, bytes(12), flags=HEADERS), "HELLO"),
     "ten million in flight": (hello() + message(10_000_000), "above the settled"),

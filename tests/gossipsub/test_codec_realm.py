@@ -174,7 +174,7 @@ def headers_payload(headers: bytes, data: bytes = b"x") -> bytes:
         (b"\x80", "another type where a map"),
         (b"\xa2\x61b\x01\x61a\x01", "not in order"),
         (b"\xa2\x61a\x01\x61a\x02", "not in order"),
-        (b"\xa1\x60\x01", "without a name"),
+        (b"\xa1\x60\x01", "has no name"),
         (b"\xa1\x20\x01", "text"),
         (b"\xa1\x61a\xf6", "true or false"),
         (b"\xa1\x61a\xfb" + bytes(8), "true or false"),

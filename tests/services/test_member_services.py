@@ -406,6 +406,6 @@ async def test_names_of_dep2p_itself_and_too_many_services_are_refused(autojump_
             a.on_request("$dep2p/x", group="g")(echo)
         for number in range(64):
             a.on_request(f"s{number}", group="g")(echo)
-        with pytest.raises(ValueError, match="65 services"):
+        with pytest.raises(ValueError, match="too many services"):
             a.on_request("s64", group="g")(echo)
         assert len(a.offered_services()) == 64

@@ -49,7 +49,9 @@ class _DaemonBroker:
         path = f"{queue_path(name)}/destinations"
         found = await self._calls.ask(QueueDestinations, "POST", path, reply_fields(wanted))
         if len(found.destinations) != len(messages):
-            raise unexpected_answer(f"{len(found.destinations)} destinations of {len(messages)} messages")
+            raise unexpected_answer(
+                f"the daemon named {len(found.destinations)} destinations for {len(messages)} messages"
+            )
         return list(found.destinations)
 
 

@@ -407,7 +407,7 @@ class _Exchange:
             if is_last:
                 self.answered.set()
         else:
-            raise RuntimeError(f"cannot send over HTTP a response of the type {message['type']}")
+            raise RuntimeError(f"cannot send a response of type {message['type']} over HTTP")
 
     def _head(self, message: Message) -> h11.Response:
         status: int = message["status"]

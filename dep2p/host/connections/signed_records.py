@@ -75,12 +75,12 @@ def open_signed_record(envelope: bytes, peer: PeerId | None) -> SignedPeerRecord
             case _:
                 reader.skip()
     if payload_type != _PAYLOAD_TYPE:
-        raise ProtocolError("an envelope of something other than a peer record")
+        raise ProtocolError("the envelope does not contain a peer record")
     owner, seq, addrs = _read_record(payload)
     key = parse_public_key(encoded_key)
     peer = peer or peer_id_from_bytes(key.peer_id_bytes)
     if owner != peer_id_bytes(peer) or key.peer_id_bytes != owner:
-        raise ProtocolError(f"a signed record of another peer than {peer}")
+        raise ProtocolError(f"the signed record does not belong to {peer}")
     if not key.verify(_signed_bytes(payload), signature):
         raise ProtocolError(f"a record of {peer} whose signature is wrong")
     return SignedPeerRecord(peer, seq, usable_addrs(addrs))

@@ -281,7 +281,7 @@ class ReachabilityClient:
 
     async def _send_data(self, stream: ByteStream, wanted: DialDataRequest) -> None:
         if wanted.addr_index or wanted.wanted_bytes > DIAL_DATA_MAX_BYTES:
-            raise ProtocolError(f"the server wants {wanted.wanted_bytes} bytes of dial data: too much")
+            raise ProtocolError(f"the server asks for too much dial data ({wanted.wanted_bytes} bytes)")
         left_bytes = wanted.wanted_bytes
         while left_bytes > 0:
             part_bytes = min(DATA_BYTES_MAX, left_bytes)

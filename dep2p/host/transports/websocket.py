@@ -63,7 +63,7 @@ class WebSocketStream(ReadWriteCloser):
         head = b""
         while (end := _HEAD_END.search(head)) is None:
             if len(head) > _HEAD_BYTES_MAX:
-                raise ConnectionClosedError(f"a WebSocket request of more than {_HEAD_BYTES_MAX} bytes")
+                raise ConnectionClosedError(f"the WebSocket request is longer than {_HEAD_BYTES_MAX} bytes")
             data = await self._tcp.read(_RECEIVE_BYTES)
             if not data:
                 raise ConnectionClosedError("the connection ended in the WebSocket handshake")

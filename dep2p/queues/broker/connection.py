@@ -260,7 +260,7 @@ class ServedQueueLink(Link):
         ):
             raise ProtocolError("SUBSCRIBE is malformed")
         if req_id in self._subscriptions:
-            raise ProtocolError(f"SUBSCRIBE with the req_id {req_id} of another one")
+            raise ProtocolError(f"SUBSCRIBE reuses the req_id {req_id}")
         nursery = self._nursery
         if nursery is None:
             self._refuse(req_id, OverloadedError("the link is about to end"), _RETRY_AFTER_MS)
@@ -386,7 +386,7 @@ class ServedQueueLink(Link):
         subscription = self._subscriptions.get(req_id)
         member = None if subscription is None else subscription.consumer
         if member is not None and not isinstance(member, BrokerGroupMember):
-            raise ProtocolError("a frame of exclusive channels for a subscription that shares its channel")
+            raise ProtocolError("this frame is only valid on an exclusive channel, not on a shared one")
         return member
 
     def _heartbeat(self, req_id: int, payload: bytes) -> None:
@@ -420,7 +420,7 @@ class ServedQueueLink(Link):
             self._settled_late(req_id, ticket, results)
             return
         if isinstance(subscription.consumer, BrokerGroupMember):
-            raise ProtocolError("SETTLE without an epoch for a subscription of an exclusive channel")
+            raise ProtocolError("SETTLE on an exclusive channel needs an epoch")
         self._answer_settle(req_id, ticket, subscription.consumer, subscription.consumer.apply(results))
 
     def _settled_late(self, req_id: int, ticket: int, results: Sequence[DeliveryResult]) -> None:

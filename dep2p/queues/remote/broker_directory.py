@@ -299,5 +299,7 @@ def reply_of(request: AdminRequest[R], answer: LinkAnswer) -> R:
     if answer.error is not None:
         raise explained_refusal(answer.error, getattr(request, "filter", ""))
     if answer.type != wire.ANSWER:
-        raise ProtocolError(f"a frame of type 0x{answer.type:02x} answers a request", ErrorCode.INVALID_REQUEST)
+        raise ProtocolError(
+            f"unexpected frame type 0x{answer.type:02x} in response to a request", ErrorCode.INVALID_REQUEST
+        )
     return decode_answer(request, answer.payload)

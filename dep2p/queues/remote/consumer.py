@@ -334,11 +334,11 @@ class RemoteConsumer(Consumer):
 
     def deliver_fenced(self, epoch: int, messages: list[Delivered]) -> None:
         """Refuse: a broker must not send this to a consumer of this kind."""
-        raise ProtocolError("FENCED_DELIVER to a consumer that shares its channel")
+        raise ProtocolError("FENCED_DELIVER is not valid on a shared channel")
 
     def lease(self, lease: WireLease) -> None:
         """Refuse: a broker must not send this to a consumer of this kind."""
-        raise ProtocolError("LEASE to a consumer that shares its channel")
+        raise ProtocolError("LEASE is not valid on a shared channel")
 
     def settled(self, settled: Settled) -> None:
         """Take the answer to results: taken, or some of them refused."""

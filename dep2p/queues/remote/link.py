@@ -132,7 +132,7 @@ class QueueLink(Link):
         kind, _flags, req_id, payload = frame
         if kind == _ERROR:
             if frame.flags:
-                raise ProtocolError(f"flags 0x{frame.flags:04x} on an ERROR")
+                raise ProtocolError(f"an ERROR frame has the unexpected flags 0x{frame.flags:04x}")
             code, text = decode_error(payload)
             self.counters["links_refused_by_peer"] += 1
             self.end(error_from_wire(code, text), abort=True)

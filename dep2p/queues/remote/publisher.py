@@ -355,7 +355,7 @@ class PeerPublisher:
                 batch.points = wire.decode_published(answer.payload)
                 self.broker_route.failover_group.worked(link.peer)
                 if len(batch.points) != batch.items:
-                    raise ProtocolError(f"{len(batch.points)} ids for {batch.items} messages")
+                    raise ProtocolError(f"the broker returned {len(batch.points)} ids for {batch.items} messages")
                 self._end(batch, None)
             except ProtocolError as broken:
                 self._end(batch, broken)

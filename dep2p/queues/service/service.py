@@ -592,7 +592,7 @@ class QueueService:
             raise answer.error
         points = wire.decode_published(answer.payload) if answer.type == wire.PUBLISHED else []
         if len(points) != len(messages):
-            raise ProtocolError(f"{len(points)} ids for {len(messages)} messages")
+            raise ProtocolError(f"the broker returned {len(points)} ids for {len(messages)} messages")
         return [*points]
 
     # Reporting

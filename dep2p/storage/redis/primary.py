@@ -77,7 +77,9 @@ class RedisServers:
         except redis.ResponseError as error:  # it has become a replica; the write may have reached the new primary
             raise redis.ConnectionError(str(error)) from None
         if count < self._replicas:
-            raise redis.ConnectionError(f"{count} replicas confirm commits, and [queues] replicas is {self._replicas}")
+            raise redis.ConnectionError(
+                f"only {count} replicas confirmed the commit, but [queues] replicas needs {self._replicas}"
+            )
 
 
 def client_of(url: str, timeout_s: float = _TIMEOUT_S) -> Any:

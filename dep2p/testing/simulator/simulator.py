@@ -95,7 +95,9 @@ class Scenario:
         if isinstance(self.attack, str) and self.attack not in ATTACKS:
             raise ValueError(f"unknown attack {self.attack!r}: the attacks are {', '.join(ATTACKS)}")
         if self.payload_bytes > self.params.message_bytes_max:
-            raise ValueError(f"messages of {self.payload_bytes} bytes: params allow {self.params.message_bytes_max}")
+            raise ValueError(
+                f"a payload of {self.payload_bytes} bytes exceeds message_bytes_max ({self.params.message_bytes_max})"
+            )
         if not 1 <= self.topics <= self.params.topics_max:
             raise ValueError(f"topics must be between 1 and {self.params.topics_max}")
         if self.sybil_degree < 1:

@@ -23,7 +23,7 @@ def combinations(axes: Sequence[str]) -> list[dict[str, str]]:
             raise ValueError(f"invalid sweep {axis!r}: name each option once, as in d=4,6,8 or seed=1..20")
         values[name] = listed
     if (runs := math.prod(map(len, values.values()))) > RUNS_MAX:
-        raise ValueError(f"a sweep of {runs:,} runs: {RUNS_MAX:,} at most")
+        raise ValueError(f"the sweep has {runs:,} runs (limit {RUNS_MAX:,}): list fewer values")
     return [dict(zip(values, map(str, chosen), strict=True)) for chosen in itertools.product(*values.values())]
 
 

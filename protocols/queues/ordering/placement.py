@@ -157,9 +157,9 @@ def locations_from(value: object) -> dict[int, ShardLocation]:
     found: dict[int, ShardLocation] = {}
     for partition, node, shard in (row_of(each, 3) for each in list_of(value)):
         if not isinstance(partition, int) or not isinstance(node, str) or not isinstance(shard, str):
-            raise ValueError("a place must have a partition, a node and a name")
+            raise ValueError("each entry of a placement needs a partition, a node and a name")
         if partition in found:
-            raise ValueError(f"two places of the partition {partition}")
+            raise ValueError(f"the partition {partition} is placed twice")
         found[partition] = ShardLocation(node, shard)
     return found
 
@@ -207,7 +207,9 @@ def shard_name(queue: str, partition: int, controller: str) -> str:
     """
     check_name(queue)
     if len(queue) > NAME_CHARS_MAX or "#" in queue:
-        raise ValueError(f"the name {queue!r} of a queue on several nodes: at most {NAME_CHARS_MAX} characters, no '#'")
+        raise ValueError(
+            f"invalid name {queue!r} for a distributed queue: use at most {NAME_CHARS_MAX} characters and no '#'"
+        )
     return f"{queue}.{partition}.{controller[-_CONTROLLER_CHARS:]}"
 
 

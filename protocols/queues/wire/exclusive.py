@@ -93,7 +93,7 @@ def encode_unlock(req_id: int, partition: int, epoch: int) -> bytes:
 def decode_unlock(payload: bytes) -> tuple[int, int]:
     """Decode partition and epoch of an UNLOCK frame."""
     if len(payload) != _HELD.size:
-        raise ProtocolError("UNLOCK of a wrong length")
+        raise ProtocolError("UNLOCK has the wrong length")
     partition, epoch = _HELD.unpack(payload)
     return partition, epoch
 
@@ -146,7 +146,7 @@ def _decode_pairs(payload: bytes, position: int, what: str) -> tuple[tuple[int, 
     count = int(_COUNT.unpack_from(payload, position)[0])
     position += _COUNT.size
     if count > PARTITIONS_MAX or len(payload) != position + count * _HELD.size:
-        raise ProtocolError(f"{what} of {count} partitions in {len(payload)} bytes")
+        raise ProtocolError(f"{what} has the wrong length for {count} partitions: {len(payload)} bytes")
     pairs = tuple((partition, epoch) for partition, epoch in _HELD.iter_unpack(payload[position:]))
     if len(dict(pairs)) != count:
         raise ProtocolError(f"{what} names a partition twice")

@@ -209,7 +209,7 @@ def decode_publish(payload: bytes) -> PublishRequest:
         position = middle + body
         append(WireMessage(payload[start:middle], payload[middle:position]))
         if attributes > ATTRIBUTES_BYTES_MAX:
-            raise ProtocolError(f"PUBLISH: {attributes} bytes of attributes: at most {ATTRIBUTES_BYTES_MAX}")
+            raise ProtocolError(f"PUBLISH has {attributes} bytes of attributes (limit {ATTRIBUTES_BYTES_MAX})")
     _ended(payload, position, "PUBLISH")
     if first > (1 << 63) - 1 - count:
         raise ProtocolError("PUBLISH: a number over 2^63")
@@ -227,7 +227,7 @@ def decode_published(payload: bytes) -> list[tuple[int, int]]:
     """Decode the payload of a PUBLISHED frame."""
     count, position = _counted(payload, 0, "PUBLISHED", 0)
     if len(payload) != position + count * _POINT.size:
-        raise ProtocolError("PUBLISHED of a wrong length")
+        raise ProtocolError("PUBLISHED has the wrong length")
     return list(_POINT.iter_unpack(payload[position:]))
 
 
@@ -239,7 +239,7 @@ def encode_ready(req_id: int, items: int, size_bytes: int) -> bytes:
 def decode_ready(payload: bytes) -> tuple[int, int]:
     """Decode the payload of a READY frame."""
     if len(payload) != _READY.size:
-        raise ProtocolError("READY of a wrong length")
+        raise ProtocolError("READY has the wrong length")
     items, size_bytes = _READY.unpack(payload)
     return items, size_bytes
 
@@ -322,7 +322,7 @@ def decode_settle(payload: bytes) -> tuple[int, list[DeliveryResult]]:
             reason = _text(payload[position : position + length], length, "SETTLE")
             position += length
         if not 1 <= kind <= 5:
-            raise ProtocolError(f"SETTLE of an unknown kind {kind}")
+            raise ProtocolError(f"SETTLE has the unknown kind {kind}")
         results.append(DeliveryResult(kind, partition, seq, delay_ms, reason))
     _ended(payload, position, "SETTLE")
     return ticket, results
@@ -349,7 +349,7 @@ def decode_settled(payload: bytes) -> Settled:
     refused = list(_REFUSED_ITEM.iter_unpack(payload[position:end]))
     count, position = _counted(payload, end, "SETTLED", 0)
     if len(payload) != position + count * _TOUCHED_ITEM.size:
-        raise ProtocolError("SETTLED of a wrong length")
+        raise ProtocolError("SETTLED has the wrong length")
     touched = list(_TOUCHED_ITEM.iter_unpack(payload[position:]))
     return Settled(ticket, [(p, s, c) for p, s, c in refused], [(p, s, m) for p, s, m in touched])
 

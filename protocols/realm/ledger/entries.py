@@ -237,7 +237,7 @@ class FieldReader:
         """Take an integer within the bounds."""
         value = self.item()
         if type(value) is not int or not least <= value <= most:
-            raise ProtocolError(f"a number is not from {least} to {most}")
+            raise ProtocolError(f"a number is outside the range {least} to {most}")
         return value
 
     def data(self, *sizes: int) -> bytes:
@@ -344,7 +344,7 @@ def _read_content(kind: int, read: FieldReader) -> EntryContent:
         return RealmEpoch(read.number(1), read.data(KEY_ID_BYTES), read.data(ID_BYTES))
     if kind == _ENVELOPES:
         return EpochEnvelopes(read.data(ID_BYTES), read.number(), read.by_key(ENVELOPE_BYTES))
-    raise ProtocolError(f"a ledger entry of the unknown kind {kind}")
+    raise ProtocolError(f"a ledger entry has the unknown kind {kind}")
 
 
 def _read_grant(read: FieldReader) -> MemberGrant:

@@ -42,15 +42,17 @@ def test_the_record_that_py_libp2p_seals_is_taken() -> None:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        pytest.param(envelope(OTHER, OTHER), "another peer", id="of another peer"),
-        pytest.param(envelope(OTHER, OWNER), "another peer", id="signed by another peer"),
+        pytest.param(envelope(OTHER, OTHER), "does not belong", id="of another peer"),
+        pytest.param(envelope(OTHER, OWNER), "does not belong", id="signed by another peer"),
         pytest.param(envelope()[:-1] + bytes([envelope()[-1] ^ 1]), "signature", id="a wrong signature"),
         pytest.param(private_key_envelope(), "public key", id="an RSA private key"),
         pytest.param(envelope() + b"\x1a\x01x", "cut off|another", id="a second payload"),
         pytest.param(envelope()[:40], "cut off", id="cut off"),
-        pytest.param(b"", "something other", id="empty"),
+        pytest.param(b"", "does not contain a peer record", id="empty"),
         pytest.param(bytes(SIGNED_RECORD_BYTES_MAX + 1), "over", id="too long"),
-        pytest.param(Envelope(payload_type=b"\x03\x02").SerializeToString(), "something other", id="another type"),
+        pytest.param(
+            Envelope(payload_type=b"\x03\x02").SerializeToString(), "does not contain a peer record", id="another type"
+        ),
     ],
 )
 def test_what_is_no_record_of_the_peer_is_refused(data: bytes, reason: str) -> None:

@@ -380,7 +380,7 @@ def test_numbers_far_away_and_other_epochs_are_violations() -> None:
     window = ReceiveWindow(EPOCH)
     with pytest.raises(ProtocolError, match="above the settled"):
         window.begin(WINDOW_MAX + 1)
-    with pytest.raises(ProtocolError, match="another epoch"):
+    with pytest.raises(ProtocolError, match="changed the link's epoch"):
         window.on_hello(Hello(b"another!", 3))
     assert window.begin(WINDOW_MAX) == "handle"
 

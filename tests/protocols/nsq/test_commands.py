@@ -110,7 +110,7 @@ def test_in_pieces_of_any_size(step: int) -> None:
         (b"MPUB t\n" + sized(mpub(b"a", b"")), "E_BAD_MESSAGE MPUB invalid message(1) body size 0"),
         (b"MPUB t\n" + sized(mpub(b"a", b"x" * 101)), "E_BAD_MESSAGE MPUB message too big 101 > 100"),
         (b"MPUB t\n" + sized(mpub(b"a", b"bcd")[:-1]), "E_BAD_MESSAGE MPUB failed to read message body"),
-        (b"MPUB t\n" + sized(mpub(b"a") + b"!"), "E_BAD_BODY MPUB has 1 bytes behind its 1 messages"),
+        (b"MPUB t\n" + sized(mpub(b"a") + b"!"), "E_BAD_BODY MPUB has 1 extra bytes after its 1 messages"),
         (b"RDY x\n", "E_INVALID RDY could not parse count x"),
         (b"RDY 2501\n", "E_INVALID RDY count 2501 out of range 0-2500"),
         (b"FIN\n", "E_INVALID FIN insufficient number of params"),

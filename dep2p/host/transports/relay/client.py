@@ -355,7 +355,7 @@ class RelayClient:
         except trio.TooSlowError:
             raise RequestTimeoutError("timed out waiting for a relay message") from None
         if ask.type != StopMessage.CONNECT:
-            raise ProtocolError("not a CONNECT of the relay protocol")
+            raise ProtocolError("the relay sent a message other than CONNECT")
         await send_message(stream, StopMessage(type=StopMessage.STATUS, status=OK))
         # The handshake through the relay, which follows, proves the peer's identity.
         transport = RelayedTransport(stream, limit_of(ask), self._counters)
