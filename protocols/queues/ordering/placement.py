@@ -200,8 +200,8 @@ def nodes_for(count: int, nodes: Sequence[str]) -> list[str]:
 
 
 def shard_name(queue: str, partition: int, controller: str) -> str:
-    """Return the name of a shard. It has the start of the controller's peer id: queues of two controllers may have one
-    name and be on one node.
+    """Return the name of a shard. It includes the end of the controller's peer id, because one node may hold shards of
+    two queues with the same name.
 
     Raises ``ValueError`` for a name that is too long, or that of an ephemeral queue.
     """
