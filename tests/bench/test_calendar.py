@@ -25,6 +25,7 @@ def broken_rules(*episodes, is_governed=False):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long_except("0", "1")
 def test_a_realm_keeps_its_promises_for_two_years(seed):
     outcome = run_calendar(plan(seed, MEMBERS, 6), seed)
     assert outcome.violations == []

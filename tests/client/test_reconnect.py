@@ -257,6 +257,7 @@ def test_a_first_opening_fails_at_once(run: Run, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", FEEDS)
+@pytest.mark.long_except("asyncio-subscribe", "asyncio-reply", "trio-queues.consume", "trio-listen")
 def test_a_reader_that_stops_waiting_may_wait_again(run: Run, kind: str) -> None:
     opener, lines = FEEDS[kind]
 
@@ -277,6 +278,7 @@ def test_a_reader_that_stops_waiting_may_wait_again(run: Run, kind: str) -> None
 
 
 @pytest.mark.parametrize("kind", FEEDS)
+@pytest.mark.long_except("asyncio-listen", "asyncio-queues.consume", "trio-reply", "trio-accept")
 def test_a_taken_name_is_waited_for_and_said_once(run: Run, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     opener, lines = FEEDS[kind]
 

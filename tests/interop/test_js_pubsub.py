@@ -202,6 +202,7 @@ async def test_js_asks_for_what_only_our_gossip_reports_and_gets_one_copy() -> N
             assert (state["count"], state["copies"]) == (1, 1)
 
 
+@pytest.mark.long
 async def test_unsubscribing_and_subscribing_again_finds_the_mesh_again() -> None:
     with trio.fail_after(90):
         async with our_node() as node, js_pubsub() as js:

@@ -142,7 +142,7 @@ def test_heartbeats_are_answered(client: Client, daemon: NsqDaemon) -> None:
     assert daemon.process.get("/v1/status")["nsq"]["consumers"] == 1
 
 
-@pytest.mark.long_except("pynsq")
+@pytest.mark.long
 def test_clients_come_back_after_the_daemon_was_away(client: Client, daemon: NsqDaemon) -> None:
     writer, taker = client(), reader(client)
     assert writer.publish("t", "before") is None

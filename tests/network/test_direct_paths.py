@@ -49,7 +49,7 @@ async def test_two_homes_that_speak_both_find_a_direct_path_over_tcp() -> None:
 
 
 @pytest.mark.parametrize("transport", ["tcp", "quic"])
-@pytest.mark.long_except("tcp")
+@pytest.mark.long
 async def test_a_home_behind_a_symmetric_router_stays_on_the_relay(transport: str) -> None:
     async with open_members(["none", "strict", "symmetric"], transport) as (_, members):
         await found_realm(members)
@@ -68,6 +68,7 @@ async def test_the_second_relay_takes_over_when_the_first_is_killed_and_nothing_
         assert counts[kind] > 0 and counts[f"{kind}_lost"] == 0
 
 
+@pytest.mark.long
 async def test_a_home_finds_a_killed_quic_member_by_its_closed_port() -> None:
     """Its router passes the ICMP error on, and the member's kernel sends one a second."""
     async with open_members(["none", "strict"], "quic") as (_, members):

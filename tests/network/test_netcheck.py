@@ -103,6 +103,7 @@ def test_members_behind_cone_routers_are_reached_directly_and_netcheck_says_so(l
         assert ann.peer_id in [link.peer for link in to_bob.words.links if link.path == "direct"]
 
 
+@pytest.mark.long
 def test_without_a_public_member_netcheck_and_doctor_say_what_is_missing(lab: Lab, tmp_path: Path) -> None:
     outer = lab.switch("outer")
     homes = [home(lab, outer, name, number, "restricted") for number, name in enumerate(("ann", "bob"), 1)]

@@ -81,7 +81,7 @@ def test_two_homes_need_no_public_member_when_one_router_maps(lab: Lab, tmp_path
 
 
 @pytest.mark.parametrize("speaks", ["pcp", "upnp"])
-@pytest.mark.long_except("pcp")
+@pytest.mark.long
 def test_a_mapping_comes_again_after_the_router_forgot_it(lab: Lab, tmp_path: Path, speaks: str) -> None:
     machines, gateway = homes(lab, speaks)
     with gateway, daemons_on(tmp_path, machines[2]) as (bob,):

@@ -59,6 +59,7 @@ def test_duckdb_finds_the_same_and_no_clock_is_corrected(traces: Path, tmp_path:
         agree(wrong, duckdb_metrics(silver, raw=False, bucket_us=found.bucket_us, fine_us=5_000_000))
 
 
+@pytest.mark.long
 def test_the_cold_peer_reads_the_raw_files_alike(traces: Path) -> None:
     pytest.importorskip("duckdb")
     from bench.spark.peers import RESULTS, duckdb_metrics

@@ -246,6 +246,7 @@ def test_a_line_cannot_pose_as_a_fault_of_its_file(tmp_path: Path) -> None:
     assert lines == [("no event: node or t is missing", 2)]
 
 
+@pytest.mark.long
 def test_many_topics_of_which_one_has_nearly_all(tmp_path: Path) -> None:
     events: list[schema.TraceEvent] = []
     for number in range(3_000):

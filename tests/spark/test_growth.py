@@ -64,6 +64,7 @@ def _write_hour(place: Path, hour: int) -> str:
     return str(place / "silver")
 
 
+@pytest.mark.long
 def test_a_report_of_the_last_minutes_reads_no_more_as_the_past_grows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

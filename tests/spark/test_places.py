@@ -31,6 +31,7 @@ def _follow(engine: Any, traces: Path, out: Path) -> Any:
     return follow(engine, [str(traces)], out, ReportOptions(title="t"), FollowOptions(once=True))
 
 
+@pytest.mark.long_except("local")
 def test_names_are_taken_as_they_are_and_a_report_leaves_a_streams_silver_alone(
     engine: Any, traces: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

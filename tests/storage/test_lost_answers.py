@@ -81,6 +81,7 @@ def test_a_lost_answer_is_found_out_and_the_batch_written_once(proxy: CuttingPro
 
 
 @pytest.mark.parametrize("is_written", [True, False])
+@pytest.mark.long_except("postgres-False", "redis-True", "mariadb-False")
 def test_away_for_longer_the_outcome_is_not_known_and_the_same_batch_is_written_once(
     proxy: CuttingProxy, is_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,6 +122,7 @@ def test_away_before_anything_was_sent_it_has_failed(proxy: CuttingProxy, monkey
 
 
 @pytest.mark.parametrize("is_written", [True, False])
+@pytest.mark.long_except("postgres-True", "redis-False", "mariadb-True")
 def test_a_publisher_is_reported_that_it_is_not_known_and_nothing_is_lost_or_doubled(
     proxy: CuttingProxy, is_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

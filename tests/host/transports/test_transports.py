@@ -184,6 +184,7 @@ async def test_stopped_peer_is_noticed(open_host: Any, event_log: Any, peer_proc
 
 
 @every
+@pytest.mark.long_except("quic")
 async def test_idle_connection_stays_and_its_round_trip_time_is_known(
     two_hosts: Any, eventually: Any, listen: str
 ) -> None:
