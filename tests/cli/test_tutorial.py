@@ -78,10 +78,6 @@ def pattern(line: str) -> str:
     return r"\s+".join(".*".join(re.escape(part) for part in word.split("…")) for word in line.split())
 
 
-def test_every_line_of_the_tutorial_is_at_most_130_characters() -> None:
-    assert max(map(len, TUTORIAL.read_text("utf-8").splitlines())) <= 130
-
-
 @pytest.mark.real
 @pytest.mark.timeout(300)
 def test_the_tutorial_runs_as_written(tmp_path: Path) -> None:

@@ -200,7 +200,7 @@ def test_headers_count_against_the_size_of_a_message() -> None:
     most = GossipParams().message_bytes_max
     headers = b"\xa1\x61a\x44abcd"
     assert codec().decode(headers_payload(headers, bytes(most - len(headers)))).messages
-    with pytest.raises(ProtocolError, match="together"):
+    with pytest.raises(ProtocolError, match="its headers exceed"):
         codec().decode(headers_payload(headers, bytes(most - len(headers) + 1)))
 
 
