@@ -43,7 +43,7 @@ class ReaderTrace:
 
 
 class IndirectReader(NamedTuple):
-    """A reader that the router does not feed, with the fields of its `ReaderEvent`."""
+    """A reader that is no `Subscription`, with the fields of its `ReaderEvent`."""
 
     topic: str
     consumer: str

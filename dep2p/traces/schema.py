@@ -216,7 +216,7 @@ class ReaderEvent(NetworkEvent, tag="reader"):
     """A program's subscription to a topic or pattern is ``open`` or ``closed``, or has met a ``gap`` in history.
 
     ``consumer``: the subscription's number in the run and the program or task that opened it. ``name``: its group.
-    ``side``: ``history``, ``retained`` or ``mqtt`` for a reader that the router does not feed.
+    ``side``: ``history``, ``retained``, ``capture`` or ``mqtt`` for a reader that is no plain subscription.
     """
 
     topic: str

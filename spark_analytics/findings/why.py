@@ -176,7 +176,7 @@ def _programs(events: pd.DataFrame, readers: pd.DataFrame, node: str, t: int) ->
     changes = changes[(changes["t"] < t) | ((changes["t"] == t) & (changes["state"] == "open"))]
     changes = changes[changes["run"] == changes["run"].max()].drop_duplicates(["consumer", "topic"], keep="last")
     for row in changes.itertuples():
-        if row.state == "open" and row.side:
+        if row.state == "open" and row.side == "mqtt":
             said.setdefault(row.consumer, f"matched a filter of {row.consumer}")
         elif row.state == "open":
             shared = f", unless another member of group {row.name} got it" if row.name else ""

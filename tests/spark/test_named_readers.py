@@ -24,6 +24,7 @@ async def _scene(place):
         await (await site.subscriber("t/a", "gone")).drop()
         await trio.sleep(10)
         ids = [(await ann.publish("t.a", bytes(10_000))).id.hex() for _ in range(20)]
+        captured = await site.node.publish("t.b.c", b"x")
         await trio.sleep(15)
         async with site.node.subscribe("t.>", since_s=3_600) as history:
             assert isinstance(await anext(history), HistoryGap)
@@ -32,7 +33,7 @@ async def _scene(place):
             await (await ann.join("u.orders")).publish(b"x", reliable=True, critical_peers=[site.node.peer_id])
         ).wait()
         await trio.sleep(20)
-    return {"ids": ids, "lost": lost.id}
+    return {"ids": ids, "lost": lost.id, "captured": captured.id.hex()}
 
 
 @pytest.fixture(scope="module")
@@ -56,6 +57,10 @@ def test_why_names_clients_readers_of_history_and_handlers(scene):
     (reader,) = first.stored_readers
     assert "_scene read the history of t.>, with a gap" in reader.text
     assert why(scene["lost"], scene["place"]).steps[0].text.startswith("accepted for untraced-bob (handler mail in ")
+
+
+def test_why_names_the_queue_that_captures_a_message(scene):
+    assert why(scene["captured"], scene["place"]).tree[1].programs == ("given to the queue readings",)
 
 
 def test_the_page_has_whole_names_and_the_ids_that_commands_print(scene):

@@ -61,6 +61,7 @@ from dep2p.pubsub.capture.realm_clock import RealmClock
 from dep2p.pubsub.capture.sources import CaptureSource
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
+from dep2p.pubsub.trace_sink import IndirectReader
 from dep2p.queues.access import Rights
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId, peer_id_from_bytes
@@ -268,6 +269,9 @@ class Captures:
         running = _Running(recorder, history, Repair(context, _capture_of(queue), history, recorder))
         tapping = ExitStack()
         tapping.enter_context(self._pubsub.recording(queue.options.capture, running.recorder))
+        trace = self._pubsub.router_trace
+        trace.open_reader(recorder, IndirectReader(queue.options.capture, f"the queue {queue.name}", "capture"))
+        tapping.callback(trace.close_reader, recorder)
         self._running[queue] = running
 
         async def run() -> None:
