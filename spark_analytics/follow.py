@@ -81,6 +81,11 @@ def followed_by_spark(out: Path) -> bool:
     return (out / CHECKPOINT / "spark").exists() or (out / CHECKPOINT / "offsets").exists()
 
 
+def can_wait_at(places: Sequence[str]) -> bool:
+    """Whether trace files may still appear: each local place is a directory."""
+    return all(Path(place).is_dir() for place in places if is_local(place))
+
+
 def follow(
     engine: AnalysisEngine,
     places: Sequence[str],
@@ -96,7 +101,7 @@ def follow(
     exist or a batch of the table has been removed, ``OSError``, and what Spark raises.
     """
     check_out(out)
-    are_there = all(Path(place).is_dir() for place in places if is_local(place))
+    are_there = can_wait_at(places)
     try:
         if not are_there or not committed(out):  # it lists every file
             check_places(places)

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, TypeVar
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.local import LocalEngine
-from dep2p.spark_analytics.follow import FollowOptions, follow, followed_by_spark
+from dep2p.spark_analytics.follow import FollowOptions, can_wait_at, follow, followed_by_spark
 from dep2p.spark_analytics.job import JobResult, ReportOptions, check_places, is_small, make_report
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions
 from dep2p.spark_analytics.metrics.selection import SelectionError
 from dep2p.spark_analytics.output import claimed, upload
 from dep2p.spark_analytics.request import AnalysisRequest, InputError, JobError
 from dep2p.spark_analytics.runtime.errors import UnreachableError, explained, is_of_spark
+from dep2p.spark_analytics.runtime.interrupts import quiet_interrupts
 from dep2p.spark_analytics.runtime.java import JavaError
 from dep2p.spark_analytics.runtime.session import SparkOptions, close_session, open_session
 from dep2p.traces.places import Place, PlaceError, open_place
@@ -60,7 +61,7 @@ def launch(request: AnalysisRequest, say: Callable[[str], None], on_report: Call
         on_report(result)
 
     with as_job(request):
-        file_errors = [] if request.follow else check_places(request.places)
+        file_errors = [] if request.follow and can_wait_at(request.places) else check_places(request.places)
         # In this order: Spark's tasks have ended before their files are removed.
         with claimed(request.out), open_engine(request, say) as engine:
             if not request.follow:
@@ -70,7 +71,7 @@ def launch(request: AnalysisRequest, say: Callable[[str], None], on_report: Call
             following = FollowOptions(request.once, request.files_per_batch, request.every, request.keep_days)
             last = follow(engine, request.places, request.out, options, following, on_report=deliver)
             if last is None:
-                raise InputError(f"no report: no complete trace file appeared in {', '.join(request.places)}")
+                raise InputError(f"no report: the job ended before it had read a trace in {', '.join(request.places)}")
             return last
 
 
@@ -124,14 +125,20 @@ def _open_spark(request: AnalysisRequest, say: Callable[[str], None]) -> Generat
         verbose=request.verbose,
         conf=request.spark_settings(),
     )
-    session = open_session(options)
-    from dep2p.spark_analytics.engines.spark import SparkEngine
+    with quiet_interrupts() as keep_handler:
+        session = open_session(options)
+        try:
+            keep_handler()
+            from dep2p.spark_analytics.engines.spark import SparkEngine
 
-    try:
-        yield SparkEngine(session)
-    finally:
-        if not is_borrowed:
-            close_session(session)
+            yield SparkEngine(session)
+        except KeyboardInterrupt:
+            if not (is_borrowed or request.remote or request.verbose):
+                session.sparkContext.setLogLevel("OFF")  # each task that is stopped would log an error
+            raise
+        finally:
+            if not is_borrowed:
+                close_session(session)
 
 
 @contextlib.contextmanager

@@ -124,7 +124,10 @@ class AnalysisRequest:
 
     def __post_init__(self) -> None:
         settings = self.spark_settings()
+        names = map(str, (*self.places, self.out, self.silver, self.title))
+        not_text = next((name for name in names if name.encode(errors="replace").decode() != name), "")
         for is_wrong, text, advice in (
+            (not_text, f"{not_text!r} is not valid UTF-8, which Arrow and Spark need", "use another name"),
             (self.once and not self.follow, "--once requires --follow", "dep2p trace analyze DIR --follow --once"),
             (
                 self.follow and self.remote,

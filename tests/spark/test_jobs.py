@@ -58,6 +58,47 @@ def test_sigterm_leaves_nothing_behind_and_is_named(asked: AnalysisRequest, step
     assert not asked.out.exists() and signal.getsignal(signal.SIGTERM) == handler
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_during_a_call_of_spark_prints_no_traceback(asked: AnalysisRequest, number: int) -> None:
+    code = f"""
+import os, signal, sys, threading, time
+from pathlib import Path
+from dep2p.spark_analytics.launch import as_job, open_engine
+from dep2p.spark_analytics.request import AnalysisRequest, JobError
+
+def interrupt():
+    while not os.path.exists({str(asked.out)!r}):
+        time.sleep(0.05)
+    os.kill(os.getpid(), {int(number)})
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+request = AnalysisRequest(places={asked.places!r}, engine="spark")
+threading.Thread(target=interrupt, daemon=True).start()
+try:
+    with as_job(request), open_engine(request, print) as engine:
+        rows = engine.session.sparkContext.parallelize([1], 1)
+        rows.map(lambda _: Path({str(asked.out)!r}).touch() or time.sleep(300)).collect()
+except (JobError, KeyboardInterrupt):
+    sys.exit(7)
+"""
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_GATEWAY")}
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environ)
+    assert done.returncode == 7 and "Traceback" not in done.stderr and "ERROR" not in done.stderr, done.stderr
+
+
+def test_a_pipeline_names_a_missing_directory_before_it_starts_spark(asked: AnalysisRequest) -> None:
+    done = without_spark("pipeline", asked.out.with_name("typo"), "--out", asked.out)
+    assert done.returncode and "typo" in done.stderr and "Spark" not in done.stderr and not asked.out.exists()
+
+
+@pytest.mark.parametrize("field", ["places", "out", "silver", "title"])
+def test_a_name_that_is_not_utf_8_is_refused(asked: AnalysisRequest, field: str) -> None:
+    name = os.fsdecode(b"caf\xe9")
+    with pytest.raises(JobError, match=r"caf\\udce9' is not valid UTF-8"):
+        replace(asked, **{field: [name] if field == "places" else name})
+
+
 def test_a_second_job_on_one_directory_is_refused_and_touches_nothing(asked: AnalysisRequest) -> None:
     with claimed(asked.out):
         (asked.out / ".compacted-new-1").mkdir()
