@@ -39,7 +39,7 @@ def test_the_first_handshakes_begin_at_once_and_later_ones_prove_their_address()
     for wrong in (
         admission.decide(THERE, b"retrycid", token, 2.0),
         admission.decide(HERE, b"othercid", token, 2.0),
-        admission.decide(HERE, b"retrycid", token[:-1] + b"x", 2.0),
+        admission.decide(HERE, b"retrycid", token[:-1] + bytes([token[-1] ^ 1]), 2.0),
         admission.decide(HERE, b"retrycid", b"x", 2.0),
         admission.decide(HERE, b"retrycid", token, 1_000.0),
     ):
