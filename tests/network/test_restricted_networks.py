@@ -30,10 +30,13 @@ def exchange(chosen, one, other, stage):
         async with Client.open(data_dir=one.data_dir) as first, Client.open(data_dir=other.data_dir) as second:
             peer = await second.peer_id()
 
-            async def is_up():
-                return any(each.peer == peer and each.state == "up" for each in await first.members())
+            async def sees(client, member):
+                return any(each.peer == member and each.state == "up" for each in await client.members())
 
-            await patterns.step("meeting", patterns.until, is_up)
+            async def have_met():
+                return await sees(first, peer) and await sees(second, await first.peer_id())
+
+            await patterns.step("meeting", patterns.until, have_met)
             await patterns.both_ways(chosen, first, second, stage)
             return {each.peer: each.connections[-1].addr for each in await first.peers()}[peer]
 
