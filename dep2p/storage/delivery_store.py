@@ -25,10 +25,10 @@ from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.wire import EPOCH_BYTES, as_ranges
 from dep2p.storage.losses import OnLoss, log_loss
+from dep2p.storage.sqlite.connection import connect, lock_for_writing
 from dep2p.storage.sqlite.deletion import DeletionWatch
 from dep2p.storage.sqlite.integrity import (
     SQLITE_ERRORS,
-    connect_unchanged,
     copy_in_steps,
     damage_of_log,
     damage_of_pages,
@@ -300,7 +300,7 @@ def check_outbox(path: Path, on_loss: OnLoss) -> bool:
 
     Raises StoreError, `SQLITE_ERRORS`.
     """
-    with contextlib.closing(connect_unchanged(path)) as db:
+    with contextlib.closing(connect(path, is_immutable=True)) as db:
         db.text_factory = _text
         version = checked_version(db, path, DELIVERY)
         if fault := damage_of_pages(db, is_thorough=True) if version > 0 else "it is empty":
@@ -374,7 +374,7 @@ class SqliteDeliveryStore:
                 raise _damaged(path, "it was emptied")
             with contextlib.suppress(FileExistsError):
                 os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-            self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0.5)
+            self._db = connect(path)
         except (OSError, sqlite3.Error) as error:
             raise StoreError(f"cannot open the outbox {path}: {error}") from error
         self._db.text_factory = _text
@@ -391,14 +391,8 @@ class SqliteDeliveryStore:
 
     def _prepare(self) -> None:
         db = self._db
-        db.execute("pragma locking_mode=exclusive")
-        db.execute("pragma cell_size_check=on")
         self._version = checked_version(db, self.path, DELIVERY)
-        db.execute("pragma journal_mode=wal")
-        db.execute("pragma synchronous=full")
-        db.execute("pragma wal_autocheckpoint=512")  # an fsync costs more while the log still grows
-        db.execute("begin immediate")  # takes the lock, for as long as the file is open
-        db.execute("commit")
+        lock_for_writing(db)
         if fault := damage_of_pages(db) or damage_of_log(self.path):
             raise _damaged(self.path, fault)
         loss = self._tally.loss(db)

@@ -8,7 +8,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from dep2p.storage.sqlite.integrity import SQLITE_ERRORS, connect_unchanged
+from dep2p.storage.sqlite.connection import connect
+from dep2p.storage.sqlite.integrity import SQLITE_ERRORS
 
 SQLITE_START: Final = b"SQLite format 3\0"
 GZIP_WBITS: Final = 31
@@ -33,7 +34,7 @@ def _holds_backup(path: Path) -> bool:
         with path.open("rb") as file:
             start = file.read(4_096)
         if start.startswith(SQLITE_START):
-            with contextlib.closing(connect_unchanged(path)) as db:
+            with contextlib.closing(connect(path, is_immutable=True)) as db:
                 return _has_queue_tables(db)
         if start.startswith(b"\x1f\x8b"):
             start = zlib.decompressobj(GZIP_WBITS).decompress(start, _TAR_MARK.stop)

@@ -11,9 +11,9 @@ from dep2p.base.files.checksums import row_sum
 from dep2p.base.files.formats import QUEUES_SQLITE
 from dep2p.base.files.operating_system import rename_new, sync_directory
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
+from dep2p.storage.sqlite.connection import connect, lock_for_writing
 from dep2p.storage.sqlite.integrity import (
     SQLITE_ERRORS,
-    connect_unchanged,
     damage_of_log,
     damage_of_pages,
     is_damage,
@@ -26,9 +26,6 @@ from dep2p.storage.sqlite.versions import checked_version, keep_copy, write_vers
 from dep2p.storage.sqlite.wal import kept_log, log_of, use_spare
 
 PAGE_BYTES: Final = 8_192
-_CHECKPOINT_PAGES: Final = 512
-"""Pages of the log that are folded into the file at once: 4 MiB. Larger steps save nothing, and make some commits wait
-for 30 ms."""
 _QUICK_CHECK_BYTES_MAX: Final = 67_108_864
 """Bytes of a file that is checked as a whole when it is opened, which takes 1 ms for each MiB."""
 _SUMS_FROM: Final = 3
@@ -46,7 +43,7 @@ def open_file(path: Path, *, is_synced: bool) -> sqlite3.Connection:
             _make(path)
         _check(path)
         use_spare(path)
-        db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=0.5)
+        db = connect(path)
         _prepare(db, path, is_synced=is_synced)
         staged_backup_of(path).unlink(missing_ok=True)  # of a process that was killed
     except BaseException as error:
@@ -73,7 +70,7 @@ def open_backup(path: Path) -> sqlite3.Connection:
         )
     with contextlib.ExitStack() as stack:
         try:
-            db = stack.enter_context(contextlib.closing(connect_unchanged(path)))
+            db = stack.enter_context(contextlib.closing(connect(path, is_immutable=True)))
             version = checked_version(db, path, QUEUES_SQLITE)
             fault = damage_of_pages(db, is_thorough=True) or _damage_of_schema(db, version)
         except SQLITE_ERRORS as error:
@@ -93,7 +90,7 @@ def _make(path: Path) -> None:
     new.unlink(missing_ok=True)
     os.close(os.open(new, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
     try:
-        db = sqlite3.connect(new, isolation_level=None)
+        db = connect(new)
         try:
             db.execute(f"pragma page_size={PAGE_BYTES}")
             db.execute("pragma auto_vacuum=incremental")
@@ -121,16 +118,9 @@ def _check(path: Path) -> None:
 
 
 def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
-    db.execute("pragma locking_mode=exclusive")
-    db.execute("pragma cell_size_check=on")
-    db.execute("pragma journal_mode=wal")
-    db.execute("pragma fullfsync=on")  # on macOS a plain fsync leaves the data in the drive's cache
-    db.execute(f"pragma synchronous={'full' if is_synced else 'normal'}")
-    db.execute(f"pragma wal_autocheckpoint={_CHECKPOINT_PAGES}")
+    lock_for_writing(db, is_synced=is_synced)
     db.execute("pragma cache_size=-16384")
-    # Some builds overwrite each freed page: that writes every message a second time, and needs room in the log.
-    db.execute("pragma secure_delete=fast")
-    db.execute("begin immediate")  # takes the lock, for as long as the file is open
+    db.execute("begin immediate")
     try:
         version = checked_version(db, path, QUEUES_SQLITE)
         if version < 1:
@@ -160,7 +150,7 @@ def _columns(db: sqlite3.Connection) -> set[tuple[object, ...]]:
 
 @functools.cache
 def _expected_columns() -> set[tuple[object, ...]]:
-    with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
+    with contextlib.closing(connect(None)) as db:
         _migrate(db, 0)
         return _columns(db)
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from dep2p.errors import StoreError
 from dep2p.storage.losses import OnLoss
+from dep2p.storage.sqlite.connection import connect
 from dep2p.storage.sqlite.tally import Tally, mark_closed, tally_of
 from dep2p.storage.sqlite.wal import has_log, log_of, lost_commits
 
@@ -47,11 +48,6 @@ def damage_of_log(path: Path) -> str | None:
     return f"its log {log_of(path).name} has a gap in its commits" if lost_commits(log_of(path)) else None
 
 
-def connect_unchanged(path: Path) -> sqlite3.Connection:
-    """Open a file that no process uses, without its log and without any write. Raises ``sqlite3.Error``."""
-    return sqlite3.connect(f"{path.absolute().as_uri()}?immutable=1", uri=True)
-
-
 @contextlib.contextmanager
 def as_one_file(path: Path, what: str, on_loss: OnLoss) -> Generator[Path, None, None]:
     """Yield a file with all that the next start would find in a store that is not in use, and report lost commits.
@@ -69,9 +65,9 @@ def as_one_file(path: Path, what: str, on_loss: OnLoss) -> Generator[Path, None,
             whole = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-")), path.name)
             shutil.copyfile(path, whole)
             shutil.copyfile(log_of(path), log_of(whole))
-            db = sqlite3.connect(whole)
+            db = connect(whole)
         else:
-            db = connect_unchanged(path) if path.exists() else sqlite3.connect(":memory:")
+            db = connect(path, is_immutable=True) if path.exists() else connect(None)
         with contextlib.closing(db):
             if loss := tally.loss(db):
                 on_loss(loss)
@@ -107,8 +103,8 @@ def copy_in_steps(db: sqlite3.Connection, target: Path, pause: Callable[[], None
             pause()
 
     try:
-        with contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy:
-            copy.executescript("pragma journal_mode=off; pragma synchronous=off; pragma locking_mode=exclusive")
+        with contextlib.closing(connect(target)) as copy:
+            copy.executescript("pragma journal_mode=off; pragma synchronous=off")
             db.backup(copy, pages=_COPY_PAGES, progress=stepped)
             mark_closed(copy)
     except sqlite3.Error as error:

@@ -12,6 +12,7 @@ from pathlib import Path
 from dep2p.base.files.formats import StoredFormat
 from dep2p.base.files.operating_system import sync_directory
 from dep2p.errors import StoreError
+from dep2p.storage.sqlite.connection import connect
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 
@@ -36,7 +37,7 @@ def keep_copy(db: sqlite3.Connection, path: Path, stored: StoredFormat, version:
     try:
         partial.unlink(missing_ok=True)
         os.close(os.open(partial, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-        with contextlib.closing(sqlite3.connect(partial)) as target:
+        with contextlib.closing(connect(partial)) as target:
             db.backup(target)
         partial.replace(copy)
         sync_directory(path.parent)
