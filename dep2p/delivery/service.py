@@ -30,6 +30,7 @@ from dep2p.messaging.service import Messaging
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus
+from dep2p.protocols.delivery.wire import WINDOW_MAX
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.protocols.wire.frame import HEADERS
@@ -432,6 +433,12 @@ class ReliableDelivery:
         if core.is_full and core.is_settled:
             core.renew(self.context.new_epoch())
         return not core.is_full and not sending.has_used_share(receipt.name, size_of(receipt))
+
+    def widen_for_devices(self) -> None:
+        """Raise the default limit on messages to the protocol's: devices cannot wait, and send many small ones."""
+        if self.context.limits.delivery_queue_items_max == Limits().delivery_queue_items_max:
+            self._quota.absent.items_max = WINDOW_MAX
+            self._quota.resize()
 
     def has_used_share(self, peer: PeerId, name: str, size_bytes: int) -> bool:
         """Whether a receiver is absent, and its share of the outbox has no room for such a message."""

@@ -26,7 +26,7 @@ class AbsentBacklogs:
     """
 
     def __init__(self, items_max: int, bytes_max: int, message_bytes_max: int) -> None:
-        self._items_max = items_max
+        self.items_max: int = items_max
         self._bytes_max = bytes_max
         self._spare_items = max(1, items_max // (SHARE_OF_FREE + 1))
         self._spare_bytes = min(bytes_max, max(message_bytes_max, bytes_max // (SHARE_OF_FREE + 1)))
@@ -66,7 +66,7 @@ class AbsentBacklogs:
         backlog = self._backlogs.get(peer)
         if backlog is None:
             return False
-        free_items, free_bytes = self._items_max - self._items, self._bytes_max - self._bytes
+        free_items, free_bytes = self.items_max - self._items, self._bytes_max - self._bytes
         return (
             len(backlog.sizes) >= SHARE_OF_FREE * free_items
             or backlog.size_bytes >= SHARE_OF_FREE * free_bytes
@@ -77,13 +77,13 @@ class AbsentBacklogs:
     def is_exhausted(self) -> bool:
         """Whether the outbox cannot grow any further for absent receivers."""
         return (
-            self._items + self._spare_items >= 2 * self._items_max
+            self._items + self._spare_items >= 2 * self.items_max
             or self._bytes + self._spare_bytes >= 2 * self._bytes_max
         )
 
     def outbox_limits(self) -> tuple[int, int]:
         """Return the items and bytes that the whole outbox may hold now."""
         return (
-            min(2 * self._items_max, max(self._items_max, self._items + self._spare_items)),
+            min(2 * self.items_max, max(self.items_max, self._items + self._spare_items)),
             min(2 * self._bytes_max, max(self._bytes_max, self._bytes + self._spare_bytes)),
         )

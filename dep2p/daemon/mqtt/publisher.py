@@ -3,12 +3,13 @@
 from collections import Counter
 from collections.abc import Callable, Container
 from functools import partial
+from typing import Final
 
 import trio
 
 from dep2p.daemon.mqtt.headers import expiry_s_of, mqtt_message, native_headers, site_tags
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
-from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError
+from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.patterns import matches
 from dep2p.gossipsub.topic_types import Acknowledgement
@@ -18,6 +19,10 @@ from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.types import PeerId
 
+_CAPTURED_TTL_S: Final = 30 * 86_400.0
+"""How long an acknowledged message waits for a capturing member: as long as the outbox allows."""
+_NOT_KEPT: Final = (StoreError, DeliveryQueueFullError, StreamClosedError)
+
 
 class RealmPublisher:
     """The origin of all publishes of MQTT clients."""
@@ -26,6 +31,8 @@ class RealmPublisher:
         self, joined: Joined, sites: Container[PeerId], counts: Counter[str], clock: Callable[[], float]
     ) -> None:
         self._pubsub = joined.pubsub
+        self._delivery = joined.services.delivery
+        self._delivery.widen_for_devices()
         self._values = joined.services.retained
         self._captures = joined.services.captures
         self.plain: PlainPublishes = PlainPublishes(joined.pubsub, self, counts)
@@ -119,10 +126,11 @@ class RealmPublisher:
             self._failed(batch, unflushed, error)
 
     def _failed(self, batch: Publications, indexes: list[int], error: Exception) -> None:
-        reason = ReasonCode.QUOTA_EXCEEDED if isinstance(error, QueueFullError) else ReasonCode.UNSPECIFIED_ERROR
+        is_full = isinstance(error, QueueFullError | DeliveryQueueFullError)
+        reason = ReasonCode.QUOTA_EXCEEDED if is_full else ReasonCode.UNSPECIFIED_ERROR
         self._counts["publishes_failed"] += len(indexes)
         batch.failures |= dict.fromkeys(indexes, MqttError(reason, str(error)))
-        if isinstance(error, StoreError) and batch.messages[indexes[0]].qos:
+        if isinstance(error, _NOT_KEPT) and batch.messages[indexes[0]].qos:
             batch.store_error = batch.failures[indexes[0]]
 
     def _critical_peers(self, name: str) -> list[PeerId]:
@@ -138,20 +146,21 @@ class RealmPublisher:
                 self._failed(batch, [part.start + index], error)
 
     async def _send(self, name: str, message: MqttMessage, peers: list[PeerId], headers: MessageHeaders) -> None:
-        """Publish one message, reliably if it has critical peers."""
+        """Publish one message, reliably if it has critical peers. Raises DeliveryQueueFullError."""
+        capturing = self._captures.of_topic(name)[0] if peers else []
+        full = [peer for peer in peers if self._delivery.has_used_share(peer, name, len(message.payload))]
+        if capturing and all(peer in full for peer in capturing):
+            raise DeliveryQueueFullError(f"the outbox is full: start a member that captures {name!r}")
+        if full:  # an absent subscriber or spare copy must not stop devices
+            self._counts["messages_dropped_outbox_full"] += 1
+            peers = [peer for peer in peers if peer not in full]
         if not peers:
             await self._pubsub.publish(name, message.payload, on_no_peers="ok", origin=self, headers=headers)
             return
         assert self._pubsub.reliable is not None
-        try:
-            by = Acknowledgement(peers)
-            published = await self._pubsub.reliable.publish(
-                name, message.payload, by, False, origin=self, headers=headers
-            )
-        except DeliveryQueueFullError:  # it went out as a plain publish: an absent program must not stop devices
-            self._counts["messages_dropped_outbox_full"] += 1
-        else:
-            self._pubsub.message_handled(published.result.id)  # by the local sessions, if this node is critical
+        by = Acknowledgement(peers, ttl_s=_CAPTURED_TTL_S if capturing else None)
+        published = await self._pubsub.reliable.publish(name, message.payload, by, False, origin=self, headers=headers)
+        self._pubsub.message_handled(published.result.id)  # by the local sessions, if this node is critical
 
     async def _retain(self, name: str, message: MqttMessage, headers: MessageHeaders) -> None:
         if message.will_id and self._retaining.get(name) is not message:
