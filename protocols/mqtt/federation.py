@@ -60,6 +60,11 @@ class Federation:
         self.start_over(site)
         return site
 
+    def number_afresh(self) -> None:
+        """Begin a new epoch for each site, after its backlog is restored."""
+        for site in self.sites.values():
+            site.number_afresh(random_id(self._rng))
+
     def forget(self, site: MqttSite) -> None:
         """Remove a site that is gone for good."""
         self._set_interest(site, SiteInterest())

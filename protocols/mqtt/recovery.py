@@ -5,13 +5,12 @@ from msgspec.msgpack import decode
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.broker import MqttBroker
-from dep2p.protocols.mqtt.federation import random_id
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord
 from dep2p.protocols.mqtt.site import POSITION_KEY, SITE_KEY, SiteRecord
 from dep2p.protocols.queues.records import MessageRow
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
-from dep2p.types import PeerId, Rng
+from dep2p.types import PeerId
 
 StoredLog = tuple[int, int, list[MessageRow]]
 """The last trimmed number of a partition, its last number, and its messages."""
@@ -27,16 +26,16 @@ def stored_partitions(definitions: dict[str, bytes]) -> list[int]:
     return [partition for value in records if (partition := decode(value, type=_HasPartition).partition)]
 
 
-def renewed_records(definitions: dict[str, bytes], rng: Rng) -> dict[str, bytes]:
+def renewed_records(definitions: dict[str, bytes]) -> dict[str, bytes]:
     """Return the records to replace in a store that comes from a backup. Raises ``msgspec.DecodeError``.
 
-    Sites and clients have gone on since the backup, so its numbers and packet ids would make new messages look like
-    duplicates. Those that were away may have been back, so their absence counts from now.
+    Clients have gone on since the backup, so its packet ids would make new messages look like duplicates. Sites and
+    clients that were away may have been back, so their absence counts from now.
     """
     renewed: dict[str, Struct] = {}
     for key, value in definitions.items():
         if key.startswith(SITE_KEY):
-            renewed[key] = replace(decode(value, type=SiteRecord), epoch=random_id(rng), down_at_s=None)
+            renewed[key] = replace(decode(value, type=SiteRecord), down_at_s=None)
         elif key.startswith(SESSION_KEY):
             renewed[key] = replace(decode(value, type=SessionRecord), left_at_s=None, is_restored=True)
         elif key.startswith(PROGRESS_KEY):
@@ -65,5 +64,6 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
             session.count_state()
             if record.partition:
                 session.backlog.restore(*logs[record.partition], session.progress.holes)
+    broker.federation.number_afresh()
     for session in list(broker.sessions.values()):
         broker.detach(session, now)

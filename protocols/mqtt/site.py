@@ -65,6 +65,8 @@ class SiteRecord(Struct):
     was_lost: bool = False
     down_at_s: float | None = None
     """The Unix time since which the site is unreachable."""
+    later_epochs: dict[int, int] = {}
+    """The epochs that follow, by the number of their first message, in rising order."""
 
 
 def _size_of(will: Will | None) -> int:
@@ -123,6 +125,22 @@ class MqttSite:
             self.dropped += 1
             self._space.counts["messages_dropped_site_full"] += 1
 
+    def number_afresh(self, epoch: int) -> None:
+        """Give new messages another epoch: the store may be an old copy, whose next numbers the site has seen.
+
+        Stored messages keep their epoch, so the site still recognises those that it has.
+        """
+        self.record.later_epochs[self.backlog.last + 1] = epoch
+        self.save()
+
+    def _advance_epoch(self) -> int:
+        """Leave the epochs whose messages are all confirmed; return the first number beyond the current one."""
+        later = self.record.later_epochs
+        for first in [first for first in later if first <= self.backlog.floor + 1]:
+            self.record.epoch = later.pop(first)
+            self.save()  # also commits the trim, before the site forgets the old epoch
+        return next(iter(later), self.backlog.last + 1)
+
     def start_over(self, will_ids: Iterable[int]) -> None:
         """Send the interest and all wills again."""
         self.lacks_interest = self._resets_wills = True
@@ -132,14 +150,15 @@ class MqttSite:
         """Put the news into an update. One item goes even if it is larger than the room."""
         update.resets_wills, self._resets_wills = self._resets_wills, False
         update.was_lost = self.record.was_lost
-        used = 0
+        used, epoch_end = 0, self._advance_epoch()
+        update.epoch = self.record.epoch
         if self.lacks_interest:
             update.interest, self.lacks_interest = interest, False
             self.interests_sent += 1
             used = sum(len(each.encode()) + 8 for each in (*interest.names, *interest.shares))
         for seq, entry in self.backlog.entries.items():
             size = entry.size_bytes
-            if used and used + size > room_bytes:
+            if seq >= epoch_end or (used and used + size > room_bytes):
                 break
             update.entries.append((seq, entry))
             used += size

@@ -1,6 +1,5 @@
 """The broker's queue store: loads it, and commits the journal."""
 
-import random
 from pathlib import Path
 from typing import BinaryIO
 
@@ -47,7 +46,7 @@ class BrokerStore:
 
     def _renew(self, definitions: dict[str, bytes]) -> dict[str, bytes]:
         """Make a restored store safe to use. Nothing is served before the mark is gone, so a crash does no harm."""
-        renewed = renewed_records(definitions, random.SystemRandom())
+        renewed = renewed_records(definitions)
         self._store.commit(StoreBatch(definitions={**renewed}))
         try:
             self._mark.unlink()

@@ -52,3 +52,16 @@ async def test_a_restored_session_keeps_its_filters_and_messages_but_is_reported
         assert (reader.has_session, await reader.payloads(wait_s=10)) == (0, [b"before", b"meanwhile"])
         await site.restart()
         assert (await site.connect("r", **brief)).has_session
+
+
+async def test_a_site_from_a_snapshot_delivers_new_messages(autojump_clock):
+    async with open_sites(2) as (site, other):
+        far = await other.subscriber("a")
+        await site.crash()
+        snapshot = site.store
+        for payload in (b"1", b"2", b"3"):
+            site.store = copy_of(snapshot)
+            await site.start()
+            assert await (await site.connect()).publish("a", payload, 1) == 0
+            assert await far.payloads(wait_s=10) == [payload]
+            await site.crash()
