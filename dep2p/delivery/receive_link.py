@@ -44,6 +44,7 @@ _SIGN_OF_LIFE_S: Final = 2.0
 """The keepalive interval while a handler runs, which tells the sender that its messages have arrived. It is less than
 half the sender's ack timeout.
 """
+STORE_RETRY_S: Final = 1.0
 _RESULTS_S: Final = 0.25
 """How long the results of slow handlers are delayed for batching."""
 _STEP_BYTES_SHIFT: Final = 13
@@ -124,8 +125,6 @@ class ReceiveLink:
         """Whether a message has arrived that has no result yet, and whose arrival has not been reported."""
         self._is_over = False
         self._is_idle = False
-        self._has_lost_results = False
-        """Whether the disk has refused results of this link, which were therefore not reported."""
         self._is_writing = False
         """Whether results are being written to disk, and so are not reported yet."""
         self._is_durable = context.journal.is_durable
@@ -524,10 +523,13 @@ class ReceiveLink:
             self._is_writing = True
             is_written = await context.journal.note_handled(context.realm_id, self.link.peer, row)
             self._is_writing = False
-            self._has_lost_results |= not is_written
             if is_written:
                 self._put(handled, rejected)
-            # otherwise unacknowledged: the sender tries again, and gets the result then
+            else:  # a sign of life makes the sender wait, instead of using up its attempts
+                self._handled[:0], self._rejected[:0] = handled, rejected
+                if not self.link.out.items:
+                    self._put([], [])
+                await trio.sleep(STORE_RETRY_S)
 
     def _collect(self, _bytes_max: int) -> list[bytes]:
         if self._is_durable or not (self._handled or self._rejected):
@@ -554,7 +556,7 @@ class ReceiveLink:
         """Whether every message without a reported result waits for an app, and the sender reads such a report."""
         return (
             self._is_idle
-            and not (self._inbox or self._handled or self._rejected or self._is_writing or self._has_lost_results)
+            and not (self._inbox or self._handled or self._rejected or self._is_writing)
             and not (self.window is None or self.window.is_handling)
             and self._context.has_idle_acks(self.link.connection)
         )

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from itertools import islice
 from typing import ClassVar, Final, Protocol
+from weakref import WeakValueDictionary
 
 import trio
 from msgspec import Struct
@@ -22,7 +23,7 @@ from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.quota import OVERHEAD_BYTES
 from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.delivery.receive_link import TopicVerdict
+from dep2p.delivery.receive_link import STORE_RETRY_S, TopicVerdict
 from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
 from dep2p.delivery.spare_copies import SpareCopies
 from dep2p.errors import (
@@ -35,6 +36,7 @@ from dep2p.errors import (
     ProtocolError,
     PublishRefusedError,
     SealedContentError,
+    StoreError,
     StreamClosedError,
 )
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, message_headers
@@ -188,6 +190,7 @@ class DeliveryTopics:
         self._spare = None if captures is None else SpareCopies(delivery, captures.can_fetch)
         self._in_order = trio.Lock()
         """Held from a captured publish until it is in the outbox, so that the outbox keeps the order of seqnos."""
+        self._storing = WeakValueDictionary[PeerId, trio.Lock]()
         self._pubsub = pubsub
         self._counters = delivery.counts
         self._rights = delivery.context.gate.rights
@@ -408,7 +411,7 @@ class DeliveryTopics:
                 try:
                     if topic in self._pubsub.validators.by_topic:
                         await self._checked_payload(peer, topic, message.data, message.headers)
-                    await captures.store(peer, message)
+                    await self._store(captures, peer, message)
                 except (StreamClosedError, NotOwnerError):  # this node stops: its next run gets the message
                     return ("absent", ""), body
                 except Dep2pError as error:
@@ -421,6 +424,20 @@ class DeliveryTopics:
         if self._pubsub.has_subscription(topic):
             return None, body
         return ("rejected" if refusal else "handled", refusal), body
+
+    async def _store(self, captures: TopicCaptures, peer: PeerId, message: RpcMessage) -> None:
+        """Commit a message, and retry while the store is full or failing. Its author keeps it meanwhile."""
+        lock = self._storing.setdefault(peer, trio.Lock())
+        async with lock:  # the author's next link must not overtake it
+            while True:
+                try:
+                    return await captures.store(peer, message)
+                except StoreError as error:
+                    if error.is_about_batch or isinstance(error, NotOwnerError):
+                        raise
+                    if self._delivery.context.is_draining:
+                        raise StreamClosedError("this node is stopping") from error
+                await trio.sleep(STORE_RETRY_S)
 
     async def _checked_payload(self, peer: PeerId, topic: str, payload: bytes, headers: MessageHeaders) -> bytes:
         """Open and validate a payload. Raises AccessDeniedError, PublishRefusedError, SealedContentError."""
