@@ -13,7 +13,8 @@ import nacl.exceptions
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.checksums import ChecksumError, checked_text, with_checksum_line
 from dep2p.base.files.formats import NODE_KEY, LaterReleaseError
-from dep2p.base.files.operating_system import NO_FOLLOW, is_open_to_others, rename_new, sync_directory
+from dep2p.base.system.files import NO_FOLLOW, open_descriptor, rename_new, sync_directory
+from dep2p.base.system.permissions import is_open_to_others
 from dep2p.errors import IdentityError
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 
@@ -97,7 +98,7 @@ class Identity:
         except OSError as error:
             raise IdentityError(f"cannot write the key file {path}: {error}") from error
         try:
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600)
+            descriptor = open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600)
             try:  # a full disk must not leave a part of the secret behind
                 with os.fdopen(descriptor, "wb") as file:
                     file.write(with_checksum_line(f"{_FILE_HEADER}{self.private_seed.hex()}".encode()))

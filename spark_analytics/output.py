@@ -1,7 +1,6 @@
 """The directory of a report: one job at a time holds it, and a job that fails leaves the earlier report as it was."""
 
 import contextlib
-import fcntl
 import html
 import json
 import os
@@ -19,6 +18,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from dep2p.base.files.bounded_files import read_bytes
+from dep2p.base.system.files import open_descriptor, replace_file
+from dep2p.base.system.locks import lock_file
 from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
@@ -96,9 +97,9 @@ def claimed(out: Path) -> Generator[None]:
 def _locked(out: Path) -> int:
     while True:
         out.mkdir(parents=True, exist_ok=True)
-        lock = os.open(out / _LOCK, os.O_RDWR | os.O_CREAT, 0o666)
+        lock = open_descriptor(out / _LOCK, os.O_RDWR | os.O_CREAT, 0o666)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(lock, wait=False)
         except BlockingIOError:
             holder = os.read(lock, 20).decode("ascii", "replace") or "unknown"
             os.close(lock)
@@ -138,7 +139,7 @@ def write_out(out: Path, report: TraceReport, *, csv: bool = False, refresh_s: f
     (out / "tables").mkdir(exist_ok=True)
     for path in [*tables.iterdir(), *(staged / name for name in texts)]:
         target = out / path.relative_to(staged)
-        os.replace(path, target)
+        replace_file(path, target)
         if not csv and path.suffix == ".parquet":
             target.with_suffix(".csv").unlink(missing_ok=True)  # it would still hold the figures of an earlier report
     shutil.rmtree(staged)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dep2p import Identity, IdentityError, Node, Realm
-from dep2p.base.files.operating_system import sync_directory
+from dep2p.base.system.files import sync_directory
 from dep2p.cli import tree
 from dep2p.cli.commands.subscribe import write_new
 from dep2p.config.loader import load_config
@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[1]
 
 
 @pytest.fixture(params=[errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS], ids=errno.errorcode.get)
-def limited(request, monkeypatch):
+def limited(request, tmp_path, monkeypatch):
     def refuse(*_arguments, **_options):
         raise OSError(request.param, os.strerror(request.param))
 
@@ -94,4 +94,4 @@ def test_only_modules_with_a_fallback_link_files_or_change_their_mode():
     calls = re.compile(r"os\.(link|symlink)\(|\.(f?chmod|f?chown|hardlink_to|symlink_to|copy2|copymode|copystat)\(")
     files = [path for folder in ("dep2p", "cli") for path in (ROOT / folder).rglob("*.py")]
     using = {path.name for path in files if calls.search(path.read_text()) and "spark_analytics" not in path.parts}
-    assert using == {"operating_system.py", "unfinished.py", "wal.py"}
+    assert using == {"files.py", "permissions.py", "unfinished.py", "wal.py"}

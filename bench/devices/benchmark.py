@@ -18,7 +18,7 @@ from bench.harness.processes import UnfinishedRunError, WorkerError, other_proce
 from bench.harness.report import Result, Sample
 from bench.network.lab import Lab, why_not
 from dep2p.base.concurrency import exception_groups
-from dep2p.base.files.operating_system import raise_descriptors_max
+from dep2p.base.system.process import raise_descriptors_max
 
 
 @dataclass(frozen=True, slots=True)

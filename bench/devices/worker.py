@@ -15,7 +15,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from bench.messaging.worker import run_worker
 from dep2p import InviteTerms, Lagged, MemberTerms, Node, Realm, RightSet
-from dep2p.base.files.operating_system import raise_descriptors_max
+from dep2p.base.system.process import raise_descriptors_max
 from dep2p.errors import Dep2pError
 from dep2p.identity import Identity
 

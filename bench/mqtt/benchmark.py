@@ -18,7 +18,7 @@ from bench.harness.processes import WorkerError
 from bench.harness.report import Result, Sample
 from bench.harness.servers import missing
 from bench.mqtt.brokers import RunningBroker, daemons, mosquittos
-from dep2p.base.files.operating_system import raise_descriptors_max
+from dep2p.base.system.process import raise_descriptors_max
 from dep2p.protocols.mqtt import packets
 from dep2p.protocols.mqtt.encoder import encode_packet
 from dep2p.protocols.mqtt.fields import prefixed

@@ -12,7 +12,7 @@ from typing import IO, TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from dep2p.base.files.operating_system import set_mode
+from dep2p.base.system.permissions import set_mode
 from dep2p.cli.commands.queue.options import YesOption, ask
 from dep2p.cli.framework.command import Invocation, command, silence_stdout, unwinding_on_sigterm
 from dep2p.cli.framework.errors import CliError

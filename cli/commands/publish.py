@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from dep2p.base.files.bounded_files import LineTooLongError, NotTextError, SavedLineSplitter
-from dep2p.base.files.operating_system import IS_WINDOWS
+from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.commands.other_uses import pointing_to_other_uses
 from dep2p.cli.commands.reliable_publish import Critical, publish_many, publish_one
 from dep2p.cli.commands.send import ReliableOption, TtlOption, WaitOption, parse_ttl

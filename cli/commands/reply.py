@@ -14,7 +14,7 @@ import typer
 
 from dep2p.api.control.errors import code_of
 from dep2p.base.concurrency.exception_groups import unwrap_single
-from dep2p.base.files.operating_system import end_group
+from dep2p.base.system.process import end_group
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label

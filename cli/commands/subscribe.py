@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from dep2p.api.mqtt_hint import mqtt_filter_hint
-from dep2p.base.files.operating_system import rename_new
+from dep2p.base.system.files import rename_new
 from dep2p.cli.commands.publish import PublicOption
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError

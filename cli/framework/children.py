@@ -10,7 +10,7 @@ from typing import Final
 
 import anyio
 
-from dep2p.base.files.operating_system import IS_WINDOWS, KILL, end_group
+from dep2p.base.system.process import IS_WINDOWS, KILL, end_group
 from dep2p.cli.framework.errors import CliError
 from dep2p.errors.outside_text import environment
 

@@ -13,8 +13,9 @@ from msgspec import Struct
 from dep2p.base.files.bounded_files import read_bytes, read_text
 from dep2p.base.files.checksums import checked_text
 from dep2p.base.files.formats import CONTEXTS, LaterReleaseError
-from dep2p.base.files.operating_system import is_open_to_others, locked_directory
 from dep2p.base.files.stored_json import check_version, encode_indented, unknown_fields
+from dep2p.base.system.locks import locked_directory
+from dep2p.base.system.permissions import is_open_to_others
 from dep2p.config.validation import split_address
 from dep2p.errors import ConfigError
 

@@ -16,8 +16,9 @@ from typing import Any, Final, Literal
 
 from dep2p.base.encoding.shapes import is_sequence, is_text_map
 from dep2p.base.files.bounded_files import NotTextError, read_text
-from dep2p.base.files.operating_system import SOCKET_PATH_BYTES_MAX
 from dep2p.base.limits import Limits
+from dep2p.base.system.process import user_data_dir
+from dep2p.base.system.sockets import SOCKET_PATH_BYTES_MAX
 from dep2p.base.text.secret_text import SecretText
 from dep2p.config import environment
 from dep2p.config.dashboard import DashboardConfig, check_proxy_port
@@ -295,9 +296,8 @@ class Config:
 
 
 def default_data_dir(environ: Mapping[str, str]) -> Path:
-    """$XDG_DATA_HOME/dep2p, or ~/.local/share/dep2p."""
-    base = environ.get("XDG_DATA_HOME", "")
-    return (Path(base) if base.startswith("/") else Path("~/.local/share").expanduser()) / "dep2p"
+    """$XDG_DATA_HOME/dep2p, or ~/.local/share/dep2p; on Windows %LOCALAPPDATA%/dep2p."""
+    return user_data_dir("dep2p", environ)
 
 
 def control_socket_path(data_dir: Path, runtime_dir: Path | None = None) -> Path:

@@ -63,7 +63,7 @@ def place_of(path: Path, data_dir: Path) -> str:
         (data_dir.resolve(), path.parent.resolve() / path.name),
     ):
         if file.is_relative_to(folder) and ".." not in file.relative_to(folder).parts:
-            return str(file.relative_to(folder))
+            return file.relative_to(folder).as_posix()
     return str(path.absolute())
 
 

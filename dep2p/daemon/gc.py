@@ -6,6 +6,8 @@ from typing import Final
 
 import trio
 
+from dep2p.base.system.process import IS_WINDOWS
+
 _YOUNG_OBJECTS: Final = 20_000
 """Between steps, the young generation is collected when allocations exceed deallocations by this many."""
 _YOUNG_ROUNDS: Final = 10
@@ -16,7 +18,7 @@ SURVIVORS_STEPS: Final = 1_200
 """Surviving objects are scanned again after this many steps (one minute)."""
 _TRIM_STEPS: Final = 200
 """Steps after which free memory goes back to the system: ten seconds."""
-_LIBC: Final = ctypes.CDLL(None)
+_LIBC: Final = None if IS_WINDOWS else ctypes.CDLL(None)
 
 
 def tune_gc() -> None:

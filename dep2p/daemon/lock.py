@@ -1,7 +1,6 @@
 """One daemon or embedded node for each data directory: the directory itself, and a lock that dies with its process."""
 
 import errno
-import fcntl
 import logging
 import os
 import stat
@@ -10,7 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dep2p.api.control.lock_file import EMBEDDED_MARK
-from dep2p.base.files.operating_system import MOUNT_ADVICE, is_open_to_others, set_mode
+from dep2p.base.system.files import NO_FOLLOW, open_descriptor, read_at, write_at
+from dep2p.base.system.locks import lock_file, unlock_file
+from dep2p.base.system.permissions import MOUNT_ADVICE, is_open_to_others, is_own, set_mode
 from dep2p.daemon.problems import Problem
 
 _logger = logging.getLogger("dep2p.daemon")
@@ -35,7 +36,7 @@ def prepare_data_dir(path: Path) -> None:
         names = sorted(os.listdir(path))
     except OSError as error:
         raise Problem("D3004", f"cannot use the data directory {path}: {error.strerror or error}") from None
-    if found.st_uid != os.geteuid():
+    if not is_own(found):
         raise Problem(
             "D3004",
             f"the data directory {path} belongs to another user (uid {found.st_uid}): "
@@ -67,20 +68,20 @@ def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None,
     """
     own = os.getpid()
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT | NO_FOLLOW, 0o600)
     except OSError as error:
         raise Problem("D3004", f"cannot open the lock {path}: {error.strerror or error}") from None
     try:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(descriptor, wait=False)
         except BlockingIOError:
-            holder = os.pread(descriptor, 64, 0).decode("ascii", "replace").split()
+            holder = read_at(descriptor, 64, 0).decode("ascii", "replace").split()
             pid = holder[0] if holder else "unknown"
             who = "a program's embedded node" if EMBEDDED_MARK in holder else "a daemon"
             raise Problem("D3002", f"{who} with pid {pid} is running on {path.parent}") from None
         try:
             os.ftruncate(descriptor, 0)
-            os.pwrite(descriptor, (f"{own} {EMBEDDED_MARK}\n" if is_embedded else f"{own}\n").encode("ascii"), 0)
+            write_at(descriptor, (f"{own} {EMBEDDED_MARK}\n" if is_embedded else f"{own}\n").encode("ascii"), 0)
         except OSError as error:
             # The process id only helps a reader: a daemon has to start on a full disk, to drain its queues.
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -90,5 +91,5 @@ def hold_lock(path: Path, *, is_embedded: bool = False) -> Generator[None, None,
         os.ftruncate(descriptor, 0)
     finally:
         if os.getpid() == own:
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # else a forked child's copy of the descriptor would keep the lock
+            unlock_file(descriptor)  # else a forked child's copy of the descriptor would keep the lock
         os.close(descriptor)

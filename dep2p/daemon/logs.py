@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from dep2p.base.system.files import open_descriptor
 from dep2p.config.loader import LogConfig
 from dep2p.errors.outside_text import one_line
 
@@ -176,7 +177,7 @@ class LogSink(logging.Handler):
 
     def _open(self) -> int:
         assert self._path is not None
-        return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        return open_descriptor(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
     def _was_moved(self) -> bool:
         assert self._path is not None

@@ -17,7 +17,7 @@ import dep2p
 from dep2p.api.control.errors import code_of
 from dep2p.base.concurrency.exception_groups import leaves
 from dep2p.base.concurrency.imports import lasting_objects
-from dep2p.base.files.operating_system import descriptors_max, raise_descriptors_max
+from dep2p.base.system.process import STOP_SIGNALS, descriptors_max, raise_descriptors_max
 from dep2p.config.loader import Config
 from dep2p.config.nsq import NsqConfig
 from dep2p.daemon.api.context import Control
@@ -105,7 +105,7 @@ class _Daemon:
 
     async def run(self) -> None:
         """Do everything between start and end."""
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
+        with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch, signals, nursery.cancel_scope)
                 await self._node()

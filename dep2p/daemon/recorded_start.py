@@ -3,13 +3,14 @@
 import contextlib
 import hashlib
 import logging
-import os
 import socket
 import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from dep2p.base.files.operating_system import is_open_to_others
+from dep2p.base.system.permissions import is_open_to_others, is_private
+from dep2p.base.system.process import user_id
+from dep2p.base.system.sockets import UNIX_FAMILY, unix_family
 from dep2p.config.loader import Config
 from dep2p.config.node_record import FROM_RECORD, RECORD, place_of, record_start, refuse_lost_key
 from dep2p.daemon.lock import prepare_data_dir
@@ -50,9 +51,7 @@ def with_usable_socket(config: Config) -> Config:
         or _holds_socket(config.data_dir)
     ):
         return config
-    folder = (
-        config.runtime_dir / "dep2p" if config.runtime_dir else Path(tempfile.gettempdir(), f"dep2p-{os.geteuid()}")
-    )
+    folder = config.runtime_dir / "dep2p" if config.runtime_dir else Path(tempfile.gettempdir(), f"dep2p-{user_id()}")
     prepare_data_dir(folder)
     path = folder / f"{hashlib.sha256(bytes(config.data_dir)).hexdigest()[:24]}.sock"
     _logger.info("the data directory cannot hold a private socket", extra={"socket": str(path)})
@@ -60,10 +59,12 @@ def with_usable_socket(config: Config) -> Config:
 
 
 def _holds_socket(folder: Path) -> bool:
+    if UNIX_FAMILY is None:
+        return is_private(folder)
     path = folder / ".probe.sock"
     try:
         path.unlink(missing_ok=True)
-        with socket.socket(socket.AF_UNIX) as probe:
+        with socket.socket(unix_family()) as probe:
             probe.bind(str(path))
         return not is_open_to_others(path.stat().st_mode)  # the daemon's umask is 077
     except OSError:

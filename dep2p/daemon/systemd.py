@@ -4,6 +4,8 @@ library."""
 import logging
 import socket
 
+from dep2p.base.system.sockets import unix_family
+
 _logger = logging.getLogger("dep2p.daemon")
 
 
@@ -16,7 +18,7 @@ def notify(address: str, message: str) -> bool:
         return False
     target = "\0" + address[1:] if address.startswith("@") else address
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        with socket.socket(unix_family(), socket.SOCK_DGRAM) as sender:
             sender.settimeout(1.0)
             sender.sendto(message.encode("utf-8"), target)
     except OSError as error:

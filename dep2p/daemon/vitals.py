@@ -10,7 +10,7 @@ import trio
 
 import dep2p
 from dep2p.api.control.vitals import BYTES_MAX, PEERS_MAX, SEEN_NAME, VITALS_NAME, DaemonVitals, MessageAge
-from dep2p.base.files.operating_system import descriptors_max, open_descriptors
+from dep2p.base.system.process import descriptors_max, open_descriptors
 from dep2p.daemon.node_interface import IncomingCall, MessagingInterface, NodeInterface
 from dep2p.types import PeerId
 

@@ -16,7 +16,7 @@ from typing import Final
 import ifaddr
 import trio
 
-from dep2p.base.files.operating_system import asleep_s
+from dep2p.base.system.clocks import asleep_s
 from dep2p.host.counters import Counters
 from dep2p.host.scopes import new_scope
 

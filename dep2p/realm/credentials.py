@@ -23,7 +23,8 @@ from dep2p.base.encoding.shapes import list_of
 from dep2p.base.files.bounded_files import FileTooLargeError, read_bytes
 from dep2p.base.files.checksums import ChecksumError, checked_text, with_checksum_line
 from dep2p.base.files.formats import INVITE, REALM, LaterReleaseError
-from dep2p.base.files.operating_system import is_open_to_others
+from dep2p.base.system.files import replace_file
+from dep2p.base.system.permissions import is_open_to_others, make_private
 from dep2p.base.text.member_names import check_member_name
 from dep2p.errors import ProtocolError, RealmFileError, RealmSecretError
 from dep2p.identity import Identity
@@ -282,10 +283,11 @@ class Realm(BaseRealm):
             remove_leftovers(path.parent, path.name, older_than_s=LEFTOVER_S)
             descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)  # 0600
             with os.fdopen(descriptor, "wb") as file:
+                make_private(Path(temporary))  # Windows ignores the mode of a new file
                 file.write(_file_bytes(self._file_fields() | (kept or {})))
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(temporary, path)
+            replace_file(temporary, path)
         except OSError as error:
             if temporary:
                 Path(temporary).unlink(missing_ok=True)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from dep2p.base.files.operating_system import boot_s
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import StoreBehindError, StoreError, StoreLockedError
 from dep2p.storage.shared_store import StoreOwner, held_until_s
 

@@ -3,7 +3,7 @@
 import time
 from typing import Final
 
-from dep2p.base.files.operating_system import boot_s
+from dep2p.base.system.clocks import boot_s
 from dep2p.protocols.timing.steady_clock import SteadyClock
 
 _LOOK_S: Final = 0.001

@@ -1,12 +1,14 @@
 """The thread in which a store's commits run: one for all of them, cheaper to wake than one of a pool."""
 
-import os
+import socket
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final
 
 import trio
+
+from dep2p.base.system.sockets import read_socket, wakeup_pair, write_socket
 
 _MEANWHILE_S: Final = 0.001
 """Seconds after which other work goes on when a store does not report that it waits (its server may be away)."""
@@ -72,11 +74,11 @@ class WriterThread:
                 await trio.lowlevel.wait_readable(self._heard_fd)
                 break
             poll()
-        os.read(self._heard_fd, len(_DONE))
+        read_socket(self._heard_fd, (memoryview(bytearray(_DONE)),))
         self._is_working = False
 
     def _start(self) -> None:
-        self._heard_fd, notify_fd = os.pipe()
+        self._heard_fd, notify_fd = wakeup_pair()
         # A daemon thread, so that the process can exit while a disk hangs.
         self._thread = threading.Thread(
             target=self._work, args=(self._heard_fd, notify_fd), name=self._name, daemon=True
@@ -91,9 +93,9 @@ class WriterThread:
                 self._error = error
             del work  # frees the batch before the next one arrives
             self.notify_waiting()
-            os.write(notify_fd, _DONE)
-        os.close(heard_fd)
-        os.close(notify_fd)
+            write_socket(notify_fd, _DONE)
+        socket.close(heard_fd)
+        socket.close(notify_fd)
 
     def close(self) -> None:
         """End the thread. Does not wait for abandoned work. Idempotent."""

@@ -22,6 +22,7 @@ import msgspec
 import zstandard
 
 from dep2p.base.files.bounded_files import read_lines
+from dep2p.base.system.files import replace_file, sync_file
 from dep2p.errors.outside_text import file_name
 from dep2p.traces.merged import is_piece, read_local_piece, without_merged
 from dep2p.traces.schema import TraceEvent
@@ -111,9 +112,8 @@ class GrowingFile:
     def finish(self, *, sync: bool = True) -> Path:
         """Give the file its name; with ``sync`` after its bytes are on the disk."""
         if sync:
-            with self._hidden.open("rb") as file:
-                os.fsync(file.fileno())
-        os.replace(self._hidden, self.path)
+            sync_file(self._hidden)
+        replace_file(self._hidden, self.path)
         return self.path
 
     def abandon(self) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import SplitResult, urlsplit
 
 from dep2p.base.files.bounded_files import read_bytes
-from dep2p.base.files.operating_system import sync_directory
+from dep2p.base.system.files import replace_file, sync_directory
 
 if TYPE_CHECKING:
     from botocore.client import BaseClient
@@ -116,7 +116,7 @@ class DirectoryPlace:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(hidden, path)
+            replace_file(hidden, path)
         except OSError:
             hidden.unlink(missing_ok=True)
             raise

@@ -4,7 +4,8 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dep2p.base.files.operating_system import lock_file
+from dep2p.base.system.files import open_descriptor, replace_file
+from dep2p.base.system.locks import lock_file
 from dep2p.traces.files import SUFFIX, parse_file_name, scan_frames
 
 
@@ -35,7 +36,7 @@ def salvage(directory: Path, node: str | None = None) -> Salvage:
 
 def _salvage_one(hidden: Path, done: Salvage) -> None:
     try:
-        file = hidden.open("r+b")
+        file = open(hidden, "r+b", opener=open_descriptor)
     except FileNotFoundError:
         return  # its writer has completed the file meanwhile
     with file:
@@ -54,5 +55,5 @@ def _salvage_one(hidden: Path, done: Salvage) -> None:
             return
         os.fsync(file.fileno())
         whole = hidden.with_name(hidden.name[1:])
-        os.replace(hidden, whole)
+        replace_file(hidden, whole)
         done.finished.append(whole)

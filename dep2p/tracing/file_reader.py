@@ -1,11 +1,11 @@
 """Reads a node's own trace files for collectors, including the one that grows. One thread at a time calls it."""
 
 import contextlib
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from dep2p.base.system.files import open_descriptor, read_at
 from dep2p.protocols.traces.collection import FRAME_BYTES_MAX, RUNS_MAX, ChunkPlace, RunPosition
 
 
@@ -84,9 +84,9 @@ class TraceFileReader:
 def _read(path: Path, offset: int, size_bytes: int) -> tuple[int, bytes]:
     """Return whole frames from ``offset`` on, and where they start."""
     try:
-        file = path.with_name("." + path.name).open("rb")  # first, as the writer may rename it at any moment
+        file = open(path.with_name("." + path.name), "rb", opener=open_descriptor)  # first: the writer may rename it
     except FileNotFoundError:
-        file = path.open("rb")
+        file = open(path, "rb", opener=open_descriptor)
     with file:
         return _frames(file, offset, size_bytes)
 
@@ -104,4 +104,4 @@ def _frames(file: BinaryIO, offset: int, size_bytes: int) -> tuple[int, bytes]:
             break
         if until - offset >= size_bytes:
             break
-    return offset, os.pread(file.fileno(), until - offset, offset) if until > offset else b""
+    return offset, read_at(file.fileno(), until - offset, offset) if until > offset else b""

@@ -1,6 +1,5 @@
 """The files of a trace: frames appended, files rolled, old ones removed. Called in a worker thread, one at a time."""
 
-import fcntl
 import logging
 import os
 import time
@@ -12,6 +11,8 @@ from typing import Final
 import zstandard
 
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.system.files import open_descriptor, replace_file
+from dep2p.base.system.locks import lock_file
 from dep2p.traces.files import FRAME_EVENTS, SUFFIX, FileName, encode_frame, parse_file_name, partition_of
 from dep2p.traces.salvage import salvage
 from dep2p.traces.schema import HEARTBEAT_S, SCHEMA_VERSION, DroppedEvent, TraceEvent
@@ -267,11 +268,11 @@ class _Growing:
         while True:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-                self._descriptor = os.open(self._hidden, flags, 0o644)
+                flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
+                self._descriptor = open_descriptor(self._hidden, flags, 0o644)
             except FileNotFoundError:
                 continue  # another node has removed the empty directory at this moment
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+            lock_file(self._descriptor, wait=True)
             if self._is_there():
                 return
             os.close(self._descriptor)  # another process took the file for an abandoned one, and removed it
@@ -304,7 +305,7 @@ class _Growing:
                 self._hidden.unlink(missing_ok=True)
                 return False
             os.fsync(self._descriptor)
-            os.replace(self._hidden, self.path)
+            replace_file(self._hidden, self.path)
             return True
         finally:
             os.close(self._descriptor)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from dep2p.base.system.files import sync_directory, sync_file
 from dep2p.spark_analytics.ingest.dates import by_date
 from dep2p.spark_analytics.ingest.decode import Layout, batches_of, filled
 from dep2p.spark_analytics.kernels.stages import SilverSplit, splits_of, survey_path
@@ -136,11 +137,7 @@ def put_in_place(scratch: str, place: str, written: set[str]) -> list[str]:
 
 def sync(path: str | Path) -> None:
     """Flush a file or a directory to disk."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    (sync_directory if os.path.isdir(path) else sync_file)(Path(path))
 
 
 def foreign_in(place: str) -> str:

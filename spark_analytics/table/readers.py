@@ -7,7 +7,6 @@
 """
 
 import contextlib
-import fcntl
 import hashlib
 import os
 import shutil
@@ -17,6 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.system.locks import lock_file
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table.files import files_in, link_or_copy, mirror, remove_tree
 from dep2p.spark_analytics.table.places import CHECKPOINT, LOCK, is_managed, places_in
@@ -32,7 +32,7 @@ def reading(table: Path) -> Generator[None]:
     """Wait until the table's writer removes no files, and keep it from doing so."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):  # a table without a lock has no such writer
-            fcntl.flock(stack.enter_context(open(table / LOCK, "rb")), fcntl.LOCK_SH)
+            lock_file(stack.enter_context(open(table / LOCK, "rb")).fileno(), wait=True, shared=True)
         yield
 
 
@@ -42,7 +42,7 @@ def without_readers(table: Path) -> Generator[bool]:
     with open(table / LOCK, "ab") as lock:
         is_free = False
         with contextlib.suppress(BlockingIOError):
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(lock.fileno(), wait=False)
             is_free = True
         yield is_free
 

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import json
+import os
 import stat
 import tarfile
 from pathlib import Path
@@ -193,7 +194,7 @@ def test_a_restore_leaves_a_directory_of_other_files_alone(cli, archive: Path, t
 
 
 def test_an_interrupted_restore_stops_a_start_until_it_is_repeated(cli, data: Path, archive: Path, monkeypatch) -> None:
-    words, rename = ("restore", str(archive), "--yes", "--data-dir", str(data)), Path.rename
+    words, rename = ("restore", str(archive), "--yes", "--data-dir", str(data)), os.replace
 
     def fail_halfway(path: Path, target: Path) -> Path:
         if target == data / "node.key":
@@ -201,7 +202,7 @@ def test_an_interrupted_restore_stops_a_start_until_it_is_repeated(cli, data: Pa
         return rename(path, target)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "rename", fail_halfway)
+        patch.setattr(os, "replace", fail_halfway)
         assert "Input/output error" in cli(*words).err
     with pytest.raises(StoreError, match="interrupted"):
         require_restored(data)

@@ -1,14 +1,12 @@
-"""Runs ``python other_platform.py darwin|win32 ARGUMENTS`` as `dep2p ARGUMENTS`, without what that platform lacks.
+"""Runs ``python other_platform.py darwin ARGUMENTS`` as `dep2p ARGUMENTS`, without what that platform lacks.
 
 Only dep2p's own modules see the other platform. The libraries and the kernel stay those of this machine, so a run
 shows that no missing name is used, and not how that system behaves.
 """
 
 import builtins
-import fcntl
 import runpy
 import sys
-import types
 
 LINUX_ONLY = {
     "os": "posix_fallocate posix_fadvise fdatasync sched_getaffinity",
@@ -16,27 +14,13 @@ LINUX_ONLY = {
     "socket": "SO_PEERCRED SOCK_CLOEXEC SOCK_NONBLOCK AF_NETLINK TCP_INFO TCP_KEEPIDLE TCP_USER_TIMEOUT",
     "time": "CLOCK_BOOTTIME",
 }
-UNIX_ONLY = {
-    "os": "O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK geteuid getuid fchmod killpg pread pwrite fork register_at_fork",
-    "select": "poll",
-    "signal": "SIGKILL SIGHUP SIGPIPE",
-    "socket": "AF_UNIX MSG_DONTWAIT",
-    "time": "clock_gettime",
-}
-UNIX_MODULES = ("fcntl", "termios", "resource", "pwd", "grp")
-MSVCRT = types.SimpleNamespace(
-    LK_LOCK=fcntl.LOCK_EX,
-    LK_NBLCK=fcntl.LOCK_EX | fcntl.LOCK_NB,
-    locking=lambda descriptor, mode, count: fcntl.flock(descriptor, mode),
-)
 
 
 def pretend(platform):
-    tables = (LINUX_ONLY, UNIX_ONLY) if platform == "win32" else (LINUX_ONLY,)
     real_import = builtins.__import__
 
     def seen_there(module):
-        missing = {name for table in tables for name in table.get(module.__name__, "").split()}
+        missing = LINUX_ONLY.get(module.__name__, "").split()
 
         class View:
             def __getattr__(self, name):
@@ -51,11 +35,7 @@ def pretend(platform):
 
     def import_there(name, globals=None, locals=None, fromlist=(), level=0):
         if (globals or {}).get("__name__", "").startswith("dep2p"):
-            if platform == "win32" and name in UNIX_MODULES:
-                raise ModuleNotFoundError(f"{name} does not exist on {platform}", name=name)
-            if platform == "win32" and name == "msvcrt":
-                return MSVCRT
-            if name == "sys" or any(name in table for table in tables):
+            if name == "sys" or name in LINUX_ONLY:
                 return seen_there(real_import(name))
         return real_import(name, globals, locals, fromlist, level)
 

@@ -1,4 +1,4 @@
-"""The daemon on macOS, and the commands on macOS and Windows, as far as Linux can show them."""
+"""The daemon and the commands on macOS, as far as Linux can show them."""
 
 import json
 import select
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dep2p.base.files.operating_system import peer_state
+from dep2p.base.system.sockets import peer_state
 from tests.cli import test_real_daemons
 from tests.cli.test_real_daemons import Person, finish, wait_for
 from tests.services.servers import free_port
@@ -34,35 +34,29 @@ def test_a_half_close_is_told_from_a_close(has_pollrdhup, monkeypatch):
         assert peer_state(ours.fileno()) == "closed"
 
 
-def test_a_daemon_without_the_names_of_linux_serves_commands_without_those_of_unix(tmp_path, monkeypatch):
-    def run_on(platform):
-        monkeypatch.setattr(test_real_daemons, "DEP2P", [sys.executable, OTHER_PLATFORM, platform])
-
-    with Person(tmp_path, "mac") as mac, Person(tmp_path, "windows") as windows:
-        run_on("darwin")
+def test_a_daemon_without_the_names_of_linux_serves_commands(tmp_path, monkeypatch):
+    monkeypatch.setattr(test_real_daemons, "DEP2P", [sys.executable, OTHER_PLATFORM, "darwin"])
+    with Person(tmp_path, "mac") as mac, Person(tmp_path, "laptop") as laptop:
         (mac.directory / "config.toml").write_text(f'[control]\ntls = "127.0.0.1:{free_port()}"\n')
         mac.start()
         mac.run("realm", "new", "team")
         mac.run("queue", "create", "jobs")
         add_context, token = mac.run("token", "show").stdout.splitlines()
 
-        run_on("win32")
-        assert "no Unix sockets" in windows.run("status", expect=3).stderr
-        del windows.environment["DEP2P_DATA_DIR"]
-        windows.environment["XDG_CONFIG_HOME"] = str(windows.directory)
-        windows.run(*add_context.split()[1:], data=token)
-        windows.run("context", "select", add_context.split()[3])
-        assert "doctor" in windows.run("--help").stdout
-        assert "internal error" not in "".join(windows.run("doctor", expect=None).stderr)
-        assert "does not run on Windows" in windows.run("stream", "receive", str(tmp_path), expect=2).stderr
+        del laptop.environment["DEP2P_DATA_DIR"]
+        laptop.environment["XDG_CONFIG_HOME"] = str(laptop.directory)
+        laptop.run(*add_context.split()[1:], data=token)
+        laptop.run("context", "select", add_context.split()[3])
+        assert "doctor" in laptop.run("--help").stdout
+        assert "internal error" not in "".join(laptop.run("doctor", expect=None).stderr)
 
-        reader = windows.background("subscribe", "chat", "--json", "-n", "1")
-        windows.run("publish", "chat", "--lines", data="hello\n")
+        reader = laptop.background("subscribe", "chat", "--json", "-n", "1")
+        laptop.run("publish", "chat", "--lines", data="hello\n")
         assert json.loads(finish(reader)[0])["text"] == "hello"
 
         done = tmp_path / "done"
-        windows.run("queue", "put", "jobs", "work")
-        worker = windows.background("queue", "consume", "jobs", "workers", "--exec", f"tee {done}")
+        laptop.run("queue", "put", "jobs", "work")
+        worker = laptop.background("queue", "consume", "jobs", "workers", "--exec", f"tee {done}")
         wait_for("the worker's command", lambda: done.exists() and done.read_text() == "work")
         worker.send_signal(signal.SIGTERM)
         finish(worker, 128 + signal.SIGTERM)

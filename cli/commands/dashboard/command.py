@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-from dep2p.base.files.operating_system import NO_FOLLOW, has_screen
+from dep2p.base.system.files import NO_FOLLOW, open_descriptor
+from dep2p.base.system.process import has_screen
 from dep2p.cli.framework.command import Invocation, command
 
 
@@ -52,7 +53,7 @@ def open_in_browser(url: str, private_dir: Path) -> bool:
 
     page = private_dir / "dashboard.html"
     try:
-        with open(os.open(page, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600), "w") as file:
+        with open(open_descriptor(page, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600), "w") as file:
             file.write(
                 f'<!doctype html><title>dep2p</title><meta http-equiv="refresh" content="0;url={html.escape(url)}">'
             )

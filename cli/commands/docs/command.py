@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from dep2p.base.files.operating_system import has_screen
+from dep2p.base.system.process import has_screen
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 

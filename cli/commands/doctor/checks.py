@@ -13,7 +13,9 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Final, Literal
 
-from dep2p.base.files.operating_system import descriptors_max, is_open_to_others, is_own
+from dep2p.base.system.permissions import is_open_to_others, is_own
+from dep2p.base.system.process import descriptors_max
+from dep2p.base.system.sockets import OWN_PORT, UNIX_FAMILY
 from dep2p.cli.commands.netcheck.text import named_advice
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.names import member_label
@@ -313,7 +315,7 @@ def _tcp_place(addr: str) -> tuple[str, int] | None:
 def _cannot_bind(host: str, port: int) -> str | None:
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.setsockopt(*OWN_PORT)
             if ":" in host:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             probe.bind((host, port))
@@ -336,7 +338,7 @@ def daemon_checks(run: Invocation) -> list[CheckResult]:
             return run.with_client(_ask_daemon)
         except DaemonUnreachableError as error:
             return [CheckResult("fail", "daemon", error.detail, error.hint or "check that it is running and reachable")]
-    if os.path.exists(where) and not stat.S_ISSOCK(where.stat().st_mode):
+    if UNIX_FAMILY is not None and os.path.exists(where) and not stat.S_ISSOCK(where.stat().st_mode):
         findings.append(
             CheckResult("fail", "socket", f"{where} is not a socket", f"move it away: mv {where} {where}.old")
         )

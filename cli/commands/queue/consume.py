@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dep2p.base.files.operating_system import IS_WINDOWS
+from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.commands.queue.options import (
     ChannelArgument,
     QueueArgument,

@@ -13,7 +13,7 @@ from typing import Final
 
 import anyio
 
-from dep2p.base.files.operating_system import IS_WINDOWS
+from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.framework.children import guarded_child
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError

@@ -13,16 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from dep2p.base.files.operating_system import (
-    BINARY,
-    NO_FOLLOW,
-    NO_WAIT,
-    is_own,
-    lock_file,
-    rename_new,
-    set_mode,
-    sync_directory,
-)
+from dep2p.base.system.files import BINARY, NO_FOLLOW, NO_WAIT, rename_new, sync_directory
+from dep2p.base.system.locks import lock_file
+from dep2p.base.system.permissions import is_own, set_mode
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import cannot_read
 from dep2p.cli.framework.render import byte_count

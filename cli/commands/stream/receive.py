@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar, TypeVarTuple
 import typer
 
 from dep2p.base.files.bounded_files import read_text
-from dep2p.base.files.operating_system import IS_WINDOWS
+from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label

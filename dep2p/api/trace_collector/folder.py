@@ -19,7 +19,7 @@ from dep2p.api.trace_collector.hour_keeper import HourKeeper
 from dep2p.api.trace_collector.pieces import Piece, first_piece
 from dep2p.base.files.checksums import checked_text, with_checksum_line
 from dep2p.base.files.formats import TRACE_POSITIONS, LaterReleaseError
-from dep2p.base.files.operating_system import lock_file
+from dep2p.base.system.locks import lock_file
 from dep2p.errors import CollectorTakenError, TraceError
 from dep2p.protocols.traces.collection import Count, RunPosition
 from dep2p.traces.files import FileName, partition_of

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from dep2p.base.system.sockets import UNIX_FAMILY, unix_family
+
 if TYPE_CHECKING:
     from dep2p.client.tls import TlsTrust
 
@@ -29,6 +31,11 @@ class DaemonAddress(Struct, frozen=True):
     """In place of the others: a connection for one link."""
 
     @property
+    def is_port_file(self) -> bool:
+        """Whether a file stands in for the Unix socket. Only `connect_blocking` connects then."""
+        return self.socket is not None and UNIX_FAMILY is None
+
+    @property
     def host_header(self) -> str:
         """The daemon's name in a request; a fixed one for a Unix socket."""
         if self.socket is not None:
@@ -36,18 +43,14 @@ class DaemonAddress(Struct, frozen=True):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def unix_family() -> int:
-    """Return the family of Unix sockets. Raises OSError on a system without them."""
-    family: int | None = getattr(socket, "AF_UNIX", None)
-    if family is None:
-        raise OSError("this system has no Unix sockets: give the daemon's TCP address, or a context")
-    return family
-
-
 def connect_blocking(address: DaemonAddress, timeout_s: float = CONNECT_TIMEOUT_S) -> Socket:
     """Connect without an event loop. Raises OSError, and ControlError D1011 for a wrong certificate."""
     if address.connected is not None:
         return address.connected
+    if address.socket is not None and address.is_port_file:
+        from dep2p.base.files.port_file import connect_by_file
+
+        return connect_by_file(address.socket, timeout_s)
     if address.socket is None:
         connection = socket.create_connection((address.host, address.port), timeout_s)
     else:

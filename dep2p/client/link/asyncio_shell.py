@@ -9,7 +9,8 @@ from typing import Final, cast
 
 import anyio
 
-from dep2p.client.link.address import BACKLOG_PAUSE_S, DaemonAddress, unix_family
+from dep2p.base.system.sockets import unix_family
+from dep2p.client.link.address import BACKLOG_PAUSE_S, DaemonAddress, connect_blocking
 from dep2p.client.link.forks import FORK_GUARD
 from dep2p.client.link.shell import CLOSE_TIMEOUT_S, WAITING_BYTES_MAX, LinkShell
 from dep2p.protocols.control_link.caller import Waiting
@@ -34,6 +35,10 @@ class AsyncioLink(LinkShell, asyncio.BufferedProtocol):
         async with asyncio.timeout(self._connect_timeout_s):
             if address.connected is not None:
                 await self._loop.create_connection(lambda: self, sock=address.connected)
+            elif address.is_port_file:
+                await self._loop.create_connection(
+                    lambda: self, sock=await asyncio.to_thread(connect_blocking, address)
+                )
             elif address.socket is not None:
                 await self._loop.create_connection(lambda: self, sock=await _unix_connection(str(address.socket)))
             elif address.tls is None:

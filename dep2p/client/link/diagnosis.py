@@ -8,17 +8,13 @@ from dep2p.api.control.errors import DaemonUnreachableError
 from dep2p.api.control.lock_file import EMBEDDED_MARK
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.files.bounded_files import read_text
-from dep2p.base.files.operating_system import IS_WINDOWS
+from dep2p.base.system.process import require_process
 from dep2p.config import system_service
 from dep2p.protocols.control_link.caller import LinkCrowdedError, LinkLostError, LinkSilentError
 
 
 def unreachable(where: str, socket: Path | None, error: OSError, *, was_sent: bool) -> DaemonUnreachableError:
     """Return the error of a call that failed with ``error``. ``where``: the daemon's address, for people."""
-    if socket is not None and IS_WINDOWS:
-        hint = "Name a daemon on another machine: `dep2p context add`, or Client.open(tcp=…)."
-        detail = f"cannot reach the daemon at {where}: Windows has no Unix sockets"
-        return DaemonUnreachableError(detail, hint, was_sent=False)
     if isinstance(error, LinkLostError):
         return DaemonUnreachableError(f"the daemon at {where} disconnected during the call", was_sent=was_sent)
     if isinstance(error, LinkCrowdedError):
@@ -94,7 +90,7 @@ def _lock_holder(socket: Path | None) -> str:
     if pid is None:
         return ""
     try:
-        os.kill(pid, 0)
+        require_process(pid)
     except ProcessLookupError:
         return f" (stale lock of pid {pid})"
     except OSError:

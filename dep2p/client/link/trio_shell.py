@@ -8,7 +8,8 @@ from typing import Final, cast
 import trio
 
 from dep2p.base.concurrency.stream_writer import StreamWriter
-from dep2p.client.link.address import BACKLOG_PAUSE_S, DaemonAddress, unix_family
+from dep2p.base.system.sockets import unix_family
+from dep2p.client.link.address import BACKLOG_PAUSE_S, DaemonAddress, connect_blocking
 from dep2p.client.link.forks import FORK_GUARD
 from dep2p.client.link.shell import CLOSE_TIMEOUT_S, WAITING_BYTES_MAX, LinkShell
 from dep2p.protocols.control_link.caller import Waiting
@@ -131,6 +132,9 @@ async def _stream_to(address: DaemonAddress) -> "trio.SocketStream | trio.SSLStr
     """Connect. Raises OSError, and ControlError D1011 for a wrong certificate."""
     if address.connected is not None:
         return trio.SocketStream(trio.socket.from_stdlib_socket(address.connected))
+    if address.is_port_file:
+        connected = await trio.to_thread.run_sync(connect_blocking, address, abandon_on_cancel=True)
+        return trio.SocketStream(trio.socket.from_stdlib_socket(connected))
     if address.socket is not None:
         connection = trio.socket.socket(unix_family())
         try:

@@ -25,8 +25,8 @@ from msgspec import Struct
 from dep2p._version import __version__
 from dep2p.base.files.checksums import checked_text, has_checksum_line
 from dep2p.base.files.formats import BACKUP
-from dep2p.base.files.operating_system import sync_directory
 from dep2p.base.files.stored_json import check_version, encode_indented
+from dep2p.base.system.files import sync_directory
 from dep2p.daemon.backup.directory import create_private, is_state
 from dep2p.daemon.backup.earlier import GZIP_WBITS
 from dep2p.errors import StoreError

@@ -1,13 +1,14 @@
 """Which files of a data directory are the node's state, and the lock that keeps its daemon away."""
 
 import contextlib
-import fcntl
 import os
 from collections.abc import Generator
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from dep2p.base.system.files import is_plain_name, open_descriptor
+from dep2p.base.system.locks import lock_database, lock_file
 from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD
 from dep2p.errors import StoreError, StoreLockedError
 
@@ -36,7 +37,7 @@ def is_locked(store: Path) -> bool:
     """Whether another process has a SQLite store open. Raises ``OSError``."""
     with contextlib.suppress(FileNotFoundError), store.open("rb") as file:
         try:
-            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            lock_database(file.fileno(), shared=True)
         except BlockingIOError:
             return True
     return False
@@ -55,6 +56,7 @@ def is_state(name: str) -> bool:
         and "\\" not in name
         and len(parts) <= _DEPTH_MAX
         and all(0 < len(part.encode()) <= _NAME_BYTES_MAX and not part.startswith(".") for part in parts)
+        and all(map(is_plain_name, parts))
         and not stays(parts[0])
         and (name.endswith(".realm") or not any(fnmatchcase(parts[-1], pattern) for pattern in _LEFTOVERS))
     )
@@ -94,7 +96,7 @@ def unused(data_dir: Path, *elsewhere: Path) -> Generator[None, None, None]:
     with contextlib.ExitStack() as stack:
         try:
             with contextlib.suppress(FileNotFoundError):
-                fcntl.flock(stack.enter_context((data_dir / LOCK).open("rb")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(stack.enter_context((data_dir / LOCK).open("rb")).fileno(), wait=False)
             # A node inside a program holds only the locks of SQLite.
             is_running = any(map(is_locked, (data_dir / OUTBOX, data_dir / QUEUES, *elsewhere)))
         except BlockingIOError:
@@ -108,4 +110,4 @@ def create_private(path: Path) -> int:
     """Create a file of mode 0600, in folders of mode 0700, and return its descriptor. Raises ``OSError``."""
     for folder in reversed([each for each in path.parents if not each.exists()]):
         folder.mkdir(mode=0o700)
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    return open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

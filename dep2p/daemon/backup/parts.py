@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from dep2p.base.files.operating_system import give_to_owner
+from dep2p.base.system.permissions import give_to_owner
 from dep2p.base.text.secret_text import SecretText
 from dep2p.config.loader import Config
 from dep2p.config.node_record import KEY, OUTBOX, QUEUES, RECORD, has_had_key, record_if_readable, update_record

@@ -4,7 +4,8 @@ import glob
 import os
 from pathlib import Path
 
-from dep2p.base.files.operating_system import give_to_owner, sync_directory
+from dep2p.base.system.files import sync_directory
+from dep2p.base.system.permissions import give_to_owner
 from dep2p.config.loader import Config
 from dep2p.config.node_record import FROM_RECORD, KEY, OUTBOX, QUEUES, RECORD, place_of, read_record, update_record
 from dep2p.daemon.backup.directory import mqtt_stores, require_restored, unused

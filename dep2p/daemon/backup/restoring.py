@@ -13,7 +13,8 @@ import time
 from collections.abc import Generator, Iterator, Mapping
 from pathlib import Path
 
-from dep2p.base.files.operating_system import give_to_owner, set_mode, sync_directory
+from dep2p.base.system.files import NO_FOLLOW, open_descriptor, replace_file, sync_directory
+from dep2p.base.system.permissions import give_to_owner, make_private
 from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD, NodeRecord, record_if_readable, update_record
 from dep2p.daemon.backup.directory import RESTORING, create_private, is_state, require_data_dir, stays, unused
 from dep2p.daemon.backup.earlier import earlier_backups
@@ -86,7 +87,7 @@ def put_in_place(folder: Path, files: NodeFiles) -> tuple[Path | None, list[Path
     _write_record(folder, data_dir, outside)
     for entry in folder.rglob("*"):
         give_to_owner(entry, data_dir)
-    set_mode(data_dir, 0o700)
+    make_private(data_dir)
     old = replaced_entries(files)
     renamed = _put_outside(folder, outside, data_dir)
     aside = new_aside_folder(data_dir) if old else None
@@ -177,7 +178,7 @@ def _move(source: Path, target: Path, *, keep: bool = False) -> None:
     if keep:
         copy_durably(source, target)
     else:
-        source.rename(target)
+        replace_file(source, target)
     sync_directory(target.parent)
 
 
@@ -185,7 +186,7 @@ def copy_durably(source: Path, target: Path) -> None:
     """Copy a file, and wait for the disk. A new file gets the mode 0600. Raises ``OSError``."""
     with (
         source.open("rb") as content,
-        open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600), "wb") as file,
+        open(open_descriptor(target, os.O_WRONLY | os.O_CREAT | NO_FOLLOW, 0o600), "wb") as file,
     ):
         shutil.copyfileobj(content, file)
         file.flush()

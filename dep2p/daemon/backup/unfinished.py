@@ -1,7 +1,6 @@
 """Files and folders of a backup in progress, made so that a killed process leaves as little as possible behind."""
 
 import contextlib
-import fcntl
 import os
 import shutil
 import tempfile
@@ -9,7 +8,9 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import IO, Final
 
-from dep2p.base.files.operating_system import is_own, rename_new, sync_directory
+from dep2p.base.system.files import open_descriptor, rename_new, sync_directory
+from dep2p.base.system.locks import folder_in_use, is_abandoned
+from dep2p.base.system.permissions import is_own, make_private
 
 _PREFIX: Final = ".dep2p-unfinished-"
 _DESCRIPTORS: Final = "/proc/self/fd"
@@ -22,27 +23,18 @@ def private_folder(parent: Path | None = None) -> Generator[Path, None, None]:
     It first deletes such folders of killed processes, which it knows by their free lock.
     """
     for each in (parent or Path(tempfile.gettempdir())).glob(f"{_PREFIX}*"):
-        with contextlib.suppress(OSError), _opened(each) as descriptor:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if is_own(os.fstat(descriptor)) and os.listdir(descriptor):  # an empty one may be about to be locked
+        with contextlib.suppress(OSError):
+            if (
+                is_own(each.lstat()) and os.listdir(each) and is_abandoned(each)
+            ):  # an empty one may be about to be locked
                 shutil.rmtree(each)
     try:
         made = tempfile.TemporaryDirectory(prefix=_PREFIX, dir=parent)
     except OSError as error:  # the user knows the parent, and not the random name
         raise OSError(error.errno, error.strerror, str(parent or tempfile.gettempdir())) from None
-    with made as name, _opened(name) as descriptor:
-        with contextlib.suppress(OSError):  # NFS cannot lock a folder, and then no process deletes it
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with made as name, folder_in_use(Path(name)):
+        make_private(Path(name))  # Windows ignores the mode of a new folder
         yield Path(name)
-
-
-@contextlib.contextmanager
-def _opened(folder: Path | str) -> Generator[int, None, None]:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 @contextlib.contextmanager
@@ -55,7 +47,7 @@ def new_file(path: Path, folder: Path) -> Generator[IO[bytes], None, None]:
     named = folder / "archive.part"
     unnamed = _unnamed_file(folder)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    with open(os.open(named, flags, 0o600) if unnamed is None else unnamed, "wb") as file:
+    with open(open_descriptor(named, flags, 0o600) if unnamed is None else unnamed, "wb") as file:
         yield file
         file.flush()
         os.fsync(file.fileno())
@@ -78,5 +70,8 @@ def _unnamed_file(folder: Path) -> int | None:
 
 
 def _link(descriptor: int, path: Path) -> None:
-    with _opened(_DESCRIPTORS) as descriptors:  # with a directory, Python calls linkat, which follows the link
+    descriptors = os.open(_DESCRIPTORS, os.O_RDONLY)
+    try:  # with a directory, Python calls linkat, which follows the link
         os.link(str(descriptor), path, src_dir_fd=descriptors)
+    finally:
+        os.close(descriptors)

@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dep2p.base.files.bounded_files import read_bytes
-from dep2p.base.files.operating_system import MOUNT_ADVICE
+from dep2p.base.system.files import NO_FOLLOW, open_descriptor, replace_file
+from dep2p.base.system.permissions import MOUNT_ADVICE
 from dep2p.daemon.problems import Problem
 
 _VALID_DAYS: Final = 36_500
@@ -61,12 +62,12 @@ def make_certificate(cert_file: Path, key_file: Path, hosts: Sequence[str] = ())
 
 def _write(path: Path, content: bytes) -> None:
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    descriptor = open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | NO_FOLLOW, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-    os.replace(temporary, path)
+    replace_file(temporary, path)
 
 
 def _general_name(host: str) -> x509.GeneralName:

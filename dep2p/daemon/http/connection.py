@@ -5,14 +5,13 @@ client. Bytes behind a request wait until its answer is complete. RFC 9112 is th
 """
 
 import logging
-import socket
 from typing import Final, Protocol
 from urllib.parse import unquote
 
 import h11
 import trio
 
-from dep2p.base.files.operating_system import peer_state
+from dep2p.base.system.sockets import UNIX_FAMILY, peer_state
 from dep2p.daemon.asgi import ASGIApp, Message, Scope
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.errors.pickling import reduce_error
@@ -295,7 +294,7 @@ class HttpConnection:
         state = peer_state(self._stream.socket.fileno())
         if state == "closed":
             return True
-        if state == "open" or self._stream.socket.family == socket.AF_UNIX:
+        if state == "open" or self._stream.socket.family == UNIX_FAMILY:
             return False
         now_s = trio.current_time()
         if self._eof_seen_s is None:

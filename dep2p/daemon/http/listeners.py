@@ -9,7 +9,9 @@ from pathlib import Path
 import trio
 
 from dep2p.base.files.bounded_files import read_text
-from dep2p.base.files.operating_system import MOUNT_ADVICE
+from dep2p.base.system.files import open_descriptor
+from dep2p.base.system.permissions import MOUNT_ADVICE
+from dep2p.base.system.sockets import unix_family
 from dep2p.config.validation import split_address, split_loopback
 from dep2p.daemon.problems import Problem
 
@@ -24,7 +26,7 @@ def open_unix(path: Path) -> trio.SocketListener:
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         _remove_stale(path)
-        opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        opened = socket.socket(unix_family(), socket.SOCK_STREAM)
         try:
             before = os.umask(0o177)  # from its first moment, the socket is for its owner alone
             try:
@@ -47,7 +49,7 @@ def _remove_stale(path: Path) -> None:
         return
     if not stat.S_ISSOCK(mode):
         raise Problem("D3005", f"{path} exists and is not a socket")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with socket.socket(unix_family(), socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
             probe.connect(str(path))
@@ -97,7 +99,7 @@ def load_token(path: Path) -> str:
     """Return the bearer token; made (mode 0600) when the file is missing. Raises :class:`Problem` D3005."""
     try:
         try:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
             token = read_text(path).strip()
             if stat.S_IMODE(path.stat().st_mode) & 0o077:

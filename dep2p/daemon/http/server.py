@@ -4,12 +4,11 @@ docs/design/daemon.md says why it is a server of our own.
 """
 
 import logging
-import socket
 from collections.abc import Sequence
 
 import trio
 
-from dep2p.base.files.operating_system import peer_process
+from dep2p.base.system.sockets import UNIX_FAMILY, peer_process
 from dep2p.daemon.asgi import ASGIApp
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import HttpConnection
@@ -28,7 +27,7 @@ _BUSY = (
 
 def _program_of(stream: trio.abc.HalfCloseableStream) -> int:
     """Return the process id of a Unix socket's client; 0 for all others, which count as one program."""
-    if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
+    if not isinstance(stream, trio.SocketStream) or stream.socket.family != UNIX_FAMILY:
         return 0
     return peer_process(stream.socket.fileno())
 

@@ -6,7 +6,7 @@ from typing import BinaryIO
 import msgspec
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.base.files.operating_system import sync_directory
+from dep2p.base.system.files import sync_directory
 from dep2p.daemon.mqtt.window_commit import WindowCommit
 from dep2p.errors import StoreError
 from dep2p.protocols.mqtt.broker import MqttBroker

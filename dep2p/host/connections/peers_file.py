@@ -12,6 +12,7 @@ from typing import Final
 
 from dep2p.base.files.checksums import ChecksumError, row_sum
 from dep2p.base.files.formats import PEERS
+from dep2p.base.system.files import open_descriptor
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS addrs (
@@ -47,7 +48,7 @@ def read_addresses(path: Path) -> list[tuple[str, str, float]]:
 def write_addresses(path: Path, rows: Iterable[tuple[str, str, float]]) -> None:
     """Replace all rows. Raises ``OSError``, ``sqlite3.Error``."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
+    os.close(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600))
     with closing(sqlite3.connect(path)) as db, db:
         db.execute(f"PRAGMA user_version = {PEERS.version}")
         db.execute(_SCHEMA)

@@ -6,7 +6,6 @@ py-libp2p's own session makes two exact reads, three locks and one write of ever
 
 import logging
 import mmap
-import os
 import socket
 import struct
 import sys
@@ -26,7 +25,7 @@ from libp2p.peer.id import ID
 from libp2p.security.noise.exceptions import NoiseFailure
 from multiaddr import Multiaddr
 
-from dep2p.base.files.operating_system import load_socket_calls, unacknowledged_bytes
+from dep2p.base.system.sockets import load_socket_calls, read_socket, unacknowledged_bytes, write_socket
 from dep2p.errors import ProtocolError
 from dep2p.host.noise.codec import (
     BURST_BYTES_MAX,
@@ -171,7 +170,7 @@ class NoiseSession(ISecureConn):
         """
         sealed = self._sealer.seal_in_packets(plaintext) if self.is_far else self._sealer.seal(plaintext)
         try:
-            sent = os.write(self._fileno(), sealed)
+            sent = write_socket(self._fileno(), sealed)
         except OSError:
             sent = 0
         self._written_bytes += sent
@@ -246,7 +245,9 @@ class NoiseSession(ISecureConn):
                 await trio.lowlevel.wait_readable(self._fd())
                 if turn is not None:
                     await turn()
-                size = os.readv(self._fileno(), (received if bytes_max == RECEIVE_BYTES_MAX else received[:bytes_max],))
+                size = read_socket(
+                    self._fileno(), (received if bytes_max == RECEIVE_BYTES_MAX else received[:bytes_max],)
+                )
             except BlockingIOError:
                 return True  # a spurious wake-up: the caller retries, as it does after a partial message
             except (OSError, trio.ClosedResourceError) as error:
@@ -285,7 +286,7 @@ class NoiseSession(ISecureConn):
         if not data:
             return 0
         try:
-            sent = os.write(self._fd(), data)
+            sent = write_socket(self._fd(), data)
         except BlockingIOError:
             return 0
         except OSError as error:

@@ -6,8 +6,8 @@ The default limits suit a hub with thousands of members, so most of their slots 
 from contextlib import suppress
 from typing import Final
 
-from dep2p.base.files.operating_system import descriptors_max, raise_descriptors_max
 from dep2p.base.limits import Limits
+from dep2p.base.system.process import descriptors_max, raise_descriptors_max
 from dep2p.protocols.relay.bounds import CircuitBounds, ReservationBounds, unproven_places
 
 _DEFAULT: Final = Limits()

@@ -14,7 +14,7 @@ import trio
 from libp2p.io.abc import ReadWriteCloser
 from libp2p.io.trio import TrioTCPStream
 
-from dep2p.base.files.operating_system import tcp_silent_s
+from dep2p.base.system.sockets import OWN_PORT, tcp_silent_s
 from dep2p.errors import ListenError
 from dep2p.host.addresses import Address, parse_address, socket_address, socket_family
 from dep2p.host.connections.accept_pacing import AcceptPacing
@@ -94,8 +94,7 @@ async def bind(address: Address, kind: socket.SocketKind) -> trio.socket.SocketT
         raise listen_error(address, error) from error
     try:
         if kind == socket.SOCK_STREAM:
-            # Only for ports in TIME_WAIT: Linux still refuses a port that another socket listens on.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(*OWN_PORT)
         if address.family == "ip6":
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         await sock.bind((address.host, address.port))

@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from dep2p.base.files.checksums import ChecksumError, checked_body, with_digest
 from dep2p.base.files.formats import LEDGER
-from dep2p.base.files.operating_system import sync_directory
 from dep2p.base.files.private_file import replace_private_file
+from dep2p.base.system.files import open_descriptor, sync_directory
 from dep2p.errors import ProtocolError
 from dep2p.protocols.realm.ledger.entries import FieldReader, LedgerEntry, decode_entry
 from dep2p.protocols.realm.ledger.epoch_keys import EpochKey
@@ -64,7 +64,7 @@ def _read_joins(path: Path) -> Iterator[LedgerEntry]:
 def append_joins(path: Path, entries: Sequence[LedgerEntry]) -> None:
     """Add entries durably to the ledger that this run has saved at ``path``. Raises ``OSError``."""
     records = (with_digest(b"", entry.encoded) for entry in entries)
-    with open(_joins_path(path), "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+    with open(_joins_path(path), "ab", opener=open_descriptor) as file:
         is_new = file.tell() == 0
         file.write(b"".join(len(each).to_bytes(_LENGTH_BYTES) + each for each in records))
         file.flush()

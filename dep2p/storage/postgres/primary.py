@@ -6,7 +6,6 @@ replaced primary still accepts them.
 
 import contextlib
 import logging
-import os
 import re
 import socket
 import time
@@ -19,6 +18,7 @@ from psycopg.abc import PQGen
 from psycopg.rows import TupleRow
 
 from dep2p.api.sql.postgres import ServerPatience, with_patience
+from dep2p.base.system.sockets import UNIX_FAMILY
 from dep2p.storage.relational.dialect import TIMEOUT_S
 from dep2p.storage.replication import address_of_each_host, ask_each, without_password
 
@@ -73,7 +73,7 @@ class _WatchedConnection(psycopg.Connection[TupleRow]):
 
     def _cut(self) -> None:
         """Make the driver see a lost connection, which it can handle in every state."""
-        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(self.fileno())) as same:
+        with contextlib.suppress(OSError), socket.socket(fileno=socket.dup(self.fileno())) as same:
             same.shutdown(socket.SHUT_RDWR)
 
 
@@ -154,8 +154,8 @@ class PostgresServers:
 
 def is_direct(db: psycopg.Connection[TupleRow]) -> bool:
     """Whether no pooler shares the session: the server knows the same process id and client port as this end."""
-    with socket.socket(fileno=os.dup(db.fileno())) as same:
-        port = None if same.family == socket.AF_UNIX else same.getsockname()[1]
+    with socket.socket(fileno=socket.dup(db.fileno())) as same:
+        port = None if same.family == UNIX_FAMILY else same.getsockname()[1]
     return db.execute("select pg_backend_pid(), inet_client_port()").fetchone() == (db.info.backend_pid, port)
 
 

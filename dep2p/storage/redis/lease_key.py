@@ -5,7 +5,7 @@ import logging
 import msgspec
 
 from dep2p.base.files.formats import QUEUES_REDIS
-from dep2p.base.files.operating_system import boot_s
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import StoreLockedError
 from dep2p.storage.lease import StoreLease, in_use, wait_until_free
 from dep2p.storage.redis.commands import RedisDb

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 import redis
 from redis.exceptions import OutOfMemoryError
 
-from dep2p.base.files.operating_system import boot_s
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import StoreError, StoreFullError, StoreUnknownError
 from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import (

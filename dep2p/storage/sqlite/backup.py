@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import fcntl
 import os
 import shutil
 import tempfile
@@ -12,7 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.api.control.queues import BackupSummary
-from dep2p.base.files.operating_system import give_to_owner, sync_directory
+from dep2p.base.system.files import open_descriptor, sync_directory, sync_file
+from dep2p.base.system.locks import lock_database
+from dep2p.base.system.permissions import give_to_owner
 from dep2p.errors import ProtocolError, StoreError, StoreLockedError
 from dep2p.protocols.queues.fresh_numbers import LEAD_KEY, lead_after_restore
 from dep2p.protocols.queues.records import StoreBatch
@@ -86,7 +87,7 @@ def partial_file(path: Path, *, may_exist: bool = False) -> Generator[Path, None
 def complete(partial: Path, path: Path) -> BackupSummary:
     """Check a copy, and give it its name, durably. Raises StoreError, ``OSError``."""
     summary = check_backup(partial)
-    _sync(partial)
+    sync_file(partial)
     partial.rename(path)
     sync_directory(path.parent)
     return summary
@@ -103,13 +104,13 @@ def restore(backup: Path, path: Path) -> tuple[BackupSummary, Path | None]:
     with partial_file(path, may_exist=True) as partial, contextlib.ExitStack() as stack:
         if path.exists():
             try:
-                fcntl.lockf(stack.enter_context(path.open("r+b")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_database(stack.enter_context(open(path, "r+b", opener=open_descriptor)).fileno(), shared=False)
             except BlockingIOError:
                 raise StoreLockedError(f"the queues' file {path} is in use: stop its daemon first") from None
         shutil.copyfile(backup, partial)
         skip_lost_numbers(partial, highest)
         give_to_owner(partial, path if path.exists() else path.parent)
-        _sync(partial)
+        sync_file(partial)
         aside = path.with_name(f"{path.name}.replaced-{time.time_ns() // 1_000_000}")
         # The file first: a log without its file stops a start, while a file without its log would look whole.
         for old, new in ((path, aside), (log_of(path), log_of(aside))):
@@ -165,11 +166,3 @@ def _registry_of(store: SqliteStore) -> QueueRegistry:
     registry.at(time.time_ns() // 1_000)
     registry.restore(store.load())
     return registry
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

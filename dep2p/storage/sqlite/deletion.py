@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.api.control.losses import DataLoss
+from dep2p.base.system.files import open_descriptor
 from dep2p.errors import StoreError
 from dep2p.storage.losses import OnLoss
 
@@ -28,7 +29,7 @@ class DeletionWatch:
         self._checked_s = time.monotonic()
         self._descriptor: int | None = None
         with contextlib.suppress(OSError):
-            self._descriptor = os.open(path, os.O_RDONLY)
+            self._descriptor = open_descriptor(path, os.O_RDONLY)
         self._has_link_count = bool(self._links())
         """Some file systems report no links for any file."""
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from dep2p.base.files.checksums import row_sum
 from dep2p.base.files.formats import QUEUES_SQLITE
-from dep2p.base.files.operating_system import rename_new, sync_directory
+from dep2p.base.system.files import rename_new, sync_directory
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
 from dep2p.storage.sqlite.connection import connect, lock_for_writing
 from dep2p.storage.sqlite.integrity import (

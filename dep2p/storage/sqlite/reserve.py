@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from dep2p.base.files.operating_system import where_supported
+from dep2p.base.system.files import open_descriptor, where_supported, write_at
 from dep2p.storage.sqlite.wal import empty_log, log_of
 
 RESERVE_BYTES: Final = 2_097_152
@@ -29,7 +29,7 @@ class Reserve:
         self.is_whole: bool = not size_bytes
         """Whether all of it is known to be there. The store takes new messages only then."""
         self._covered_bytes = 0
-        self._file = os.open(path, os.O_RDWR)
+        self._file = open_descriptor(path, os.O_RDWR)
 
     def close(self) -> None:
         """Call it after the connection is closed: closing any descriptor of a file ends the process's locks on it."""
@@ -81,4 +81,4 @@ def _extend(descriptor: int, size_bytes: int) -> None:
             os.posix_fallocate(descriptor, end, size_bytes - end)
             return
     while end < size_bytes:
-        end += os.pwrite(descriptor, bytes(min(_ROW_BYTES, size_bytes - end)), end)
+        end += write_at(descriptor, bytes(min(_ROW_BYTES, size_bytes - end)), end)

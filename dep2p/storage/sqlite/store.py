@@ -6,7 +6,6 @@ Why one connection: docs/design/queue-stores.md.
 import contextlib
 import errno
 import logging
-import os
 import sqlite3
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 from dep2p.base.files.checksums import row_sum
+from dep2p.base.system.files import sync_file
 from dep2p.errors import StoreError, StoreFullError
 from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import (
@@ -485,8 +485,8 @@ class SqliteStore:
 
     def _fsync(self) -> None:
         try:
-            with contextlib.suppress(FileNotFoundError), log_of(self.path).open("rb") as file:
-                os.fsync(file.fileno())
+            with contextlib.suppress(FileNotFoundError):
+                sync_file(log_of(self.path))
                 self._fsyncs += 1
         except OSError as error:
             raise StoreError(

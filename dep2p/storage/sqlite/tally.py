@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.checksums import row_sum
+from dep2p.base.system.files import open_descriptor, write_at
 from dep2p.storage.sqlite.wal import has_log
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
@@ -103,7 +104,7 @@ class Tally:
             db.execute("create table if not exists tally(one integer primary key, run, commits, messages, sum)")
             db.execute("replace into tally values(1,?,?,?,?)", _summed(self._counts))
             db.execute("pragma wal_checkpoint").fetchall()
-            descriptor = os.open(tally_of(self._path), os.O_WRONLY | os.O_CREAT, 0o600)
+            descriptor = open_descriptor(tally_of(self._path), os.O_WRONLY | os.O_CREAT, 0o600)
             os.write(descriptor, _RECORD.pack(*_summed(self._counts)))
         except (OSError, sqlite3.Error) as error:
             if descriptor is not None:
@@ -124,7 +125,7 @@ class Tally:
         self._counts = self._pending
         if self._descriptor is not None:
             with contextlib.suppress(OSError):  # the commit holds, and counts that lag raise no false alarm
-                os.pwrite(self._descriptor, _RECORD.pack(*_summed(self._counts)), 0)
+                write_at(self._descriptor, _RECORD.pack(*_summed(self._counts)), 0)
 
     def end(self, db: sqlite3.Connection) -> None:
         """End the run, right before the file is closed."""

@@ -10,7 +10,7 @@ import sqlite3
 from pathlib import Path
 
 from dep2p.base.files.formats import StoredFormat
-from dep2p.base.files.operating_system import sync_directory
+from dep2p.base.system.files import sync_directory
 from dep2p.errors import StoreError
 from dep2p.storage.sqlite.connection import connect
 

@@ -180,7 +180,7 @@ async def test_what_many_streams_queue_goes_out_in_few_writes(open_pair: Any, mo
             writes.append(len(data))
             return write(fd, data)
 
-        monkeypatch.setattr(os, "write", counting)
+        monkeypatch.setattr("dep2p.host.noise.session.write_socket", counting)
         for mine, _ in pairs:
             for _ in range(10):
                 mine.write_nowait(bytes(10))

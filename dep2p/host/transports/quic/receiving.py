@@ -5,7 +5,6 @@ wakes its event loop, which looks for the same work again.
 """
 
 import logging
-import os
 import socket
 import time
 from collections.abc import Callable
@@ -73,7 +72,7 @@ async def receive_datagrams(listener: QUICListener, find_dialed: FindDialed) -> 
     sock = socket_of(listener)
     if sock is None:
         return
-    reader = socket.socket(fileno=os.dup(sock.fileno()))
+    reader = socket.socket(fileno=socket.dup(sock.fileno()))
     load = Load()
     try:
         reader.setblocking(False)

@@ -1,0 +1,120 @@
+"""Opens, renames and flushes files with the same effect on every system.
+
+FAT, exFAT, many SMB shares and the shared folders of virtual machines have no hard links, and take the mode and the
+owner of every file from the options of their mount. Each call that needs these has a fallback.
+"""
+
+import contextlib
+import errno
+import os
+import re
+import sys
+import time
+from collections.abc import Generator
+from pathlib import Path
+from typing import Final
+
+from dep2p.base.system.locks import locked_directory
+from dep2p.base.system.process import IS_WINDOWS
+
+if sys.platform == "win32":
+    from dep2p.base.system import windows
+
+NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
+NO_WAIT: Final[int] = getattr(os, "O_NONBLOCK", 0)
+BINARY: Final[int] = getattr(os, "O_BINARY", 0)
+"""Flags of ``os.open``; 0 where the system has no such thing."""
+_UNSUPPORTED: Final = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL))
+"""The errors with which file systems refuse an operation that they do not have."""
+_REPLACE_PAUSES_S: Final = (0.001, 0.01, 0.05, 0.1, 0.2, 0.5, 1.0) if IS_WINDOWS else ()
+
+
+def open_descriptor(path: Path | str, flags: int, mode: int = 0o600) -> int:
+    """``os.open`` as on Unix: bytes stay as they are, the mode holds, and the open file may be renamed or deleted."""
+    if sys.platform == "win32":
+        return windows.open_descriptor(str(path), flags, is_private=not mode & 0o077)
+    return os.open(path, flags, mode)
+
+
+def read_at(descriptor: int, size_bytes: int, offset: int) -> bytes:
+    """Read at an offset. The descriptor's position is undefined afterwards. Raises ``OSError``."""
+    if sys.platform == "win32":
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        return os.read(descriptor, size_bytes)
+    return os.pread(descriptor, size_bytes, offset)
+
+
+def write_at(descriptor: int, data: bytes, offset: int) -> int:
+    """Write at an offset. The descriptor's position is undefined afterwards. Raises ``OSError``."""
+    if sys.platform == "win32":
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        return os.write(descriptor, data)
+    return os.pwrite(descriptor, data, offset)
+
+
+def replace_file(source: Path | str, target: Path | str) -> None:
+    """``os.replace``. Windows refuses it while a reader or a virus scanner has either file open, so it is retried."""
+    for pause_s in _REPLACE_PAUSES_S:
+        try:
+            return os.replace(source, target)
+        except PermissionError:
+            time.sleep(pause_s)
+    os.replace(source, target)
+
+
+def is_plain_name(name: str) -> bool:
+    """Whether a name without slashes means a file in its folder. On Windows, ``C:x`` and ``NUL`` do not."""
+    return not (
+        IS_WINDOWS
+        and re.search(r'[<>:"|?*]|[. ]$|^(con(in\$|out\$)?|prn|aux|nul|(com|lpt)[\d¹²³]) *(\.|$)', name, re.I)
+    )
+
+
+def sync_file(path: Path) -> None:
+    """Put a file's content on disk. Windows does that only for a writer. Raises ``OSError``."""
+    with path.open("r+b" if IS_WINDOWS else "rb") as file:
+        os.fsync(file.fileno())
+
+
+def sync_directory(path: Path) -> None:
+    """Put the names in a directory on disk: else a loss of power may undo a rename. Windows has no such call."""
+    if IS_WINDOWS:
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        with where_supported():
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+@contextlib.contextmanager
+def where_supported() -> Generator[None, None, None]:
+    """Skip the rest of the block if the file system lacks one of its operations. Other errors are raised."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+
+
+def rename_new(source: Path, target: Path) -> None:
+    """Rename a file, but never over another. Raises ``FileExistsError`` and leaves both, or another ``OSError``.
+
+    Without hard links, the check and the rename are two steps. A lock then keeps other dep2p processes out.
+    """
+    if IS_WINDOWS:  # whose rename never replaces a file
+        return os.rename(source, target)
+    try:
+        os.link(source, target)
+    except FileExistsError:
+        raise
+    except OSError:  # file systems differ in how they refuse a link, and any other cause fails the rename too
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):
+                stack.enter_context(locked_directory(target.parent))
+            if os.path.lexists(target):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
+            os.rename(source, target)
+    else:
+        os.unlink(source)
