@@ -13,6 +13,7 @@ import nacl.exceptions
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.checksums import ChecksumError, checked_text, with_checksum_line
 from dep2p.base.files.formats import NODE_KEY, LaterReleaseError
+from dep2p.base.seams import entropy
 from dep2p.base.system.files import NO_FOLLOW, open_descriptor, rename_new, sync_directory
 from dep2p.base.system.permissions import is_open_to_others
 from dep2p.errors import IdentityError
@@ -49,7 +50,7 @@ class Identity:
     @classmethod
     def generate(cls) -> Self:
         """A new random identity."""
-        return cls(os.urandom(_SEED_BYTES))
+        return cls(entropy.token_bytes(_SEED_BYTES))
 
     @classmethod
     def load(cls, path: Path) -> Self:

@@ -104,6 +104,7 @@ def simulated(seed: int, clocks: VirtualClocks) -> Generator[Path, None, None]:
         "time.time": clocks.wall_s,
         "time.time_ns": wall_ns,
         "time.monotonic": clocks.monotonic.current_time,
+        "dep2p.base.seams.time.monotonic": clocks.monotonic.current_time,
         "time.perf_counter": clocks.monotonic.current_time,
         "time.clock_gettime": clocks.system_clock_s,
         "nacl.bindings.crypto_sign_open": _verify_once,

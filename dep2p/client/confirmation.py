@@ -1,6 +1,5 @@
 """Telling the daemon that a program has handled messages, so that their senders get an acknowledgement."""
 
-import random
 from typing import Final
 from urllib.parse import quote
 
@@ -9,6 +8,7 @@ import anyio
 from dep2p.api.control.calls import ConfirmMessages, ConfirmNotify
 from dep2p.api.control.errors import code_of
 from dep2p.api.control.replies import AcceptedReply
+from dep2p.base.seams import entropy
 from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError
 from dep2p.protocols.timing.backoff import Backoff
@@ -27,7 +27,7 @@ async def confirm(transport: Transport, path: str, call: ConfirmNotify | Confirm
             return None
         except (Dep2pError, ValueError) as refused:
             failures += 1
-            pause_s = _BACKOFF.jittered(failures, random)
+            pause_s = _BACKOFF.jittered(failures, entropy.rng())
             if code_of(refused) == "D5011" or anyio.current_time() + pause_s > until:
                 return refused
         await anyio.sleep(pause_s)

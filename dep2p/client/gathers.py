@@ -1,6 +1,5 @@
 """The answers that a client gathers over a topic, and those that it gives."""
 
-import time
 from collections.abc import Mapping
 from typing import Final, Self
 
@@ -16,6 +15,7 @@ from dep2p.api.control.gathers import (
 )
 from dep2p.api.control.replies import parse_reply
 from dep2p.base.arguments import as_bytes, check_text
+from dep2p.base.seams import time
 from dep2p.client.transport import AnswerLines, Transport
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import ReplyWanted, message_headers

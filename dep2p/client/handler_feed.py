@@ -1,12 +1,12 @@
 """The feed of a handler. When its client stops, the daemon sends no new messages and marks the end of the others."""
 
-import secrets
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
 import anyio
 
 from dep2p.api.control.link import HANDLER_FEEDS
+from dep2p.base.seams import entropy
 from dep2p.client.background import tasks
 from dep2p.client.reconnection.feeds import Feed, FeedCall, JsonLines, opened_feed
 from dep2p.client.transport import Transport
@@ -48,7 +48,7 @@ class _WithdrawableSource:
         body: Mapping[str, object] | None = None,
         params: Mapping[str, str] | None = None,
     ) -> AsyncGenerator[JsonLines, None]:
-        named = {"feed": secrets.token_hex(16)} if await self._transport.offers(HANDLER_FEEDS) else {}
+        named = {"feed": entropy.token_hex(16)} if await self._transport.offers(HANDLER_FEEDS) else {}
         async with self._transport.lines(method, path, body=body, params={**(params or {}), **named}) as lines:
             self._open_id = named.get("feed")
             try:

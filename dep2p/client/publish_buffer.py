@@ -1,7 +1,6 @@
 """Publishes that do not wait for each answer. One batch is with the daemon while the next one fills, so order holds."""
 
 import logging
-import time
 from collections.abc import Callable
 from types import TracebackType
 from typing import Final, Self
@@ -15,6 +14,7 @@ from dep2p.api.control.encoding import encode_headers
 from dep2p.api.control.errors import error_from_problem
 from dep2p.api.control.link import BATCH_TOPICS, BatchOutcome, PublishBatchOp, TopicBodies
 from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, TEXT, Payload, encode_message, encode_typed
+from dep2p.base.seams import time
 from dep2p.client.background import Background, task_getter
 from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError

@@ -1,8 +1,6 @@
 """Topics through the daemon: handles, subscriptions, and the conversions of what the client's calls give."""
 
 import json
-import secrets
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
@@ -33,6 +31,7 @@ from dep2p.api.control.replies import (
 )
 from dep2p.api.topics import BaseSubscription, BaseTopic, ReaderOptions
 from dep2p.base.arguments import checks_every_call
+from dep2p.base.seams import entropy, time
 from dep2p.client.background import Background
 from dep2p.client.confirmation import TopicReader
 from dep2p.client.delivery import FULL_TIMEOUT_S, ClientReceipt, ClientTopicPublish
@@ -200,7 +199,7 @@ class ClientTopic(BaseTopic["ClientSubscription", ClientTopicPublish]):
         cls, transport: Transport, background: Background, place: TopicPlace, buffer: PublishBuffer | None = None
     ) -> "ClientTopic":
         """See `Client.join`."""
-        place = replace(place, handle=secrets.token_hex(8))
+        place = replace(place, handle=entropy.token_hex(8))
         name = f"the handle of topic {place.topic!r}"
         call = FeedCall("GET", f"{place.path}/handle", name, loses=False, params=place.params)
         hold = HeldConnection()

@@ -6,6 +6,7 @@ from typing import Any
 
 import trio
 
+from dep2p.base.seams import threads
 from dep2p.config.loader import Config
 from dep2p.daemon.api.context import Control, open_control
 from dep2p.daemon.api.enrolment import follow_invite_file, with_configured_name
@@ -23,7 +24,7 @@ async def open_controlled_node(
 
     ``options`` are those of `Node.open`, besides the data directory and the limits. Raises what that raises.
     """
-    stored, problems = await trio.to_thread.run_sync(RealmFiles(config.realms_dir).load_all)
+    stored, problems = await threads.run_sync(RealmFiles(config.realms_dir).load_all)
     joined = [with_configured_name(each, config) for each in (*realms, *stored)]
     async with (
         Node.open(realms=joined, data_dir=config.kept_in, limits=config.limits, **options) as node,

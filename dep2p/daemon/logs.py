@@ -7,12 +7,12 @@ import os
 import re
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from dep2p.base.seams import time
 from dep2p.base.system.files import open_descriptor
 from dep2p.config.loader import LogConfig
 from dep2p.errors.outside_text import one_line

@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator
 from importlib import import_module
 from pathlib import Path
@@ -17,6 +16,7 @@ import dep2p
 from dep2p.api.control.errors import code_of
 from dep2p.base.concurrency.exception_groups import leaves
 from dep2p.base.concurrency.imports import lasting_objects
+from dep2p.base.seams import threads, time
 from dep2p.base.system.process import STOP_SIGNALS, descriptors_max, raise_descriptors_max
 from dep2p.config.loader import Config
 from dep2p.config.nsq import NsqConfig
@@ -169,9 +169,9 @@ class _Daemon:
                 import_module("dep2p.daemon.nsq.server")
             if config.mqtt.addresses:
                 import_module("dep2p.daemon.mqtt.server")
-        config = self._config = await trio.to_thread.run_sync(with_usable_socket, config)
-        identity = await trio.to_thread.run_sync(open_recorded_node, config)
-        trace_json = await trio.to_thread.run_sync(_trace_file, config.pubsub.trace_json)
+        config = self._config = await threads.run_sync(with_usable_socket, config)
+        identity = await threads.run_sync(open_recorded_node, config)
+        trace_json = await threads.run_sync(_trace_file, config.pubsub.trace_json)
         try:
             async with open_controlled_node(
                 config,
@@ -236,7 +236,7 @@ class _Daemon:
         if config.control.tcp:
             tcp_app = AllowedOrigins(ControlApp(control, load_token(config.token_file)), config.control.origins)
             control_apps.append((tcp_app, open_tcp(config.control.tcp)))
-        remote = await trio.to_thread.run_sync(_open_remote, config, control, remote_server)
+        remote = await threads.run_sync(_open_remote, config, control, remote_server)
         async with trio.open_nursery() as nursery:
             if config.dashboard.enabled:
                 control.dashboard = DashboardServer(
@@ -338,7 +338,7 @@ def _ready_fields(control: Control, took_s: float) -> dict[str, object]:
 
 def _exit_now(code: int) -> None:
     _logger.error("the daemon did not stop in time, and exits now", extra={"exit_code": code})
-    time.sleep(0.2)  # the log has a thread of its own, which may hang too
+    threading.Event().wait(0.2)  # the log has a thread of its own, which may hang too
     os._exit(code)
 
 

@@ -3,8 +3,7 @@
 import logging
 from pathlib import Path
 
-import trio
-
+from dep2p.base.seams import threads
 from dep2p.config.loader import NO_DATA_DIR
 from dep2p.daemon.problems import Problem
 from dep2p.errors import RealmFileError
@@ -50,7 +49,7 @@ class RealmFiles:
     async def add(self, realm: Realm) -> None:
         """Write the file of a realm. Raises RealmFileError; :class:`Problem` D2003 when another realm has that name."""
         if self._is_kept:
-            await trio.to_thread.run_sync(self._add, realm, self.path_of(realm.name))
+            await threads.run_sync(self._add, realm, self.path_of(realm.name))
 
     def _add(self, realm: Realm, path: Path) -> None:
         if path.exists():
@@ -65,7 +64,7 @@ class RealmFiles:
     async def remove(self, realm: Realm) -> None:
         """Delete every file that holds this realm."""
         if self._is_kept:
-            await trio.to_thread.run_sync(self._remove, realm)
+            await threads.run_sync(self._remove, realm)
 
     def _remove(self, realm: Realm) -> None:
         for path in sorted(self._directory.glob("*.realm")):

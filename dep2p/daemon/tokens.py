@@ -3,8 +3,6 @@
 import hashlib
 import logging
 import re
-import secrets
-import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -18,6 +16,7 @@ from dep2p.api.control.rights import TokenSummary
 from dep2p.base.files.formats import TOKENS
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.files.stored_json import JsonListFile
+from dep2p.base.seams import entropy, threads, time
 from dep2p.daemon.problems import Problem
 from dep2p.errors import AccessDeniedError
 from dep2p.protocols.rights.captured_topics import capture_denial
@@ -171,7 +170,7 @@ class TokenTable:
                 raise Problem("D4042", f"the token {name!r} already exists")
             if len(self._by_hash) >= TOKENS_MAX:
                 raise Problem("D3008", f"there are {TOKENS_MAX} tokens, the most allowed: revoke some")
-            secret, now_s = SECRET_PREFIX + secrets.token_urlsafe(32), self._clock()
+            secret, now_s = SECRET_PREFIX + entropy.token_urlsafe(32), self._clock()
             token = IssuedToken(name, rights, now_s, None if expires_s is None else now_s + expires_s, member)
             await self._store({**self._by_hash, hashlib.sha256(secret.encode()).hexdigest(): token})
         _logger.info("issued a token", extra={"token_name": name, "rights": str(rights)})
@@ -203,7 +202,7 @@ class TokenTable:
         ]
         content = self._file.content_of(rows)
         try:
-            await trio.to_thread.run_sync(replace_private_file, self._path, content)
+            await threads.run_sync(replace_private_file, self._path, content)
         except OSError as error:
             raise Problem("D4043", f"cannot write {self._path}: {error.strerror or error}") from None
         self._by_hash, self._by_name = kept, {each.name: each for each in kept.values()}

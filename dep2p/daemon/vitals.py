@@ -10,6 +10,7 @@ import trio
 
 import dep2p
 from dep2p.api.control.vitals import BYTES_MAX, PEERS_MAX, SEEN_NAME, VITALS_NAME, DaemonVitals, MessageAge
+from dep2p.base.seams import threads
 from dep2p.base.system.process import descriptors_max, open_descriptors
 from dep2p.daemon.node_interface import IncomingCall, MessagingInterface, NodeInterface
 from dep2p.types import PeerId
@@ -66,6 +67,6 @@ async def _in_thread(read: Callable[[], int]) -> int | None:
     """Read in one thread at most: a disk that hangs must not take the threads of the node."""
     _limiter.set(limiter := _limiter.get(trio.CapacityLimiter(1)))
     try:
-        return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=limiter)
+        return await threads.run_sync(read, abandon_on_cancel=True, limiter=limiter)
     except OSError:
         return None

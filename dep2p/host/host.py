@@ -3,7 +3,6 @@
 import hashlib
 import hmac
 import logging
-import random
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -19,6 +18,7 @@ from msgspec import structs
 from dep2p._version import __version__
 from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.limits import Limits
+from dep2p.base.seams import entropy, threads
 from dep2p.errors import ListenError, PeerNotFoundError, StreamClosedError
 from dep2p.host.addresses import Address, announceable, has_route
 from dep2p.host.certificate_dates import CertificateDates
@@ -198,7 +198,7 @@ class LibP2PHost:
         self._interest = ConnectionInterest()
         self._named = NamedPeers(limits.peers_known_max)
         self._reconnector = Reconnector(
-            ReconnectPolicy(random.SystemRandom(), max_s=RECONNECT_MAX_S, peers_max=limits.peers_known_max),
+            ReconnectPolicy(entropy.rng(), max_s=RECONNECT_MAX_S, peers_max=limits.peers_known_max),
             self.dial,
             lambda peer: self._swarm.live(peer) is not None,
             self._counters,
@@ -242,7 +242,7 @@ class LibP2PHost:
 
     async def _start(self, nursery: trio.Nursery, listen: Sequence[str]) -> None:
         self._nursery = self._swarm.nursery = nursery
-        await trio.to_thread.run_sync(self._peer_store.load)
+        await threads.run_sync(self._peer_store.load)
         self._dialer = Dialer(
             nursery,
             self.peer_id,
@@ -303,7 +303,7 @@ class LibP2PHost:
             own_addrs=lambda: [text for text in self.listen_addrs() if "/p2p-circuit" not in text],
             bring=self._back_dialer.bring,
             has_route=lambda address: self._transports.may_dial_directly(address) and has_route(address),
-            rng=random.SystemRandom(),
+            rng=entropy.rng(),
         )
         self._reachability.subscribe(self._on_reachability)
         nursery.start_soon(self._supervisor.run, "reachability client", self._reachability.run)
@@ -363,7 +363,7 @@ class LibP2PHost:
             known_addrs=self._peer_store.addrs,
             listen_quic=self._listen_quic,
             punch=lambda address: self._transports.send_random(address, RANDOM_BYTES),
-            dial=DirectDials(self._transports, self._counters, random.SystemRandom()).dial,
+            dial=DirectDials(self._transports, self._counters, entropy.rng()).dial,
             prefer=self._swarm.prefer,
         )
         paths = LossyPaths(host, self._counters)
@@ -386,7 +386,7 @@ class LibP2PHost:
     # Port mapping
 
     def _new_port_mapping(self) -> PortMappingService:
-        rng = random.SystemRandom()
+        rng = entropy.rng()
         secret = hmac.digest(self._identity.private_seed, b"dep2p port mapping", hashlib.sha256)
         return PortMappingService(
             MappedHost(
@@ -434,7 +434,7 @@ class LibP2PHost:
         self._transports.relays = self._relay_client
         self._update_relay_duties()
         nursery.start_soon(self._supervisor.run, "relay client", self._relay_client.run)
-        rng = random.SystemRandom()
+        rng = entropy.rng()
         self._hole_punching = HolePunching(
             self, DirectDials(self._transports, self._counters, rng), self._counters, rng, timeout_s=timeout_s
         )

@@ -1,11 +1,11 @@
 """Notices when the event loop is blocked: one step of one task, or many, that hold up all others."""
 
 import logging
-import time
 from collections import deque
 
 import trio
 
+from dep2p.base.seams import time
 from dep2p.host.counters import Counters
 
 logger: logging.Logger = logging.getLogger("dep2p.host")

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from time import time
 
 import trio
 from msgspec import Struct
 
 from dep2p.base.arguments import WrongTypeError, check_text
+from dep2p.base.seams.time import time
 from dep2p.messaging.handlers import HandlerGoneError, Registry, RequestHandler
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.realm.statement import ServiceOffer, check_offer, check_offers

@@ -1,12 +1,12 @@
 """Members' words about their own network, for `dep2p netcheck`: asked by a request, answered at a low rate."""
 
 import base64
-import secrets
 from collections import Counter
 from typing import Final
 
 import trio
 
+from dep2p.base.seams import entropy
 from dep2p.errors import HandlerError
 from dep2p.host.interface import Host
 from dep2p.host.reachability.interface import TESTED_TRANSPORTS
@@ -68,7 +68,7 @@ class NetworkReports:
 
         Raises ProtocolError for a malformed report, and what `Messaging.request` raises.
         """
-        padding = secrets.token_bytes(padding_bytes)
+        padding = entropy.token_bytes(padding_bytes)
         data = await self._messaging.request(peer, NETWORK_NAME, padding, timeout_s=timeout_s)
         return decode_report(data)
 

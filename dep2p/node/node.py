@@ -1,7 +1,6 @@
 """The node: composes host, realms and messaging, owns their tasks, starts and drains them."""
 
 import logging
-import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
@@ -22,6 +21,7 @@ from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.encoding.bodies import Payload, encode_message
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.limits import HANDLER_CONCURRENCY, Limits
+from dep2p.base.seams import entropy
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
 from dep2p.base.text.secret_text import SecretText
 from dep2p.delivery.journal import Journal
@@ -140,7 +140,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         self._registrations = Registrations()
         self._topic_handlers = TopicHandlers(nursery)
         self._member_listeners: dict[object, Callable[[RealmId, MemberEvent], None]] = {}
-        self._rng = random.SystemRandom()
+        self._rng = entropy.rng()
         self._responder = RealmResponder(host, identity.peer_id, limits, rng=self._rng)
         self._pubsubs = pubsubs
         self._services = services

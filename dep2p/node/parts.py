@@ -1,10 +1,9 @@
 """The key and the stores of a node that a program opens, checked against the record in its data directory."""
 
-import secrets
-import time
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.seams import entropy, time
 from dep2p.config.node_record import KEY, read_record, record_if_readable, record_start, refuse_lost_key
 from dep2p.identity import Identity
 from dep2p.node.services import NodeServices, OutboxKind
@@ -28,7 +27,7 @@ class NodeParts:
         if data_dir is not None:
             if self.first_seqno <= (before := record_if_readable(data_dir).first_seqno):
                 # The random part keeps a restored node from using the seqnos of a run that it has forgotten.
-                self.first_seqno = before + _RUN_SEQNOS + secrets.randbelow(_RUN_SEQNOS)
+                self.first_seqno = before + _RUN_SEQNOS + entropy.randbelow(_RUN_SEQNOS)
             stores = RecordedStores(data_dir, (queues or QueueSettings()).store, has_outbox=outbox != "memory")
             # A program may delete a store's file to empty it. That is reported as a loss, and does not stop it.
             stores.require(unless_counted=True)

@@ -1,7 +1,5 @@
 """Pub/sub of a node: one network per realm, and the public one."""
 
-import random
-import time
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -10,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dep2p.base.limits import Limits
+from dep2p.base.seams import entropy, time
 from dep2p.errors import NotInRealmError
 from dep2p.gossipsub.options import RouterOptions
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX, GossipParams
@@ -68,7 +67,7 @@ class PubSubs:
         self._first_seqno = 0
         self._joins: Counter[str] = Counter()
         self._trace_file: TraceFile | None = None
-        self._rng = random.SystemRandom()
+        self._rng = entropy.rng()
         self.public: list[PubSub] = []
         """The public network, when it is on."""
 

@@ -3,12 +3,12 @@ waited in a member's outbox."""
 
 import logging
 import math
-import secrets
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dep2p.base.seams import entropy
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError
@@ -184,7 +184,7 @@ class QueueNames:
 
         require_host(self._membership.rights, host, name)
         # A host that crashes before it acknowledges gets the message again.
-        attributes, body = with_dedup_id(message.attributes, secrets.token_hex(12)), message.body
+        attributes, body = with_dedup_id(message.attributes, entropy.token_hex(12)), message.body
         (sealed,) = self._queues.service().sealing.outgoing(name, [WireMessage(attributes, body)])
         headers = {"queue": name, "attributes": sealed.attributes}
         return await self._delivery.send(host, ANNOUNCED_AS, sealed.body, headers=headers, ttl_s=ttl_s)

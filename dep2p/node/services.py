@@ -1,6 +1,5 @@
 """The services of a node on top of messaging and pub/sub: made here, run and drained by the node, one set per realm."""
 
-import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Literal, Protocol
@@ -10,6 +9,7 @@ from msgspec import Struct
 
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.limits import Limits
+from dep2p.base.seams import entropy
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.delivery.topic_delivery import DeliveryTopics
@@ -140,7 +140,7 @@ class NodeServices:
         self._identity = identity
         self._limits = limits
         self._data_dir = data_dir
-        self._rng = random.SystemRandom()
+        self._rng = entropy.rng()
         self.fairness: Fairness = Fairness()
         """Turns and quotas of members, over all realms."""
         self.sealed = sealed

@@ -1,6 +1,5 @@
 """Summaries of a node's peers, realms, members and topics: the structs of the control API."""
 
-import time
 from collections.abc import Iterable, Sequence
 
 import trio
@@ -16,6 +15,7 @@ from dep2p.api.control.replies import (
     TopicPeers,
     TopicSummary,
 )
+from dep2p.base.seams import time
 from dep2p.errors import TopicNotFoundError
 from dep2p.host.interface import CircuitUse, Connection, Host
 from dep2p.node.joined_realm import Joined

@@ -1,7 +1,6 @@
 """The trace of a node: started and stopped while it runs, fed by all its parts, written to rolled files."""
 
 import logging
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -14,6 +13,7 @@ from msgspec import Struct
 from dep2p._version import __version__
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.seams import threads, time
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.errors import NotInRealmError, TraceError, TraceRunningError
@@ -162,7 +162,7 @@ class Tracer:
                 from dep2p.tracing.file_writer import TraceFiles
 
                 files = TraceFiles(directory, self._own, started_ns, settings)
-                await trio.to_thread.run_sync(files.open, started_ns // 1000)
+                await threads.run_sync(files.open, started_ns // 1000)
             except OSError as error:
                 raise TraceError(f"cannot write a trace in {directory}: {error.strerror or error}") from None
             run = self._run = _TraceRun(directory, settings, files, started_ns, Counter(self.log.dropped))
@@ -304,7 +304,7 @@ class Tracer:
                 self._end(run)
             with trio.CancelScope(shield=True):
                 await self._write(run)
-                await trio.to_thread.run_sync(run.files.finish)
+                await threads.run_sync(run.files.finish)
             self._past.update(run.files.counters)
             run.ended.set()
             logger.info("the trace in %s is complete: %d events", run.directory, run.files.events)
@@ -322,7 +322,7 @@ class Tracer:
         lost = self.log.dropped - run.reported
         run.reported.update(lost)
         state, events = self.log.state_before, self.log.take()
-        await trio.to_thread.run_sync(run.files.write, events, lost, self.log.t_us(), state)
+        await threads.run_sync(run.files.write, events, lost, self.log.t_us(), state)
 
     async def _take_snapshots(self, run: _TraceRun, periodic: "PeriodicEvents") -> None:
         while True:

@@ -1,6 +1,5 @@
 """Requests over a topic: one message to all of its subscribers, and their answers until a quorum or a deadline."""
 
-import secrets
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -10,6 +9,7 @@ import trio
 
 from dep2p.base.arguments import as_bytes, check_number, check_text
 from dep2p.base.limits import Limits
+from dep2p.base.seams import entropy
 from dep2p.errors import HandlerError, ProtocolError, RequestTimeoutError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.headers import OwnHeader, ReplyWanted, message_headers
@@ -128,7 +128,7 @@ class TopicGathers:
         quorum = options.get("quorum")
         timeout_s = options.get("timeout_s", GATHER_TIMEOUT_S)
         check_gather(topic, quorum, timeout_s)
-        token = secrets.token_bytes(TOKEN_BYTES)
+        token = entropy.token_bytes(TOKEN_BYTES)
         own: dict[int, object] = {OwnHeader.REPLY_TOKEN: token, OwnHeader.TIMEOUT_MS: max(1, int(timeout_s * 1000))}
         headers = message_headers(options.get("headers"), own, bytes_max=self._limits.headers_bytes_max)
         deadline = trio.current_time() + timeout_s

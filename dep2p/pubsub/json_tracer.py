@@ -2,7 +2,6 @@
 
 import json
 import logging
-import time
 from collections import Counter
 from pathlib import Path
 from typing import Final, TextIO
@@ -10,6 +9,7 @@ from typing import Final, TextIO
 import trio
 
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.seams import threads, time
 from dep2p.gossipsub.tracing.libp2p_events import Trace, TraceBuffer, trace_to_json
 from dep2p.types import PeerId
 
@@ -38,7 +38,7 @@ class TraceFile:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Write until cancelled, then the buffered events. Raises ``OSError`` when the file cannot be opened."""
-        self._file = await trio.to_thread.run_sync(self._open)
+        self._file = await threads.run_sync(self._open)
         task_status.started()
         try:
             while True:
@@ -64,7 +64,7 @@ class TraceFile:
             for start in range(0, len(events), _EVENTS_PER_WRITE):
                 part = events[start : start + _EVENTS_PER_WRITE]
                 try:
-                    await trio.to_thread.run_sync(self._write, part, wall_offset_s)
+                    await threads.run_sync(self._write, part, wall_offset_s)
                     self.counters["trace_events_written"] += len(part)
                 except OSError as error:
                     if not self.counters["trace_events_dropped_write_failed"]:

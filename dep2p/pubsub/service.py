@@ -1,7 +1,6 @@
 """Pub/sub of one network: the shell around the router. It performs effects and decides nothing about them."""
 
 import logging
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -16,6 +15,7 @@ from dep2p.base.arguments import as_bytes, check_text
 from dep2p.base.concurrency.deadlines import DeadlineTimer
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.seams import time
 from dep2p.errors import (
     Dep2pError,
     ProtocolError,

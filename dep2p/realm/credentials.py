@@ -10,7 +10,6 @@ import os
 import re
 import stat
 import tempfile
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -23,6 +22,7 @@ from dep2p.base.encoding.shapes import list_of
 from dep2p.base.files.bounded_files import FileTooLargeError, read_bytes
 from dep2p.base.files.checksums import ChecksumError, checked_text, with_checksum_line
 from dep2p.base.files.formats import INVITE, REALM, LaterReleaseError
+from dep2p.base.seams import entropy, time
 from dep2p.base.system.files import replace_file
 from dep2p.base.system.permissions import is_open_to_others, make_private
 from dep2p.base.text.member_names import check_member_name
@@ -122,7 +122,7 @@ class Realm(BaseRealm):
     @classmethod
     def generate(cls, name: str) -> Self:
         """A new realm with a random secret. Raises :class:`RealmSecretError` for an unusable name."""
-        return cls(name, os.urandom(PSK_BYTES))
+        return cls(name, entropy.token_bytes(PSK_BYTES))
 
     @classmethod
     def governed(cls, name: str, *, admin: PeerId, authority: Identity) -> Self:
@@ -134,7 +134,7 @@ class Realm(BaseRealm):
         if admin == authority.peer_id:
             raise RealmSecretError("a node's identity cannot be the key of the authority: generate another one")
         charter = sign_entry(checked_charter([authority.peer_id], 1, CERTIFICATE_LIFE_S), 0, RealmId(""), [])
-        realm = cls(name, os.urandom(PSK_BYTES), charter_id=charter.id)
+        realm = cls(name, entropy.token_bytes(PSK_BYTES), charter_id=charter.id)
         first = sign_entry(MemberCertificate(admin, 1, ADMIN_GRANT, 0, NEVER_MS), 0, realm.realm_id, [authority])
         return replace(realm, founding=(charter, first))
 

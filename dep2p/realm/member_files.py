@@ -12,6 +12,7 @@ from typing import Final
 import trio
 
 from dep2p.base.files.formats import LaterReleaseError
+from dep2p.base.seams import threads
 from dep2p.protocols.realm.address_book import BookContents
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.protocols.realm.record_store import StoredRecord
@@ -48,7 +49,7 @@ class MemberFiles:
         """Return what an earlier run has saved. Call `loaded` once the table has it."""
         if self._path is not None:
             try:
-                return await trio.to_thread.run_sync(self._read, self._path)
+                return await threads.run_sync(self._read, self._path)
             except LaterReleaseError as error:
                 self._path = None
                 self.problem = (
@@ -96,7 +97,7 @@ class MemberFiles:
             try:
                 for write in self._writes(self._path, is_book_due=is_book_due):
                     # Not abandoned when cancelled: two writers of one file would be worse than a short wait.
-                    await trio.to_thread.run_sync(write)
+                    await threads.run_sync(write)
             except OSError as error:
                 self._note_failure(self._path, error)
                 self._changed.set()

@@ -1,8 +1,6 @@
 """Membership of one realm: the trio shell around handshakes, member records and the member table."""
 
 import logging
-import random
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -14,6 +12,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.limits import Limits
+from dep2p.base.seams import entropy, time
 from dep2p.errors import (
     Dep2pError,
     NotInRealmError,
@@ -154,7 +153,7 @@ class Membership(LedgerStanding):
         self._host = host
         self._limits = limits
         self._wall_clock_s = options.wall_clock_s
-        rng = random.SystemRandom() if options.rng is None else options.rng
+        rng = entropy.rng() if options.rng is None else options.rng
         self._counts: Counter[str] = Counter()
         in_record = (*features, TRANSIENT_FEATURE) if options.is_transient else features
         in_record = (*in_record, INTERMITTENT_MARK) if options.is_intermittent else in_record

@@ -8,7 +8,6 @@ import contextlib
 import contextvars
 import logging
 import threading
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, NoReturn, TypeVar
@@ -16,6 +15,7 @@ from typing import Final, NoReturn, TypeVar
 import outcome
 import trio
 
+from dep2p.base.seams import threads, time
 from dep2p.errors import StoreError, StoreUnknownError
 from dep2p.storage.health import StoreHealth
 from dep2p.storage.writer_thread import POLL_S, WriterThread
@@ -123,7 +123,8 @@ class StoreCalls:
             self.health.end_call()
             self._in_store.release()
             try:
-                trio.from_thread.run(let_others_pass, trio_token=token)
+                if threads.inline is None:
+                    trio.from_thread.run(let_others_pass, trio_token=token)
             finally:
                 self._in_store.acquire()
                 self.health.begin_call()
@@ -132,7 +133,7 @@ class StoreCalls:
 
         async def run() -> T:
             await let_others_pass()
-            return await trio.to_thread.run_sync(self._timed, partial(function, pause), abandon_on_cancel=True)
+            return await threads.run_sync(self._timed, partial(function, pause), abandon_on_cancel=True)
 
         def poll() -> None:
             nonlocal is_wanted
@@ -169,7 +170,7 @@ class StoreCalls:
         async def run() -> T:
             # trio returns the limiter's token when the thread ends, also after a cancellation.
             work = partial(self._timed, function)
-            return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._limiter)
+            return await threads.run_sync(work, abandon_on_cancel=True, limiter=self._limiter)
 
         result = await _polled(run, poll, shield=shield)
         self.health.note_answer()

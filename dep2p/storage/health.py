@@ -5,9 +5,9 @@ Ages are real time. A test's virtual clock may jump while a thread works, and th
 
 import logging
 import math
-import time
 from typing import Final
 
+from dep2p.base.seams import time
 from dep2p.errors import StoreError, StoreFullError
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")

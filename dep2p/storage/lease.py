@@ -6,12 +6,12 @@ raises. Every commit checks the epoch, so a replaced holder writes nothing. Time
 
 import logging
 import os
-import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.seams import entropy
 from dep2p.base.system.clocks import boot_s
 from dep2p.errors import StoreBehindError, StoreError, StoreLockedError
 from dep2p.storage.shared_store import StoreOwner, held_until_s
@@ -31,7 +31,7 @@ class StoreLease:
 
     def __init__(self, lease_s: float, peer: str = "") -> None:
         self.lease_s = lease_s
-        self.holder: str = peer or f"{_PROCESS} {_pid_space()} {os.getpid()} {secrets.token_hex(8)}"
+        self.holder: str = peer or f"{_PROCESS} {_pid_space()} {os.getpid()} {entropy.token_hex(8)}"
         self._renewed_s = self._until_s = 0.0
         self.lost: StoreError | None = None
         """Why the lease cannot be renewed ever again."""

@@ -2,7 +2,6 @@
 
 import logging
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -13,6 +12,7 @@ from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.formats import LOSSES
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.files.stored_json import JsonListFile
+from dep2p.base.seams import time
 from dep2p.errors import StoreError
 from dep2p.errors.outside_text import one_line
 

@@ -1,8 +1,8 @@
 """The Unix time that goes into stores."""
 
-import time
 from typing import Final
 
+from dep2p.base.seams import time
 from dep2p.base.system.clocks import boot_s
 from dep2p.protocols.timing.steady_clock import SteadyClock
 

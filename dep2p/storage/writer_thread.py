@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.seams import threads
 from dep2p.base.system.sockets import read_socket, wakeup_pair, write_socket
 
 _MEANWHILE_S: Final = 0.001
@@ -51,6 +52,14 @@ class WriterThread:
         ``meanwhile`` is called here when ``work`` calls `notify_waiting`, soon if it does not, and in any case once.
         ``poll`` is called every `POLL_S`. If it raises, the work is abandoned, and only `close` may follow.
         """
+        if threads.inline is not None:
+            with trio.CancelScope(shield=True):
+                try:
+                    if meanwhile is not None:
+                        meanwhile()
+                finally:
+                    await threads.inline(work)
+            return
         if self._thread is None:
             self._start()
         computing = threading.Lock()

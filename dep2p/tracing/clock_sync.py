@@ -1,6 +1,5 @@
 """Readings of the clocks of a realm's members, with which traces compare the times of several nodes."""
 
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Final
@@ -8,6 +7,7 @@ from typing import Final
 import trio
 
 from dep2p.base.limits import Limits
+from dep2p.base.seams import time
 from dep2p.errors import Dep2pError, ProtocolError, ProtocolNotSupportedError
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.protocols.timing.clock_sync import (

@@ -6,7 +6,6 @@ several times what the same code costs in a loop. Encoding, numbering and writin
 (:mod:`dep2p.tracing.file_writer`).
 """
 
-import time
 import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 import trio
 
+from dep2p.base.seams import time
 from dep2p.gossipsub.effects import Deliver, Effect, Send
 from dep2p.gossipsub.rpc import IHave, Rpc, RpcMessage
 from dep2p.gossipsub.tracing.libp2p_events import (

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final
 import zstandard
 
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.seams import time
 from dep2p.base.system.files import open_descriptor, replace_file
 from dep2p.base.system.locks import lock_file
 from dep2p.traces.files import FRAME_EVENTS, SUFFIX, FileName, encode_frame, parse_file_name, partition_of
@@ -37,7 +37,7 @@ class TraceFiles:
         start_ns: int,
         settings: TraceSettings,
         *,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         """``clock``: seconds, for the time after which a file is complete."""
         self.directory = directory

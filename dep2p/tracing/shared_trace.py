@@ -8,6 +8,7 @@ from typing import Final, Protocol
 import msgspec
 import trio
 
+from dep2p.base.seams import threads
 from dep2p.errors import TraceError, TraceRunningError
 from dep2p.protocols.traces.collection import (
     CHUNK_BYTES,
@@ -143,6 +144,6 @@ class SharedTrace:
                 directories = dict.fromkeys((*writer.directories, Path(self._sharing.directory)))
                 writer = writer._replace(directories=tuple(directories))
             size_bytes = min(CHUNK_BYTES, rate)
-            place, data = await trio.to_thread.run_sync(self._reader.read, writer, read.positions, size_bytes)
+            place, data = await threads.run_sync(self._reader.read, writer, read.positions, size_bytes)
             self._next_read_s = trio.current_time() + len(data) / rate
         return place, data

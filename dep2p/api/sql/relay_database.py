@@ -8,7 +8,6 @@ the queues know already. So a relay only continues a numbering that it began its
 """
 
 import logging
-import secrets
 import sqlite3
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
@@ -23,6 +22,7 @@ from dep2p.api.sql.app_outbox import row_checksum
 from dep2p.api.sql.connections import POSTGRES, SQLITE, AppConnection, Rows, app_connection
 from dep2p.api.sql.tables import checked_table, column_names, create_tables
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.seams import entropy
 from dep2p.errors import (
     StoreLockedError,
     StreamClosedError,
@@ -74,7 +74,7 @@ class OutboxDatabase:
         self._database = database_at(address)
         self._address = str(address)
         self._table = checked_table(table)
-        self._owner = secrets.token_bytes(16)
+        self._owner = entropy.token_bytes(16)
         self._has_claimed = False
         self.is_abandoned = False
         """Any thread may set it. A call that still waits then commits nothing, since a newer relay may be running."""
@@ -111,7 +111,7 @@ class OutboxDatabase:
             self._run(
                 f"insert into {self._table}_relay (one, publisher, next, owner) values (1, ?, 1, ?) "
                 f"on conflict (one) do {'nothing' if self._has_claimed else 'update set owner = excluded.owner'}",
-                secrets.token_bytes(PUBLISHER_BYTES),
+                entropy.token_bytes(PUBLISHER_BYTES),
                 self._owner,
             )
         self._has_claimed = True
@@ -178,7 +178,7 @@ class OutboxDatabase:
         No batch may be in doubt, since it would be sent again under another id. That holds for all callers: only the
         lowest batch is ever sent, and it is done or refused before they run.
         """
-        publisher = stored.publisher if stored == self._written else secrets.token_bytes(PUBLISHER_BYTES)
+        publisher = stored.publisher if stored == self._written else entropy.token_bytes(PUBLISHER_BYTES)
         self._written = _Numbering(publisher, stored.next_number + count)
         self._run(f"update {self._table}_relay set publisher = ?, next = ? where one = 1", *self._written)
         return _Numbering(publisher, stored.next_number)

@@ -5,7 +5,6 @@ behind: a collector that finds the piece for its position already there continue
 """
 
 import contextlib
-import secrets
 import threading
 from collections.abc import Callable, Mapping
 from typing import Annotated, BinaryIO, Final, NamedTuple, TypeVar, TypeVarTuple
@@ -19,6 +18,7 @@ from dep2p.api.trace_collector.hour_keeper import HourKeeper
 from dep2p.api.trace_collector.pieces import Piece, first_piece
 from dep2p.base.files.checksums import checked_text, with_checksum_line
 from dep2p.base.files.formats import TRACE_POSITIONS, LaterReleaseError
+from dep2p.base.seams import entropy
 from dep2p.base.system.locks import lock_file
 from dep2p.errors import CollectorTakenError, TraceError
 from dep2p.protocols.traces.collection import Count, RunPosition
@@ -78,7 +78,7 @@ class CollectorFolder:
         """Whether another collector may still be writing. Only an object store, which has no locks, can have one."""
         self.is_abandoned: bool = False
         """Whether a cancelled call may still be writing."""
-        self._id = secrets.token_hex(8)
+        self._id = entropy.token_hex(8)
         self._lock: BinaryIO | None = None
         self._saved: Progress = {}
         self._caught_up: dict[str, int] = {}

@@ -5,13 +5,13 @@ All methods block, and raise ``OSError``. Many threads may store pieces while on
 
 import contextlib
 import threading
-import time
 from collections import Counter
 from collections.abc import Generator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
+from dep2p.base.seams import time
 from dep2p.traces.files import partition_end_s, partition_of
 from dep2p.traces.hours import HourLog, OpenHour, TraceReader, read_hours, write_hours
 from dep2p.traces.merged import is_piece

@@ -7,7 +7,6 @@ the first secret, and the daemon answers with the second. Both are new at each s
 import contextlib
 import errno
 import hmac
-import os
 import re
 import socket
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Final, NamedTuple, Self
 
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.private_file import replace_private_file
+from dep2p.base.seams import entropy
 from dep2p.base.system.files import open_descriptor
 
 SECRET_BYTES: Final = 32
@@ -31,7 +31,7 @@ class PortFile(NamedTuple):
     @classmethod
     def create(cls, path: Path, port: int) -> Self:
         """Write the file with new secrets. Raises ``OSError``."""
-        made = cls(port, os.urandom(SECRET_BYTES), os.urandom(SECRET_BYTES))
+        made = cls(port, entropy.token_bytes(SECRET_BYTES), entropy.token_bytes(SECRET_BYTES))
         replace_private_file(path, f"dep2p-port {port} {made.of_client.hex()} {made.of_daemon.hex()}\n".encode())
         return made
 

@@ -8,6 +8,7 @@ from typing import Final, cast
 import trio
 
 from dep2p.base.concurrency.stream_writer import StreamWriter
+from dep2p.base.seams import threads
 from dep2p.base.system.sockets import unix_family
 from dep2p.client.link.address import BACKLOG_PAUSE_S, DaemonAddress, connect_blocking
 from dep2p.client.link.forks import FORK_GUARD
@@ -133,7 +134,7 @@ async def _stream_to(address: DaemonAddress) -> "trio.SocketStream | trio.SSLStr
     if address.connected is not None:
         return trio.SocketStream(trio.socket.from_stdlib_socket(address.connected))
     if address.is_port_file:
-        connected = await trio.to_thread.run_sync(connect_blocking, address, abandon_on_cancel=True)
+        connected = await threads.run_sync(connect_blocking, address, abandon_on_cancel=True)
         return trio.SocketStream(trio.socket.from_stdlib_socket(connected))
     if address.socket is not None:
         connection = trio.socket.socket(unix_family())

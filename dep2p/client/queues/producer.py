@@ -1,8 +1,6 @@
 """The client's producer: publishes the batches of `dep2p.api.queues.producer` through the daemon."""
 
 import logging
-import random
-import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
@@ -12,6 +10,7 @@ from msgspec.json import encode
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.api.control.queues import FindDestinations, NewQueueBatch, PublishedBatch, QueueDestinations
 from dep2p.api.queues.producer import BaseProducer, PendingSend, messages_of
+from dep2p.base.seams import entropy
 from dep2p.client.queues.anyio_library import ANYIO
 from dep2p.client.queues.calls import MALFORMED_CODES, BrokerCalls, queue_path
 from dep2p.client.queues.new_messages import batch_message
@@ -71,7 +70,7 @@ class _Numbers:
         kept = self._kept.pop(send, None)
         if kept is not None:
             return kept
-        publisher, number = self._free.pop() if self._free else (secrets.token_hex(PUBLISHER_BYTES), 1)
+        publisher, number = self._free.pop() if self._free else (entropy.token_hex(PUBLISHER_BYTES), 1)
         return _Number(publisher, number, "")
 
     def keep(self, send: PendingMessage, number: _Number) -> None:
@@ -130,7 +129,7 @@ class ClientProducer(BaseProducer):
                 return await attempt()
             except DaemonUnreachableError as error:
                 tries += 1
-                pause_s = _REACH.jittered(tries, random)
+                pause_s = _REACH.jittered(tries, entropy.rng())
                 if error.was_sent or not watch.was_reached or anyio.current_time() + pause_s > until_s:
                     raise
                 watch.lost(str(error))

@@ -1,6 +1,5 @@
 """Importing and backups, over the control API."""
 
-import time
 from base64 import b64encode
 from collections.abc import Iterable
 from pathlib import Path
@@ -10,6 +9,7 @@ import anyio
 import anyio.to_thread
 
 from dep2p.api.control.queues import BackupSummary, BatchMessage, NewQueueBatch, PublishedBatch
+from dep2p.base.seams import time
 from dep2p.client.queues.calls import BrokerCalls, queue_path
 from dep2p.protocols.queues.admin import MessageInfo, QueueInfo
 from dep2p.protocols.queues.clients.replay import delay_left_s, import_batches

@@ -1,7 +1,6 @@
 """The publishing of messages while they come: in order, in batches, and each once over a restart of the daemon."""
 
 import math
-import secrets
 from base64 import b64encode
 from collections.abc import AsyncIterator, Callable
 from typing import Final
@@ -13,6 +12,7 @@ from msgspec.structs import replace
 from dep2p.api.control.encoding import encode_item
 from dep2p.api.control.errors import DaemonUnreachableError, code_of
 from dep2p.api.control.queues import BatchMessage, NewQueueBatch, PublishedBatch, QueuedMany
+from dep2p.base.seams import entropy
 from dep2p.client.queues.calls import BrokerCalls, is_malformed, queue_path
 from dep2p.client.reconnection.outages import NOT_NOW, Outages
 from dep2p.errors import Dep2pError, QueueFullError, QueueIsDistributedError
@@ -52,7 +52,7 @@ class StreamPublish:
         self._timeout_s = math.inf if timeout_s is None else timeout_s
         self._on_wait = on_wait
         self._outages = Outages(calls.transport.watch, f"publishes to queue {queue!r}", loses=False)
-        self._publisher: str | None = secrets.token_hex(PUBLISHER_BYTES)
+        self._publisher: str | None = entropy.token_hex(PUBLISHER_BYTES)
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._has_ended = False

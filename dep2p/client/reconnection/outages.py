@@ -2,7 +2,6 @@
 
 import logging
 import math
-import random
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
 
@@ -10,6 +9,7 @@ import anyio
 from msgspec import Struct
 
 from dep2p.api.control.errors import DaemonUnreachableError, FeedEndedError, code_of, unexpected_answer
+from dep2p.base.seams import entropy
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.timing.backoff import Backoff
@@ -209,7 +209,7 @@ class Outages:
         with anyio.CancelScope(deadline=self._lost_s + self._watch.bounds.feed_s):
             while True:
                 self._tries += 1
-                await self._watch.pause(_BACKOFF.jittered(self._tries, random))
+                await self._watch.pause(_BACKOFF.jittered(self._tries, entropy.rng()))
                 if not self._watch.may_probe():
                     continue
                 try:
@@ -255,7 +255,7 @@ async def repeated_while_peer_restarts(
             now = anyio.current_time()
             until_s = until_s if tries else min(until_s, now + watch.bounds.call_s)
             tries += 1
-            pause_s = _BACKOFF.jittered(tries, random)
+            pause_s = _BACKOFF.jittered(tries, entropy.rng())
             if code_of(error) not in _PEER_RESTARTS or now + pause_s >= until_s:
                 raise
         left_s = None if timeout_s is None else deadline_s - now - pause_s
@@ -277,7 +277,7 @@ async def repeated(
             now = anyio.current_time()
             until_s = until_s if tries else now + watch.bounds.call_s
             tries += 1
-            pause_s = _BACKOFF.jittered(tries, random)
+            pause_s = _BACKOFF.jittered(tries, entropy.rng())
             if now + pause_s > until_s:
                 raise
             watch.lost(str(error))

@@ -1,6 +1,5 @@
 """The parts behind the control API, put together for one node."""
 
-import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dep2p.base.seams import time
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
 from dep2p.config.loader import Config
 from dep2p.daemon.api.fields import as_peer

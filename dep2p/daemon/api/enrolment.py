@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from dep2p.base.files.bounded_files import read_text
+from dep2p.base.seams import threads
 from dep2p.base.text.member_names import member_name_from
 from dep2p.config.loader import Config
 from dep2p.daemon.api.context import Control
@@ -61,7 +62,7 @@ async def follow_invite_file(
     while True:
         before, problem, is_done = problem, "", False
         try:
-            text = await trio.to_thread.run_sync(read_text, path)
+            text = await threads.run_sync(read_text, path)
             realm = Realm.from_invite(text).realm
             is_done = _is_member(control, realm)
             if not is_done and text != used:

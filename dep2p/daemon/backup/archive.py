@@ -13,7 +13,6 @@ import os
 import shutil
 import stat
 import tarfile
-import time
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -26,6 +25,7 @@ from dep2p._version import __version__
 from dep2p.base.files.checksums import checked_text, has_checksum_line
 from dep2p.base.files.formats import BACKUP
 from dep2p.base.files.stored_json import check_version, encode_indented
+from dep2p.base.seams import time
 from dep2p.base.system.files import sync_directory
 from dep2p.daemon.backup.directory import create_private, is_state
 from dep2p.daemon.backup.earlier import GZIP_WBITS

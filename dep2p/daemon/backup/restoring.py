@@ -9,10 +9,10 @@ import filecmp
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Generator, Iterator, Mapping
 from pathlib import Path
 
+from dep2p.base.seams import time
 from dep2p.base.system.files import NO_FOLLOW, open_descriptor, replace_file, sync_directory
 from dep2p.base.system.permissions import give_to_owner, make_private
 from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD, NodeRecord, record_if_readable, update_record

@@ -8,8 +8,6 @@ a header, which no other site can make a browser send.
 import hashlib
 import logging
 import os
-import secrets
-import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +18,7 @@ import trio
 
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_bytes
 from dep2p.base.files.checksums import checked_text, with_checksum_line
+from dep2p.base.seams import entropy, threads, time
 from dep2p.daemon.problems import Problem
 
 _logger = logging.getLogger("dep2p.daemon.dashboard")
@@ -67,7 +66,7 @@ class DashboardLogins:
     async def load(self) -> None:
         """Read the file. A damaged one costs its logins and nothing else."""
         try:
-            content = await trio.to_thread.run_sync(read_bytes, self._path, STATE_FILE_BYTES_MAX)
+            content = await threads.run_sync(read_bytes, self._path, STATE_FILE_BYTES_MAX)
             stored = msgspec.json.decode(checked_text(content), type=_Stored)
         except FileNotFoundError:
             return
@@ -79,7 +78,7 @@ class DashboardLogins:
 
     def new_link(self, *, read_only: bool) -> str:
         """Return the token of a new link."""
-        token = secrets.token_urlsafe(24)
+        token = entropy.token_urlsafe(24)
         if len(self._links) >= LOGINS_MAX:
             del self._links[next(iter(self._links))]
         self._links[_digest(token)] = DashboardLogin(_digest(token), read_only, self._clock() + LINK_TTL_S)
@@ -90,7 +89,7 @@ class DashboardLogins:
         link = self._links.pop(_digest(token), None)
         if link is None or link.expires_s <= self._clock():
             raise Problem("D6021", "this link was already used, or is older than five minutes")
-        cookie, key = secrets.token_urlsafe(24), secrets.token_urlsafe(24)
+        cookie, key = entropy.token_urlsafe(24), entropy.token_urlsafe(24)
         if len(self._logins) >= LOGINS_MAX:
             self._end(next(iter(self._logins)))
         login = DashboardLogin(_digest(cookie, key), link.read_only, self._clock() + self._ttl_s)
@@ -143,7 +142,7 @@ class DashboardLogins:
             async with self._writing:
                 content = msgspec.json.encode(_Stored(self.port, list(self._logins.values()))) if self._logins else b""
                 try:
-                    await trio.to_thread.run_sync(self._write, content)
+                    await threads.run_sync(self._write, content)
                 except OSError as error:  # an operator needs the dashboard most when the disk is full
                     _logger.warning("the dashboard's logins cannot be written", extra={"reason": str(error)})
 

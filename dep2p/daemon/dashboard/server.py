@@ -7,6 +7,7 @@ from typing import Final
 import trio
 
 from dep2p.api.control.dashboard import DashboardLink
+from dep2p.base.seams import threads
 from dep2p.config.loader import Config
 from dep2p.daemon.asgi import ASGIApp
 from dep2p.daemon.dashboard.logins import LINK_TTL_S, DashboardLogins
@@ -62,7 +63,7 @@ class DashboardServer:
         async with self._opening:
             if self._url:
                 return
-            files = await trio.to_thread.run_sync(read_static_files)
+            files = await threads.run_sync(read_static_files)
             listener = await self._open()
             host, self._logins.port = listener.socket.getsockname()[:2]
             own = f"http://{f'[{host}]' if ':' in host else host}:{self._logins.port}"

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dep2p.base.files.bounded_files import read_bytes
+from dep2p.base.seams import entropy
 from dep2p.base.system.files import NO_FOLLOW, open_descriptor, replace_file
 from dep2p.base.system.permissions import MOUNT_ADVICE
 from dep2p.daemon.problems import Problem
@@ -34,7 +35,7 @@ def make_certificate(cert_file: Path, key_file: Path, hosts: Sequence[str] = ())
         return
     key = ec.generate_private_key(ec.SECP256R1())
     # A client that trusts the certificates of several nodes finds each by its subject.
-    subject = f"dep2p node {os.urandom(8).hex()}" if hosts else "dep2p control API"
+    subject = f"dep2p node {entropy.token_bytes(8).hex()}" if hosts else "dep2p control API"
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject)])
     now = datetime.datetime.now(datetime.UTC)
     builder = (

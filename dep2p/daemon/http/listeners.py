@@ -1,7 +1,6 @@
 """The sockets of the control API: a private Unix socket, loopback TCP with its token, and TCP for TLS."""
 
 import os
-import secrets
 import socket
 import stat
 from pathlib import Path
@@ -9,6 +8,7 @@ from pathlib import Path
 import trio
 
 from dep2p.base.files.bounded_files import read_text
+from dep2p.base.seams import entropy
 from dep2p.base.system.files import open_descriptor
 from dep2p.base.system.permissions import MOUNT_ADVICE
 from dep2p.base.system.sockets import unix_family
@@ -109,7 +109,7 @@ def load_token(path: Path) -> str:
             if len(token) < 16 or not token.isascii() or not token.isprintable() or " " in token:
                 raise Problem("D3005", f"{path} does not contain a token (16 characters or more): delete it") from None
             return token
-        token = secrets.token_urlsafe(32)
+        token = entropy.token_urlsafe(32)
         with os.fdopen(descriptor, "w", encoding="ascii") as file:
             file.write(token + "\n")
     except OSError as error:

@@ -1,6 +1,5 @@
 """The broker of one realm, with its store, its native subscriptions and its links."""
 
-import random
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -8,6 +7,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.seams import entropy
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message
@@ -65,9 +65,7 @@ class RealmBroker:
             session_expiry_max_s=round(min(config.session_expiry_max_s, 0xFFFF_FFFF)),
         )
         space = BrokerSpace(config.backlog_bytes_max, config.memory_bytes_max, counts)
-        self.broker: MqttBroker = MqttBroker(
-            MqttDispatch(space, self, PatternSet[str]()), limits, random.SystemRandom()
-        )
+        self.broker: MqttBroker = MqttBroker(MqttDispatch(space, self, PatternSet[str]()), limits, entropy.rng())
         self._traced = TracedClients(joined.pubsub.router_trace, self.broker.dispatch.table)
         self.broker.dispatch.table.on_reader, space.on_dropped = self._traced.changed, self._traced.dropped
         self.store: BrokerStore = BrokerStore(store, space.journal, restored_mark)

@@ -6,11 +6,11 @@ import math
 import ssl
 from collections import Counter, deque
 from collections.abc import Sequence
-from random import Random
 from typing import Final, Protocol
 
 import trio
 
+from dep2p.base.seams.entropy import Random
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.daemon.http.client_listeners import NO_DEMANDS, ListenerDemands
 from dep2p.daemon.nsq.quotas import NsqQuotas

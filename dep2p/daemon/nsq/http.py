@@ -1,7 +1,6 @@
 """The HTTP APIs of nsqd and nsqlookupd: paths, parameters, texts and statuses as their http.go."""
 
 import logging
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -10,6 +9,7 @@ from urllib.parse import parse_qs
 import msgspec
 import trio
 
+from dep2p.base.seams import time
 from dep2p.config.validation import check_lookupds
 from dep2p.daemon.asgi import ClientDisconnect, HttpRequest, HttpResponse, Receive, Scope, Send
 from dep2p.daemon.bounds import BODY_BYTES_PER_S_MIN

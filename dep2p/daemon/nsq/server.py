@@ -3,10 +3,8 @@
 import contextlib
 import dataclasses
 import logging
-import random
 import socket
 import ssl
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -16,6 +14,7 @@ from typing import Final
 import trio
 
 from dep2p.api.control.replies import NsqSummary
+from dep2p.base.seams import entropy, time
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.config.nsq import NsqConfig
 from dep2p.daemon.bounds import ControlBounds
@@ -69,7 +68,7 @@ class NsqServer:
         namespace: Callable[[], str],
         *,
         limits: NsqLimits | None = None,
-        rng: random.Random | None = None,
+        rng: entropy.Random | None = None,
         config: NsqConfig | None = None,
     ) -> None:
         """``namespace``: returns the topics' namespace; may raise NotInRealmError, which clients get as an error."""
@@ -85,7 +84,7 @@ class NsqServer:
         )
         self._config = config = config or NsqConfig()
         self.quotas: NsqQuotas = NsqQuotas(config)
-        self.rng: random.Random = rng or random.Random()
+        self.rng: entropy.Random = rng or entropy.fast_rng()
         self.counts: Counter[str] = Counter()
         """Counts of commands done, messages dropped and commands refused, by reason."""
         self.connections: dict[NsqConnection, None] = {}

@@ -6,9 +6,8 @@ https://github.com/multiformats/multiaddr/blob/master/protocols/DNSADDR.md
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
-import trio
-
 from dep2p.base.concurrency.imports import import_in_thread
+from dep2p.base.seams import threads
 from dep2p.host.addresses import Address, expect_peer
 from dep2p.host.connections.upgrade import UpgradeError
 from dep2p.types import PeerId
@@ -48,7 +47,7 @@ async def look_up_txt(name: str) -> list[str]:
             raise UpgradeError(f"cannot look up the TXT records of {name}: {str(error)[:200]}") from None
         return [b"".join(record.strings).decode(errors="replace") for record in answer]
 
-    return await trio.to_thread.run_sync(look_up, abandon_on_cancel=True)
+    return await threads.run_sync(look_up, abandon_on_cancel=True)
 
 
 async def resolve_dnsaddr(address: Address, peer: PeerId, look_up: LookUpTxt = look_up_txt) -> list[Address]:

@@ -4,7 +4,6 @@ Rules: https://github.com/libp2p/specs/tree/master/identify.
 """
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from weakref import WeakKeyDictionary
 
@@ -17,6 +16,7 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
 from dep2p.base.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
+from dep2p.base.seams import time
 from dep2p.errors import ProtocolError, ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.addresses import parse_address
 from dep2p.host.connections.peerstore import ADDRS_PER_PEER_MAX, PROTOCOLS_PER_PEER_MAX, PeerStore

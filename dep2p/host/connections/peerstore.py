@@ -4,16 +4,14 @@ import logging
 import math
 import os
 import sqlite3
-import time
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
-import trio
-
 from dep2p.base.files.formats import LaterReleaseError
+from dep2p.base.seams import threads, time
 from dep2p.host.addresses import expect_peer
 from dep2p.host.connections.peers_file import read_addresses, write_addresses
 from dep2p.host.counters import Counters
@@ -247,7 +245,7 @@ class PeerStore:
             (peer, text, expires_s) for peer, entry in self._entries.items() for text, expires_s in entry.addrs.items()
         ]
         try:
-            await trio.to_thread.run_sync(write_addresses, self._path, rows)
+            await threads.run_sync(write_addresses, self._path, rows)
         except (sqlite3.Error, OSError) as error:
             self._dirty = True
             self._counters.add("peerstore_save_failed")

@@ -4,13 +4,13 @@ The specification allows a dialer one ping stream for each peer, over all its co
 one and resets the third. Rules: https://github.com/libp2p/specs/blob/master/ping/ping.md.
 """
 
-import secrets
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from weakref import WeakKeyDictionary
 
 import trio
 
+from dep2p.base.seams import entropy
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import RequestTimeoutError, StreamClosedError
 from dep2p.host.counters import Counters
@@ -128,7 +128,7 @@ class _Pinger:
         return await self._round_trip(self._stream)
 
     async def _round_trip(self, stream: ByteStream) -> float:
-        payload, answer = secrets.token_bytes(PING_BYTES), b""
+        payload, answer = entropy.token_bytes(PING_BYTES), b""
         sent_s = trio.current_time()
         try:
             stream.write_nowait(payload, urgent=True)

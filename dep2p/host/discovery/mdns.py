@@ -1,12 +1,13 @@
 """mDNS on the local network by https://github.com/libp2p/specs/blob/master/discovery/mdns.md, with zeroconf."""
 
 import logging
-import secrets
 import socket
 from collections.abc import Callable, Iterable
 from functools import partial
 
 import trio
+
+from dep2p.base.seams import entropy, threads
 
 from zeroconf import DNSText  # type: ignore[attr-defined]  # pyright: ignore[reportPrivateImportUsage]  # isort: skip
 from zeroconf import ServiceBrowser, ServiceInfo, ServiceListener, Zeroconf, current_time_millis
@@ -38,10 +39,10 @@ class MdnsDiscovery:
     async def run(self, host: HostView, emit: Emit) -> None:
         found, incoming = trio.open_memory_channel[tuple[str, list[str]]](_FOUND_QUEUE_MAX)
         token = trio.lowlevel.current_trio_token()
-        zeroconf = await trio.to_thread.run_sync(Zeroconf)
+        zeroconf = await threads.run_sync(Zeroconf)
         try:
             listener = _Listener(token, found)
-            await trio.to_thread.run_sync(partial(ServiceBrowser, zeroconf, SERVICE, listener=listener))
+            await threads.run_sync(partial(ServiceBrowser, zeroconf, SERVICE, listener=listener))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._announce, zeroconf, host)
                 services = MdnsServices(partial(_report, host, emit))
@@ -50,11 +51,11 @@ class MdnsDiscovery:
                     services.heard(name, texts)
         finally:
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(zeroconf.close)
+                await threads.run_sync(zeroconf.close)
 
     async def _announce(self, zeroconf: Zeroconf, host: HostView) -> None:
         """Keep the announced addresses equal to those that the host listens on."""
-        name = secrets.token_hex(16)
+        name = entropy.token_hex(16)
         announced: list[str] = []
         info: ServiceInfo | None = None
         while True:
@@ -62,7 +63,7 @@ class MdnsDiscovery:
             if addrs != announced:
                 fresh = _service_info(name, addrs)
                 change = zeroconf.register_service if info is None else zeroconf.update_service
-                await trio.to_thread.run_sync(change, fresh)
+                await threads.run_sync(change, fresh)
                 announced, info = addrs, fresh
             await trio.sleep(_REFRESH_S)
 

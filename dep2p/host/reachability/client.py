@@ -1,7 +1,6 @@
 """The client of AutoNAT version 2: lets members dial this node's addresses, and concludes how the node is reached."""
 
 import logging
-import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,6 +9,7 @@ import trio
 from multiaddr import Multiaddr
 
 from dep2p.base.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
+from dep2p.base.seams import entropy
 from dep2p.errors import Dep2pError, ProtocolError
 from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.counters import Counters
@@ -259,7 +259,7 @@ class ReachabilityClient:
 
     async def _ask(self, addr: str, connection: Connection) -> bool | None:
         """Whether the server has reached the address; None when it does not say."""
-        nonce = secrets.randbits(64)
+        nonce = entropy.randbits(64)
         expected = self._expected[nonce] = _Expected(transport_of(addr))
         response: DialResponse | None = None
         try:

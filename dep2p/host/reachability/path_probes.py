@@ -1,12 +1,12 @@
 """Probes of the path to an address: its MTU, its source, and whether UDP passes."""
 
-import secrets
 import socket
 import sys
 from typing import Final, Literal
 
 import trio
 
+from dep2p.base.seams import entropy
 from dep2p.host.addresses import Address, parse_address, socket_family
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope
 from dep2p.protocols.netcheck.udp_probe import ID_BYTES, ask, is_answer
@@ -59,12 +59,12 @@ async def ask_udp(addr: str, *, timeout_s: float) -> Literal["answered", "closed
     address = _ip_address(addr)
     if address is None or address.transport != "quic":
         return "silent"
-    source_id = secrets.token_bytes(ID_BYTES)
+    source_id = entropy.token_bytes(ID_BYTES)
     try:
         with trio.socket.socket(socket_family(address), socket.SOCK_DGRAM) as probe:
             await probe.connect((address.host, address.port))
             for _ in range(_ASKS):
-                await probe.send(ask(source_id, secrets.token_bytes(ID_BYTES)))
+                await probe.send(ask(source_id, entropy.token_bytes(ID_BYTES)))
                 with trio.move_on_after(timeout_s / _ASKS):
                     while True:
                         if is_answer(await probe.recv(_DATAGRAM_BYTES_MAX), source_id):

@@ -9,6 +9,7 @@ from libp2p.io.trio import TrioTCPStream
 from msgspec import Struct
 
 from dep2p.base.concurrency.imports import import_in_thread
+from dep2p.base.seams import threads
 from dep2p.config.proxy import ProxyUrl
 from dep2p.errors import ListenError
 from dep2p.host.addresses import Address
@@ -75,7 +76,7 @@ class WebLayers:
                 await import_in_thread(_TLS)
                 from dep2p.host.transports.tls import TlsClient
 
-                self._tls_client = await trio.to_thread.run_sync(TlsClient, self._options.ca_file)
+                self._tls_client = await threads.run_sync(TlsClient, self._options.ca_file)
             return self._tls_client
 
     async def _secure(self, stream: trio.abc.Stream, name: str) -> trio.abc.Stream:

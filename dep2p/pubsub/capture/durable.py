@@ -1,13 +1,13 @@
 """The position of a durable subscription: what its program has handled, saved at every capturing member."""
 
 import logging
-import time
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 import trio
 
+from dep2p.base.seams import time
 from dep2p.errors import SubscriptionTakenError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.topic_types import CatchUp

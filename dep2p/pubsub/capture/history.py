@@ -1,6 +1,5 @@
 """Serves the log of a capturing queue to subscribers, and keeps a queue of last values compact."""
 
-import secrets
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
@@ -12,6 +11,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from dep2p.base.seams import entropy
 from dep2p.errors import QueueNotFoundError, StoreError
 from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.protocols.capture.reconcile import answer, summary
@@ -72,7 +72,7 @@ class History:
         self._counts = counts
         self._page_bytes = min(_PAGE_BYTES, message_bytes_max * 3 // 4)
         if _LOG_NOTE not in queue.notes:
-            queue.set_note(_LOG_NOTE, (1 + secrets.randbits(47)).to_bytes(6))
+            queue.set_note(_LOG_NOTE, (1 + entropy.randbits(47)).to_bytes(6))
             engine.changed()
         self._id = int.from_bytes(queue.notes[_LOG_NOTE])
         self.positions: SavedPositions = SavedPositions(queue)

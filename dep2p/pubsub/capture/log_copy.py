@@ -1,6 +1,5 @@
 """A capturing queue as one copy among several: its index, the runs of its log, and the expiry of repaired messages."""
 
-import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -8,6 +7,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from dep2p.base.seams import entropy
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.log_index import Floors, LogIndex, Removals
@@ -58,7 +58,7 @@ class LogCopy:
         if removals.trimmed < log.trimmed:
             removals.trimmed = removals.unknown_until = log.trimmed
         self.index: LogIndex = LogIndex(removals)
-        self.run: int = 1 + secrets.randbits(47)
+        self.run: int = 1 + entropy.randbits(47)
         self._starts = [*self._note(_RUNS_NOTE, _Runs()).starts[-_RUNS_MAX:], (self.run, log.visible)]
         queue.set_note(_RUNS_NOTE, encode(_Runs(self._starts)))
         engine.changed()

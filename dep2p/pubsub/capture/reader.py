@@ -5,7 +5,6 @@ member when its own fails or lacks a message; `Position` tells it what it has ha
 """
 
 import logging
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -15,6 +14,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from dep2p.base.seams import time
 from dep2p.errors import (
     Dep2pError,
     HandlerError,

@@ -1,11 +1,11 @@
 """The time by which an author dates its messages, so that its own wrong clock does not decide a last value."""
 
 import math
-import time
 from typing import Final
 
 import trio
 
+from dep2p.base.seams import time
 from dep2p.realm.membership import Membership
 
 _TOLERANCE_MS: Final = 2_000

@@ -1,12 +1,12 @@
 """The checks of values that another member has sent."""
 
-import time
 from collections.abc import Sequence
 from typing import Final
 
 import trio
 
 from dep2p.base.concurrency.two_cores import all_pass
+from dep2p.base.seams import time
 from dep2p.errors import RequestTimeoutError
 from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.rpc import RpcMessage

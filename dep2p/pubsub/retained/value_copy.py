@@ -1,14 +1,13 @@
 """This node's copy of a realm's retained values: the table, kept among the definitions of the queue store."""
 
 import hashlib
-import secrets
-import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import Struct
 
+from dep2p.base.seams import entropy, time
 from dep2p.errors import AccessDeniedError, ProtocolError, SealedContentError
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.capture.reconcile import summary
@@ -57,7 +56,7 @@ class ValueCopy:
         self._keepers = keepers
         self._engine = engine
         self._realm_id = keepers.membership.realm_id
-        self._run = 1 + secrets.randbits(47)
+        self._run = 1 + entropy.randbits(47)
         self._page_bytes = min(_PAGE_BYTES, limits.message_bytes_max // 2)
 
     async def load(self, records: list[bytes]) -> None:

@@ -2,12 +2,12 @@
 
 import math
 import statistics
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Generic, TypeVar
 
 import trio
 
+from dep2p.base.seams import time
 from dep2p.errors import MessageTooLargeError, QueueFullError, StoreError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers

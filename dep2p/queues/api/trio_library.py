@@ -5,6 +5,7 @@ from typing import Final
 import trio
 
 from dep2p.api.queues.async_library import AsyncLibrary
+from dep2p.base.seams import threads
 
 TRIO: Final = AsyncLibrary(
     now=trio.current_time,
@@ -16,5 +17,5 @@ TRIO: Final = AsyncLibrary(
     event=trio.Event,
     waiting_tasks=trio.lowlevel.ParkingLot,
     limiter=trio.CapacityLimiter,
-    in_thread=trio.to_thread.run_sync,
+    in_thread=threads.run_sync,
 )

@@ -3,9 +3,8 @@
 from pathlib import Path
 from typing import BinaryIO
 
-import trio
-
 from dep2p.api.control.queues import BackupSummary
+from dep2p.base.seams import threads
 from dep2p.errors import StoreError
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.storage.sqlite.backup import complete, partial_file
@@ -18,7 +17,7 @@ async def write_backup(engine: QueueEngine, path: Path) -> BackupSummary:
     store = _embedded(engine)
     with partial_file(path) as target:
         await copy_live(store, engine.commits.read_in_steps, target)
-        return await trio.to_thread.run_sync(complete, target, path)
+        return await threads.run_sync(complete, target, path)
 
 
 async def stage_backup(engine: QueueEngine) -> BinaryIO:

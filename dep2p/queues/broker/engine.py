@@ -7,7 +7,6 @@ reach.
 import contextlib
 import copy
 import logging
-import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -16,6 +15,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.concurrency.contained import run_contained
+from dep2p.base.seams import entropy
 from dep2p.errors import (
     ChannelNotFoundError,
     Dep2pError,
@@ -636,7 +636,7 @@ class QueueEngine:
     ) -> ExclusiveConsumer:
         """Open a consumer of an exclusive channel, for a program of this node. The caller closes it."""
         own = self.absent.own
-        member = own.name(options, secrets.token_bytes(MEMBER_BYTES))
+        member = own.name(options, entropy.token_bytes(MEMBER_BYTES))
         kept = await self.subscribe(namespace, name, channel, options, member=member)
         assert isinstance(kept, BrokerGroupMember)
         if self._loop.nursery is None:

@@ -1,8 +1,8 @@
 """Serves readers that keep their own position: ranges of offsets, and their messages in columns."""
 
-import secrets
 from typing import Final
 
+from dep2p.base.seams import entropy
 from dep2p.protocols.queues.columns import ColumnPage
 from dep2p.protocols.queues.operations.offsets import FindOffsets, MessageColumns, OffsetRange, ReadColumns
 from dep2p.protocols.queues.queue import Queue
@@ -19,7 +19,7 @@ async def find_offsets(engine: QueueEngine, queue: Queue, request: FindOffsets) 
     log, position = queue.logs[queue.partition_at(request.partition)], request.after
     if position is None:
         position = max(await LogReader(engine.inspector, queue).before(log, request.start), log.trimmed)
-    found = ReadMarks(queue, log).range_after(position, request.items_max, request.offset_max, 1 + secrets.randbits(52))
+    found = ReadMarks(queue, log).range_after(position, request.items_max, request.offset_max, 1 + entropy.randbits(52))
     if found.until != position:
         await engine.flush()
     return found

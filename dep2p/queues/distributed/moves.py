@@ -2,7 +2,6 @@
 may be repeated. Reasons: docs/design/ordering.md."""
 
 import logging
-import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -11,6 +10,7 @@ from weakref import WeakKeyDictionary
 import trio
 from msgspec.structs import replace
 
+from dep2p.base.seams import entropy
 from dep2p.errors import Dep2pError, ProtocolError, QueueExistsError, QueueNotFoundError
 from dep2p.protocols.queues.admin import AccessChange, DescribeQueue, QueueRoute
 from dep2p.protocols.queues.flow.moves import MovePlan, MoveStep, QueueMoves, ShardStage
@@ -72,7 +72,7 @@ class PartitionMoves:
         await self.forget(queue, await self.release_frozen(queue, node))
         if any(each.source == node for _number, each in queue.moves.frozen):
             raise QueueExistsError(f"{node} has not emptied its shard of an earlier move yet: try again")
-        plan = MovePlan(partition=partition, source=location.node, target=node, secret=secrets.token_hex(16))
+        plan = MovePlan(partition=partition, source=location.node, target=node, secret=entropy.token_hex(16))
         # Shards refuse a number that they have seen, and a restored controller does not know its latest ones.
         number = max(queue.moves.number, self._ownership.engine.registry.fresh.epoch) + 1
         await self._store(queue, replace(queue.moves.visiting(partition, plan.source, node), number=number))
@@ -100,7 +100,7 @@ class PartitionMoves:
             return
 
         def plan_of(source: str, trail: ShardTrail, step: MoveStep) -> MovePlan:
-            secret = secrets.token_hex(16)
+            secret = entropy.token_hex(16)
             return MovePlan(partition=partition, source=source, target=trail.target, secret=secret, step=step)
 
         moves = before.replaced(partition, location.node, node).visiting(partition, *(each for each, _ in passed))

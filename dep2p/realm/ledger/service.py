@@ -11,6 +11,7 @@ from typing import Final, Protocol, TypeVar
 import trio
 
 from dep2p.base.limits import Limits
+from dep2p.base.seams import threads
 from dep2p.errors import (
     Dep2pError,
     NotInRealmError,
@@ -160,7 +161,7 @@ class AdmissionService:
     async def load(self) -> None:
         """Read the stored ledger, unless that is done."""
         if not self._is_loaded:
-            stored = None if self._path is None else await trio.to_thread.run_sync(load_ledger, self._path)
+            stored = None if self._path is None else await threads.run_sync(load_ledger, self._path)
             self._is_loaded = True
             if stored is not None:
                 self.core.restore(stored.entries, stored.keys, self.time())
@@ -241,7 +242,7 @@ class AdmissionService:
 
     async def _seal(self) -> None:
         while (draft := self._draft) is not None:
-            entry = await trio.to_thread.run_sync(draft.sign, abandon_on_cancel=True)
+            entry = await threads.run_sync(draft.sign, abandon_on_cancel=True)
             self._perform(self.core.sealed(draft, entry, self.time()))
             self._draft = None if self._draft is draft else self._draft
         self._wake_waiters()
@@ -320,9 +321,9 @@ class AdmissionService:
             self._has_appended = joins is not None
             try:
                 if joins is None:
-                    await trio.to_thread.run_sync(save_ledger, path, self._stored())
+                    await threads.run_sync(save_ledger, path, self._stored())
                 else:
-                    await trio.to_thread.run_sync(append_joins, path, joins)
+                    await threads.run_sync(append_joins, path, joins)
                 self._save_failure = None
             except OSError as error:
                 self._unsaved_joins = None

@@ -1,7 +1,6 @@
 """The peers that this node has nothing to do with, whatever their realms say."""
 
 import logging
-import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +14,7 @@ from dep2p.base.arguments import checks_arguments, unchecked
 from dep2p.base.files.formats import BLOCKED
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.files.stored_json import JsonListFile
+from dep2p.base.seams import threads, time
 from dep2p.errors import StoreError
 from dep2p.host.interface import Host
 from dep2p.types import PeerId, parse_peer_id
@@ -114,7 +114,7 @@ class BlockList:
             async with self._writing:
                 content = self._file.content_of(self.listing())
                 try:
-                    await trio.to_thread.run_sync(replace_private_file, self._file.path, content)
+                    await threads.run_sync(replace_private_file, self._file.path, content)
                 except OSError as error:
                     raise StoreError(
                         f"cannot write {self._file.path}: {error.strerror or error}. The change is in effect until "

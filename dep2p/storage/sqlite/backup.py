@@ -5,12 +5,12 @@ import errno
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
 from dep2p.api.control.queues import BackupSummary
+from dep2p.base.seams import time
 from dep2p.base.system.files import open_descriptor, sync_directory, sync_file
 from dep2p.base.system.locks import lock_database
 from dep2p.base.system.permissions import give_to_owner

@@ -5,11 +5,11 @@ The open file is then the only copy. So the node keeps running, and refuses only
 
 import contextlib
 import os
-import time
 from pathlib import Path
 from typing import Final
 
 from dep2p.api.control.losses import DataLoss
+from dep2p.base.seams import time
 from dep2p.base.system.files import open_descriptor
 from dep2p.errors import StoreError
 from dep2p.storage.losses import OnLoss

@@ -7,7 +7,6 @@ import contextlib
 import errno
 import logging
 import sqlite3
-import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 from dep2p.base.files.checksums import row_sum
+from dep2p.base.seams import time
 from dep2p.base.system.files import sync_file
 from dep2p.errors import StoreError, StoreFullError
 from dep2p.protocols.queues.range_set import joined

@@ -12,7 +12,6 @@ without its log and without ``NAME-tally`` still shows that it is incomplete. Ea
 import contextlib
 import logging
 import os
-import secrets
 import sqlite3
 import struct
 from pathlib import Path
@@ -21,6 +20,7 @@ from typing import Final, NamedTuple
 from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.checksums import row_sum
+from dep2p.base.seams import entropy
 from dep2p.base.system.files import open_descriptor, write_at
 from dep2p.storage.sqlite.wal import has_log
 
@@ -71,7 +71,7 @@ class Tally:
         self._what = what
         self._had_file = os.path.exists(path)
         self._had_log = has_log(path)
-        self._counts = self._pending = _Counts(secrets.randbits(63), 0, 0)
+        self._counts = self._pending = _Counts(entropy.randbits(63), 0, 0)
         self._descriptor: int | None = None
 
     def loss(self, db: sqlite3.Connection) -> DataLoss | None:

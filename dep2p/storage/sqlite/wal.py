@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from dep2p.base.seams import entropy
 from dep2p.base.system.permissions import set_mode
 
 _HEADER: Final = struct.Struct(">8I")
@@ -39,7 +40,7 @@ def has_log(path: Path) -> bool:
 
 def empty_log(page_bytes: int) -> bytes:
     """Return a header with new salts: no bytes behind it are frames, whatever file the log lies beside."""
-    start = struct.pack(">4I", _MAGIC_BIG, _FORMAT, page_bytes, 0) + os.urandom(8)
+    start = struct.pack(">4I", _MAGIC_BIG, _FORMAT, page_bytes, 0) + entropy.token_bytes(8)
     return start + struct.pack(">2I", *_sum(start, 0, 0, ">"))
 
 

@@ -3,7 +3,6 @@
 import contextlib
 import logging
 import os
-import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +15,7 @@ from dep2p._version import __version__
 from dep2p.api.control.link import FEATURES, Op, RouteOp
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.concurrency.stream_writer import StreamWriter
+from dep2p.base.seams import entropy
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.link.decoding import decode_op
 from dep2p.daemon.api.link.liveness import probe_when_idle, retransmits_in_vain
@@ -228,7 +228,7 @@ class ControlLink:
             link.start_soon(self._write, writer, link.cancel_scope)
             if tcp is not None:
                 link.start_soon(self._watch_network, tcp)
-            self._id = secrets.token_bytes(16)
+            self._id = entropy.token_bytes(16)
             self._api.links[self._id] = self._reading
             try:
                 await self.serve(writer, read)

@@ -3,7 +3,6 @@
 An event is made when its reader has taken the one before, so that nothing piles up for a slow one.
 """
 
-import time
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -13,6 +12,7 @@ import msgspec
 import trio
 
 from dep2p.api.control.monitor import SampledMessage, TopicSample
+from dep2p.base.seams import time
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.node_interface import NodeInterface

@@ -5,11 +5,9 @@ number of viewers, and the node runs between every 256 rows. docs/design/daemon.
 """
 
 import logging
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from time import thread_time
 from typing import Final
 
 import msgspec
@@ -30,6 +28,8 @@ from dep2p.api.control.monitor import (
     columns_of,
 )
 from dep2p.api.control.replies import StoreOwnershipSummary
+from dep2p.base.seams import time
+from dep2p.base.seams.time import thread_time
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import wrong_field
 from dep2p.daemon.api.hub_health import certificate_findings, relay_findings, relay_use, served_certificates

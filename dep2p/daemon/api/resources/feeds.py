@@ -1,8 +1,6 @@
 """Feeds that many readers share: the node's events, and the notifies that arrive."""
 
 import logging
-import secrets
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -12,6 +10,7 @@ from msgspec.structs import replace
 
 from dep2p.api.control.encoding import NDJSON, LineFormat, encode_headers, encode_line, fields_of
 from dep2p.api.control.replies import EventLine, MemberEventFields, NotifyLine
+from dep2p.base.seams import entropy, time
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import IncomingNotify, MessagingInterface, NodeInterface
@@ -249,7 +248,7 @@ class NotifyFeed:
 
     async def _handled(self, queue: LineQueue, reader: _Reader, notify: NotifyLine) -> bool:
         """Return true when the program has handled the message, false when it is gone. Raises HandlerError."""
-        message_id = secrets.token_hex(8)
+        message_id = entropy.token_hex(8)
         message = self._in_hand[message_id] = reader.in_hand[message_id] = _Unconfirmed()
         try:
             if not await queue.deliver(queue.form.encode(replace(notify, id=message_id))):

@@ -1,7 +1,6 @@
 """Consumers of queues that control clients drive: deliveries as NDJSON, results by calls of their own."""
 
 import logging
-import secrets
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -12,6 +11,7 @@ from msgspec import Struct
 
 from dep2p.api.control.encoding import NDJSON, PACKED, LineFormat, encode_headers
 from dep2p.api.control.queues import ConsumerLoss, ConsumerOpened, DeliveredMessage, SettledMessages, SettleMessages
+from dep2p.base.seams import entropy
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
 from dep2p.daemon.api.resources.watched_consumer import WatchedConsumer
 from dep2p.daemon.asgi import Receive, Scope, Send
@@ -114,7 +114,7 @@ class ConsumerTable:
 
     def add(self, consumer: WatchedConsumer) -> str:
         """Keep a consumer under a new id."""
-        consumer_id = secrets.token_hex(8)
+        consumer_id = entropy.token_hex(8)
         self._consumers[consumer_id] = consumer
         return consumer_id
 

@@ -1,7 +1,6 @@
 """Requests of members that a control client answers."""
 
 import itertools
-import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,6 +9,7 @@ import trio
 
 from dep2p.api.control.encoding import NDJSON, LineFormat, encode_headers
 from dep2p.api.control.replies import CancelledLine, RequestLine
+from dep2p.base.seams import entropy
 from dep2p.daemon.api.resources.exclusive_names import ExclusiveNames
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
 from dep2p.daemon.bounds import ControlBounds
@@ -31,7 +31,7 @@ class _Answering:
     """The one program that answers a name."""
 
     queue: LineQueue
-    secret: str = field(default_factory=lambda: secrets.token_hex(8))
+    secret: str = field(default_factory=lambda: entropy.token_hex(8))
     """The beginning of the ids of its requests, so that no other program can answer one."""
     numbers: Iterator[int] = field(default_factory=itertools.count)
     ended: bool = False

@@ -1,7 +1,6 @@
 """The streams that control clients drive: their senders and receivers, and their end without either."""
 
 import logging
-import secrets
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,6 +10,7 @@ import trio
 
 from dep2p.api.control.encoding import encode_headers, encode_line
 from dep2p.api.control.replies import StreamLine
+from dep2p.base.seams import entropy
 from dep2p.daemon.api.resources.exclusive_names import ExclusiveNames
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
 from dep2p.daemon.bounds import ControlBounds
@@ -29,7 +29,7 @@ class ControlStream:
     """One stream. ``scopes`` are the control calls that are attached to it, by direction."""
 
     def __init__(self, stream: StreamInterface, realm_id: RealmId) -> None:
-        self.id: str = secrets.token_hex(8)
+        self.id: str = entropy.token_hex(8)
         self.stream = stream
         self.realm_id = realm_id
         self.done: trio.Event = trio.Event()

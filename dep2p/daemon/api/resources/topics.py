@@ -1,7 +1,6 @@
 """Topics that control clients read: joined while they have readers, and left some time after the last reader is
 gone."""
 
-import secrets
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -16,6 +15,7 @@ from dep2p.api.control.encoding import NDJSON, PACKED, LineFormat, encode_header
 from dep2p.api.control.link import TopicRow
 from dep2p.api.control.replies import CaughtUpLine, ConfirmLine, TopicJoined, TopicLine
 from dep2p.api.topics import ReaderOptions
+from dep2p.base.seams import entropy
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
 from dep2p.daemon.asgi import SEND_NOW, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
@@ -248,7 +248,7 @@ class TopicLines:
         self._subscriptions = subscriptions
         self._counts = counts
         self._reading = reading
-        self._id = secrets.token_hex(8)
+        self._id = entropy.token_hex(8)
         self._last = b""
         self._send_now: Callable[[bytes], bool] | None = None
         self._started = False

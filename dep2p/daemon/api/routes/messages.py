@@ -1,6 +1,5 @@
 """Requests, notifies and replies."""
 
-import time
 from collections.abc import Mapping
 
 from msgspec import msgpack
@@ -22,6 +21,7 @@ from dep2p.base.encoding.responses import (
     answer_headers,
     with_headers,
 )
+from dep2p.base.seams import time
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     Fields,

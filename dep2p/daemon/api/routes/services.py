@@ -1,7 +1,5 @@
 """Services: list them, ask any member, ask all members about one."""
 
-import time
-
 import msgspec
 
 from dep2p.api.control.calls import RequestAny
@@ -15,6 +13,7 @@ from dep2p.api.control.replies import (
     ServiceList,
     ServiceSummary,
 )
+from dep2p.base.seams import time
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     checked_name,

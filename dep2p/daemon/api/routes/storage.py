@@ -3,9 +3,8 @@
 import os
 from typing import BinaryIO, Final
 
-import trio
-
 from dep2p.api.control.losses import DataLosses
+from dep2p.base.seams import threads
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields
 from dep2p.daemon.api.route_rights import owner_only
@@ -27,7 +26,7 @@ def sqlite_response(file: BinaryIO) -> ASGIApp:
             size = os.fstat(file.fileno()).st_size
             headers = [(b"content-type", SQLITE_FILE.media_type.encode()), (b"content-length", b"%d" % size)]
             await send({"type": "http.response.start", "status": 200, "headers": headers})
-            while piece := await trio.to_thread.run_sync(file.read, _PIECE_BYTES):
+            while piece := await threads.run_sync(file.read, _PIECE_BYTES):
                 await send({"type": "http.response.body", "body": piece, "more_body": file.tell() < size})
 
     return answer
@@ -50,7 +49,7 @@ async def back_up_mqtt(control: Control, request: HttpRequest) -> ASGIApp:
 async def acknowledge_losses(control: Control, request: HttpRequest) -> ASGIApp:
     """Stop reporting the losses of stored data, and list them one last time."""
     query_fields(request).finish()
-    return json_response(DataLosses(losses=await trio.to_thread.run_sync(control.node.losses.acknowledge)))
+    return json_response(DataLosses(losses=await threads.run_sync(control.node.losses.acknowledge)))
 
 
 ROUTES: list[ApiRoute] = [

@@ -6,7 +6,6 @@ read gives up after 30 s of silence, and a dead peer is noticed after ten minute
 """
 
 import logging
-import secrets
 import socket
 import time
 from collections.abc import Awaitable, Callable
@@ -33,6 +32,7 @@ from libp2p.transport.quic.transport import QUICTransport
 from multiaddr import Multiaddr
 
 from dep2p.base.limits import Limits
+from dep2p.base.seams import entropy
 from dep2p.errors import ListenError, ProtocolError
 from dep2p.host.addresses import Address, parse_address, socket_address
 from dep2p.host.connections.connection import Upgraded
@@ -238,7 +238,7 @@ class ExclusiveListener(HookedListener):
 
     async def _send_retry(self, addr: tuple[str, int], packet: QUICPacketInfo, now_s: float) -> None:
         self._on_event("inbound_quic_retry")
-        source_cid = secrets.token_bytes(8)
+        source_cid = entropy.token_bytes(8)
         try:
             retry = encode_quic_retry(
                 version=packet.version,
@@ -597,7 +597,7 @@ class QuicEndpoint:
         listener = self._listener_towards(address)
         if listener is None:
             return False
-        data = secrets.token_bytes(size_bytes)
+        data = entropy.token_bytes(size_bytes)
         await send_datagrams(listener, [bytes([data[0] & 0x3F]) + data[1:]], (address.host, address.port))
         return True
 

@@ -1,11 +1,9 @@
 """The client of relays: reserves at some, is dialled through them, and dials through any."""
 
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from random import SystemRandom
 
 import trio
 from libp2p.io.abc import ReadWriteCloser
@@ -21,6 +19,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
 from msgspec import Struct
 from multiaddr import Multiaddr
 
+from dep2p.base.seams import entropy, time
 from dep2p.errors import Dep2pError, ProtocolError, RequestTimeoutError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.addresses import Address, parse_address
@@ -131,7 +130,7 @@ class RelayClient:
         self._protocols = protocols
         self._reserves = reserves
         self._timeout_s = timeout_s
-        self._rng = SystemRandom()
+        self._rng = entropy.rng()
         self._relays: dict[PeerId, _Relay] = {}
         """Connected relays, and those that this host keeps connected; the oldest first."""
         self._kept: dict[PeerId, None] = {}

@@ -2,7 +2,6 @@
 
 import logging
 import math
-import time
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 
@@ -23,6 +22,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
 from multiaddr import Multiaddr
 
 from dep2p.base.limits import Limits
+from dep2p.base.seams import time
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream, Connection, HostEvent, PeerDisconnected

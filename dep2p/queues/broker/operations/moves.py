@@ -4,7 +4,7 @@ The new shard copies into a partition of the store that no queue has yet, and be
 commit. A copy that a crash or an error interrupts starts over. Stages: `dep2p.protocols.queues.flow.moves`.
 """
 
-import secrets
+import hmac
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -86,7 +86,7 @@ class MovingShards:
         engine, after = self._engine, request.after
         queue = await engine.loaded(namespace, request.queue)
         is_source = queue.move.stage in ("copying", "draining", "frozen")
-        if not is_source or not secrets.compare_digest(queue.move.secret, request.secret):
+        if not is_source or not hmac.compare_digest(queue.move.secret, request.secret):
             raise QueueAccessError(f"{queue.name!r} is not moving to the requesting node")
         log = queue.logs[queue.partition_ids[0]]
         if request.part == "messages":

@@ -6,7 +6,6 @@ failover between the two, the queue knows the number. Reasons: docs/design/queue
 
 import dataclasses
 import logging
-import secrets
 from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
@@ -16,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.api.control.encoding import decode_headers, encode_headers
+from dep2p.base.seams import entropy
 from dep2p.errors import (
     Dep2pError,
     MessageTooLargeError,
@@ -87,7 +87,7 @@ class QueueSchedules:
             timing=request.timing,
             body=request.body,
             attributes=_checked_attributes(queue, request),
-            publisher=secrets.token_bytes(16),
+            publisher=entropy.token_bytes(16),
             made_s=now_s,
             set_by=set_by,
             next_s=Timetable(request.timing, now_s).after(now_s),
@@ -197,7 +197,7 @@ class QueueSchedules:
         if now_s < EARLIEST_S or next_s >= schedule.next_s or not 0 < table.after(next_s) < schedule.next_s:
             return False
         # As another producer: the queue would refuse the lower numbers of the same one.
-        rewound = replace(schedule, made_s=made_s, next_s=next_s, publisher=secrets.token_bytes(16))
+        rewound = replace(schedule, made_s=made_s, next_s=next_s, publisher=entropy.token_bytes(16))
         await self._note(queue, name, schedule, replace(rewound, last_s=min(schedule.last_s, now_s)))
         logger.warning("the clock has gone back: the schedule %r of the queue %r is restarting", name, queue.name)
         return True

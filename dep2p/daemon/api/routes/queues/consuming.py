@@ -1,6 +1,5 @@
 """Consuming from queues: the feed of deliveries, and their results."""
 
-import secrets
 from typing import Final
 
 import trio
@@ -17,6 +16,7 @@ from dep2p.api.control.queues import (
     SettledMessages,
     SettleMessages,
 )
+from dep2p.base.seams import entropy
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import line_format, read_json
 from dep2p.daemon.api.queue_choice import chosen_queues
@@ -86,7 +86,7 @@ async def consume(control: Control, request: HttpRequest) -> ASGIApp:
                 from_start=from_start == "1",
                 filter=filter_text,
                 exclusive=exclusive == "1",
-                resume_token=(resume_token or secrets.token_hex(16)) if exclusive == "1" else "",
+                resume_token=(resume_token or entropy.token_hex(16)) if exclusive == "1" else "",
                 watches_connection=losses == "1",
             ),
             count,
