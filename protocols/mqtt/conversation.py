@@ -68,6 +68,8 @@ class MqttConversation:
         self.decoder: MqttDecoder = MqttDecoder(broker.limits.packet_bytes_max)
         self.session: MqttSession | None = None
         self.keep_alive_s: int = 0
+        self.kept_ticket: int = 0
+        """The commit with the client's last stored message. Packets up to it wait for `BrokerJournal.kept`."""
         self.has_subscribed: bool = False
         """Set with each SUBACK. The shell clears it, and waits for the other sites before it writes."""
         self.refusal: MqttError | None = None
@@ -188,7 +190,7 @@ class MqttConversation:
         self._allowed = route
 
     def _publish(self, session: MqttSession, packet: PublishPacket, pending: Publications, now: float) -> None:
-        message = packet.message
+        message, journal = packet.message, self._broker.space.journal
         if packet.properties.numbers:
             self._apply_properties(message, packet.properties.numbers, now)
         kind = packets.PUBACK if message.qos == 1 else packets.PUBREC
@@ -196,6 +198,8 @@ class MqttConversation:
             route = self._dispatch.table.route(message.topic)
             if route is not self._allowed:
                 self._require_publish(session.rights, route)
+            if journal.is_full and message.qos and route.needs_disk:
+                raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the daemon's disk is full: send the message again later")
         except MqttError as error:
             # MQTT 3.1.1 has no negative acknowledgement, and a positive one would hide the loss.
             if error.reason in _FATAL or (message.qos and not self.outlet.is_v5):
@@ -207,11 +211,15 @@ class MqttConversation:
         if message.qos:
             if message.qos == 2 and not self._note_received(session, packet.packet_id):
                 _repeat(session, packet, route, pending)
+                self.kept_ticket = journal.ticket
                 return
             pending.acks.append((AckPacket(kind, packet.packet_id), -1 if route.is_local else len(pending.names)))
         if message.retain and (will := session.record.will) is not None and will.message.topic == message.topic:
             session.keep_status(message)
+        appended = journal.appended
         self._dispatch.publish(route, message, session, now)
+        if journal.appended != appended:
+            self.kept_ticket = journal.ticket
         if not route.is_local:
             if message.retain and message.qos:
                 pending.sites[len(pending.names)] = [site.peer for site in route.sites]

@@ -2,6 +2,9 @@
 
 All changes of one step go into one commit. A packet that promises something takes the current `ticket`, and is sent
 when `stored` has reached it.
+
+On a full disk, new messages wait in memory while all other changes are committed, so that readers can free space.
+A sender's acknowledgement therefore waits for `kept`.
 """
 
 from collections.abc import Callable
@@ -9,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from dep2p.errors import StoreFullError
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 
 LAST_PARTITION_KEY: Final = "last partition"
@@ -22,6 +26,14 @@ class BrokerJournal:
         self.ticket: int = 0
         """The number of the commit after which all urgent changes so far are on disk."""
         self.stored: int = 0
+        self.kept: int = 0
+        """The last commit that left no message waiting for space."""
+        self.appended: int = 0
+        """The number of messages so far."""
+        self.omits_messages: bool = False
+        """Whether the batch that is being taken lacks its messages. Its records must not claim their receipt."""
+        self.is_full: bool = False
+        """Whether messages wait for space."""
         self.on_change: Callable[[], None] = lambda: None
         """Asks for a commit."""
         self.held_acks: int = 0
@@ -32,6 +44,10 @@ class BrokerJournal:
         self._batch = StoreBatch()
         self._records: dict[str, Callable[[], object] | None] = {}
         self._failed: StoreBatch | None = None
+        self._taken_records: dict[str, Callable[[], object] | None] = {}
+        self._provisional: dict[str, Callable[[], object] | None] = {}
+        """The records that were stored while messages waited. They are stored again with the messages."""
+        self._is_retry_due = False
 
     def new_partition(self) -> int:
         """Return an id that the store has never seen."""
@@ -49,6 +65,7 @@ class BrokerJournal:
     def append(self, row: MessageRow) -> None:
         """Store a message."""
         self._batch.appends.append(row)
+        self.appended += 1
         self.on_change()
         self.ticket = self._taken + 1
 
@@ -63,8 +80,9 @@ class BrokerJournal:
         self._batch.trims[partition] = seq
 
     def commit_trims(self) -> None:
-        """Ask for a commit if trims are waiting for one."""
-        if self._batch.trims:
+        """Ask for a commit if trims are waiting for one, or messages for space."""
+        if self._batch.trims or self.is_full:
+            self._is_retry_due = self.is_full
             self._has_due_trims = True
             self.on_change()
 
@@ -75,13 +93,22 @@ class BrokerJournal:
     @property
     def has_changes(self) -> bool:
         """Whether there is something to commit."""
-        return bool(self._records or self._batch.appends) or self._has_due_trims or self._failed is not None
+        return bool(self._records) or self.ticket > self._taken or self._has_due_trims or self._failed is not None
 
     def take_changes(self, *, with_publishes: bool = True) -> StoreBatch:
-        """Return the next batch. It is never split, because a message and its packet id belong together."""
+        """Return the next batch. While the disk is full, it has messages only after `commit_trims`."""
         if self._failed is not None:
             return self._failed
         batch, self._batch = self._batch, StoreBatch()
+        self.omits_messages = self.is_full and not (with_publishes and self._is_retry_due)
+        if self.omits_messages:
+            gone, trims = set(batch.partitions_removed), batch.trims
+            wanted = (row for row in batch.appends if row.partition not in gone)
+            self._batch.appends, batch.appends = [row for row in wanted if row.seq > trims.get(row.partition, 0)], []
+            self._provisional |= self._records
+        elif self.is_full:
+            self._records, self._provisional, self._is_retry_due = self._provisional | self._records, {}, False
+        self._taken_records = self._records
         batch.appends.sort(key=lambda row: row.partition)
         batch.definitions = {key: None if get is None else encode_record(get()) for key, get in self._records.items()}
         self._records, self._has_due_trims, self.held_acks = {}, False, 0
@@ -91,10 +118,19 @@ class BrokerJournal:
     def committed(self, _batch: StoreBatch, /) -> None:
         """Note that the batch is on disk."""
         self.stored, self._failed = self._taken, None
+        if not self.omits_messages:
+            self.kept, self.is_full = self._taken, False
 
-    def failed(self, batch: StoreBatch, _error: Exception, /, *, publishes: list[int] | None = None) -> None:
+    def failed(self, batch: StoreBatch, error: Exception, /, *, publishes: list[int] | None = None) -> None:
         """Keep the batch for the next try."""
-        self._failed = batch
+        if not isinstance(error, StoreFullError):
+            self._failed = batch
+            return
+        self._failed, self.is_full, self._has_due_trims = None, True, True
+        self._records = self._taken_records | self._records
+        self._batch.appends[:0] = batch.appends
+        self._batch.partitions_removed[:0] = batch.partitions_removed
+        self._batch.trims = batch.trims | self._batch.trims
 
     def uncertain(self, _batch: StoreBatch, _error: Exception, /) -> None:
         """Do nothing: clients keep waiting for their acknowledgements."""

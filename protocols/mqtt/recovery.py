@@ -63,7 +63,9 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
                 session.progress = decode(progress, type=SessionProgress)
             session.count_state()
             if record.partition:
-                session.backlog.restore(*logs[record.partition], session.progress.holes)
+                floor, last, rows = logs[record.partition]
+                last = max(last, session.progress.sent, *session.progress.holes)  # on a full disk, progress runs ahead
+                session.backlog.restore(floor, last, rows, session.progress.holes)
     broker.federation.number_afresh()
     for session in list(broker.sessions.values()):
         broker.detach(session, now)

@@ -78,6 +78,13 @@ class TopicRoute(Struct, frozen=True):
     groups: list[SharedGroup]
     sites: list[MqttSite]
 
+    @property
+    def needs_disk(self) -> bool:
+        """Whether a message of QoS 1 or 2 may be stored for one of them."""
+        return bool(self.sites or self.groups) or any(
+            each.qos and each.session.backlog.partition for each in self.targets
+        )
+
 
 Reader = MqttSite | SharedGroup | tuple[MqttSession, str]
 

@@ -6,6 +6,7 @@ A packet id follows from the entry's number, so a message that is resent after a
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, MqttBacklog
 from dep2p.protocols.mqtt.encoder import encode_acknowledgement, encode_publish
@@ -134,7 +135,7 @@ class MqttSession:
 
     def _progress(self) -> SessionProgress:
         self.progress.holes = self.backlog.holes
-        return self.progress
+        return replace(self.progress, received={}) if self._space.journal.omits_messages else self.progress
 
     def discard(self) -> None:
         """Remove the session from memory and from the store."""

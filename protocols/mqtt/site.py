@@ -189,7 +189,8 @@ class MqttSite:
         entries = [entry for seq, entry in update.entries if seq > last]
         if entries:
             self.position = (update.epoch, update.entries[-1][0])
-            self._space.journal.put(POSITION_KEY + self.peer, lambda: self.position)
+            journal = self._space.journal
+            journal.put(POSITION_KEY + self.peer, lambda: (0, 0) if journal.omits_messages else self.position)
         return [entry for entry in entries if entry.message.will_id not in self.record.released]
 
     def lodge(self, wills: Mapping[int, Will | None]) -> None:

@@ -158,7 +158,7 @@ class MqttConnection:
                 if self._conversation.has_subscribed:
                     self._conversation.has_subscribed = False
                     await self._site.interest.wait()
-                await self._site.store.wait(chunk[0])
+                await self._site.store.wait(chunk[0], min(chunk[0], self._conversation.kept_ticket))
                 await self._write(chunk[1])
                 self._conversation.resume(self._site.clock())
         self._writing = None

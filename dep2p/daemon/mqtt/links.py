@@ -151,7 +151,7 @@ class SiteLinks:
         room_bytes = self._room_bytes >> min(failures, 4)  # the link may be too slow for a full update
         update = self._federation.update_for(site, self._names(), room_bytes, self._clock())
         if update.entries:
-            await self._store.wait()
+            await self._store.wait(self._broker.space.journal.ticket)  # also on a full disk, which this relieves
         body = encode_record(update)
         answer = await self._messaging.request(site.peer, LINK_NAME, body, timeout_s=_TIMEOUT_S)
         run = msgspec.msgpack.decode(answer, type=int)
@@ -174,5 +174,5 @@ class SiteLinks:
             realm = self._broker.dispatch.realm
             self._broker.restore_statuses(lambda name, _: realm.allows(request.peer, RightKind.SUBSCRIBE, name), now)
         self._retry_now(site := self._federation.site(request.peer))
-        await self._store.wait()
+        await self._store.wait(None if update.entries else self._broker.space.journal.ticket)
         return encode_record(site.own_run)

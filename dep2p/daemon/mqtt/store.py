@@ -71,8 +71,9 @@ class BrokerStore:
             seq = page[-1].seq
         return record.trimmed, record.last_seq, rows
 
-    async def wait(self, ticket: int | None = None) -> None:
-        """Wait for a commit; by default, until all urgent changes so far are on disk."""
-        ticket = self._journal.ticket if ticket is None else ticket
-        while self._journal.stored < ticket:
+    async def wait(self, ticket: int | None = None, kept_ticket: int = 0) -> None:
+        """Wait for a commit, and for the messages up to ``kept_ticket``; by default, for all urgent changes so far."""
+        if ticket is None:
+            ticket = kept_ticket = self._journal.ticket
+        while self._journal.stored < ticket or self._journal.kept < kept_ticket:
             await self._waiting.wait()
