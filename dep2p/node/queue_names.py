@@ -11,7 +11,7 @@ import trio
 from dep2p.base.seams import entropy
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.service import ReliableDelivery
-from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError
+from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError, StoreFullError
 from dep2p.messaging.service import Messaging
 from dep2p.node.queue_owners import QueueOwners
 from dep2p.node.queue_store import NodeQueueStore, QueueServiceOnDemand, load_queue_modules
@@ -31,7 +31,7 @@ _REVIEW_S: Final = 5.0
 """How often to check the store for queues that appear or vanish without a request: by failover, or ephemeral ones."""
 _OWNER_NOTE: Final = "name-owner"
 _ROOM_WAIT_S: Final = 600.0
-"""How long a publish from an outbox waits for queue space or the store. After that, its sender lists it as failed."""
+"""How long a publish from an outbox waits for a full queue or a failing store. A full disk has no such limit."""
 _RETRY_S: Final = 1.0
 
 
@@ -201,7 +201,8 @@ class QueueNames:
             try:
                 await self._queues.service().publish_for(message.peer, name, [WireMessage(attributes, message.body)])
             except (Dep2pError, ValueError) as error:
-                if not isinstance(error, QueueFullError | StoreError) or trio.current_time() >= give_up_s:
+                is_overdue = trio.current_time() >= give_up_s and not isinstance(error, StoreFullError)
+                if is_overdue or not isinstance(error, QueueFullError | StoreError):
                     raise HandlerError(str(error)) from None
                 await trio.sleep(_RETRY_S)
             else:

@@ -7,9 +7,12 @@ and never again (names may be reused). Sequence numbers start at 1 for each part
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct
+
+RETAINED_KEY: Final = "retained/"
+"""The start of the keys of retained values among the definitions."""
 
 
 class MessageRow(Struct, frozen=True, gc=False):
@@ -149,6 +152,11 @@ class StoreBatch:
         for position in positions:
             part.appends += self.appends[starts[position] : starts[position + 1]]
         return part
+
+    @property
+    def value_keys(self) -> list[str]:
+        """The keys of its new retained values. A full store refuses these, like messages."""
+        return [key for key, value in self.definitions.items() if value and key.startswith(RETAINED_KEY)]
 
     @property
     def is_empty(self) -> bool:

@@ -8,7 +8,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.seams import entropy, time
-from dep2p.errors import AccessDeniedError, ProtocolError, SealedContentError
+from dep2p.errors import AccessDeniedError, ProtocolError, SealedContentError, StoreFullError
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.capture.reconcile import summary
 from dep2p.protocols.capture.retained_wire import (
@@ -95,7 +95,12 @@ class ValueCopy:
     async def flush(self) -> None:
         """Wait until all values are committed. Raises StoreError."""
         if self._engine is not None:
+            registry = self._engine.registry
+            refusals = registry.value_refusals
+            registry.retry_values()
             await self._engine.flush()
+            if registry.value_refusals != refusals:
+                raise StoreFullError("no room for retained values: free some disk space, then publish again")
 
     def stats(self) -> dict[str, int]:
         """Return the size of the copy."""

@@ -365,11 +365,12 @@ class SqliteStore:
     def commit(self, batch: StoreBatch) -> None:
         """Write the batch in one transaction."""
         last = check_numbers(batch.appends, self._last)
+        has_messages = bool(batch.appends or batch.value_keys)
         self._deletion.check(has_messages=bool(batch.appends))
         reserve = self._reserve
-        while batch.appends and not reserve.is_whole:
+        while has_messages and not reserve.is_whole:
             reserve.is_whole = not self._step_with_room(lambda _db: reserve.grow(), may_spend=False)
-        trims = self._step_with_room(lambda db: self._write(db, batch, last), may_spend=not batch.appends)
+        trims = self._step_with_room(lambda db: self._write(db, batch, last), may_spend=not has_messages)
         if _is_counted(batch):
             self._tally.committed()
         self._last.update(last)

@@ -70,6 +70,9 @@ class QueueRegistry:
         self.queues: dict[QueueKey, Queue] = {}
         self.capturing: dict[Queue, None] = {}
         """Those that capture topics."""
+        self.value_refusals: int = 0
+        """How often a retained value was left out of a batch, because the store was full."""
+        self._refused_values: dict[str, bytes | None] = {}
         self.retained: dict[str, list[bytes]] = {}
         """The stored retained values of each realm, until its keeper takes them."""
         self.makers: QueueMakers = QueueMakers()
@@ -230,6 +233,12 @@ class QueueRegistry:
     def store(self, key: str, raw: bytes | None) -> None:
         """Do as `define`, with a value that is encoded."""
         self._definitions[key] = raw
+        self._refused_values.pop(key, None)
+
+    def retry_values(self) -> None:
+        """Put the retained values that a full store has refused into the next batch."""
+        self._definitions |= self._refused_values
+        self._refused_values = {}
 
     def set_pending_deletion(self, namespace: str, shard: str, channel: str, node: str | None) -> None:
         """Remember a deletion on a node that is unreachable; None: it is done."""
@@ -571,6 +580,9 @@ class QueueRegistry:
                 taken.deliveries.append((consumer, deliveries))
         self.staged.clear()
         batch.definitions, self._definitions = self._definitions, {}
+        for key in () if with_publishes else batch.value_keys:
+            self._refused_values[key] = batch.definitions.pop(key)
+            self.value_refusals += 1
         batch.dead_added, self._dead_added = list(self._dead_added.values()), {}
         batch.dead_removed += self._dead_removed
         self._dead_removed = []
