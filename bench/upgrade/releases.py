@@ -8,8 +8,8 @@ from typing import Final
 
 from bench.harness.processes import WorkerError
 
-PREVIOUS_RELEASE: Final = "acfc474e"
-"""The commit of the release whose wire this tree must speak: 0.3.0."""
+PREVIOUS_RELEASE: Final = "b3a55692"
+"""The commit of the release whose wire this tree must speak: 0.4.0."""
 THIS_TREE: Final = Path(__file__).parents[2]
 
 

@@ -5,7 +5,7 @@ import pytest
 from bench.harness.processes import WorkerError
 from bench.upgrade.releases import PREVIOUS_RELEASE, export_commit
 
-COMMITS = {"0.2.0": "9748b4f", "0.3.0": PREVIOUS_RELEASE}
+COMMITS = {"0.2.0": "9748b4f", "0.3.0": "acfc474e", "0.4.0": PREVIOUS_RELEASE}
 """The releases that can share a realm with this tree."""
 
 
@@ -23,7 +23,12 @@ def tree_of(tmp_path_factory):
     return export
 
 
-@pytest.fixture(params=[pytest.param("0.2.0", marks=pytest.mark.long), "0.3.0"])
+@pytest.fixture(
+    params=[
+        pytest.param(version, marks=() if commit == PREVIOUS_RELEASE else pytest.mark.long)
+        for version, commit in COMMITS.items()
+    ]
+)
 def previous_release(request, tree_of):
     """The tree of each earlier release."""
     return tree_of(request.param)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.compatibility.data_directories import sites, trace_table
 from tests.compatibility.data_directories.check import check
 from tests.compatibility.data_directories.daemons import two_daemons
 from tests.compatibility.surface.report import breaks
@@ -81,3 +82,14 @@ def test_the_data_directories_of_a_release_open_whole(release: Path) -> None:
     with two_daemons() as (root, ann, bob):
         faults, passed = check(release / "data.tar.gz", root, ann, bob)
     assert passed and not faults
+
+
+@pytest.mark.real
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "release", [each for each in RELEASES if (each / "sites.tar.gz").exists()], ids=lambda path: path.name
+)
+@pytest.mark.parametrize("name", ["sites", "table"])
+def test_the_mqtt_sites_and_the_trace_table_of_a_release_open_whole(release: Path, name: str) -> None:
+    with two_daemons() as daemons:
+        {"sites": sites, "table": trace_table}[name].check(release / f"{name}.tar.gz", *daemons)

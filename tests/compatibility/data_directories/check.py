@@ -6,7 +6,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.compatibility.data_directories.daemons import ENVIRONMENT, STRANGER, b64, facts, meet, until
+from tests.compatibility.data_directories.daemons import ENVIRONMENT, STRANGER, b64, facts, meet, unpack, until
 
 RELAY = """
 import trio
@@ -20,7 +20,7 @@ trio.run(main)
 
 def check(archive, root, ann, bob):  # noqa: C901 - one inner function for each kind of data
     """Start both daemons from an archive; return the faults, and the number of checks that hold."""
-    subprocess.run(["tar", "--no-same-owner", "-xpf", archive, "-C", root], check=True)
+    unpack(archive, root)
     expected = json.loads((root / "expected.json").read_text())
     faults, passed = [], []
 

@@ -8,6 +8,7 @@ import os
 import socket
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from pathlib import Path
@@ -150,3 +151,18 @@ def two_daemons():
         finally:
             ann.kill()
             bob.kill()
+
+
+def pack(root, archive):
+    def clean(entry):
+        entry.uid = entry.gid = 0
+        entry.uname = entry.gname = ""
+        return None if entry.name.endswith((".log", ".lock", "-shm")) else entry
+
+    with tarfile.open(archive, "w:gz") as tar:
+        for path in sorted(root.iterdir()):
+            tar.add(path, path.name, filter=clean)
+
+
+def unpack(archive, root):
+    subprocess.run(["tar", "--no-same-owner", "-xpf", archive, "-C", root], check=True)

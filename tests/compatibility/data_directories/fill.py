@@ -6,10 +6,9 @@ All keys and secrets in an archive are made for it and guard nothing. Its times 
 import json
 import subprocess
 import sys
-import tarfile
 import time
 
-from tests.compatibility.data_directories.daemons import STRANGER, b64, facts, meet, until
+from tests.compatibility.data_directories.daemons import STRANGER, b64, facts, meet, pack, until
 
 YEARS_9 = 9 * 365 * 86_400.0
 REQUEUE_S = 40 * 86_400.0  # a requeue cannot wait longer than 2**32 ms
@@ -241,12 +240,4 @@ def make(archive, root, ann, bob):
         time.sleep(2)  # the trace, too, is written with a delay
         ann.kill()
     (root / "expected.json").write_text(json.dumps(expected, indent=1))
-
-    def clean(entry):
-        entry.uid = entry.gid = 0
-        entry.uname = entry.gname = ""
-        return None if entry.name.endswith((".log", ".lock", "-shm")) else entry
-
-    with tarfile.open(archive, "w:gz") as tar:
-        for path in sorted(root.iterdir()):
-            tar.add(path, path.name, filter=clean)
+    pack(root, archive)
