@@ -59,6 +59,8 @@ class Removals(Struct):
     unknown_until: int = 0
     """Up to this number, messages may have been removed whose topics are not known."""
     highest: int = 0
+    forgotten_us: int = 0
+    """Messages that were first stored before this Unix time may have been removed without raising a floor."""
 
 
 class LogIndex:
@@ -79,6 +81,10 @@ class LogIndex:
     def has(self, stream: bytes, seqno: int) -> bool:
         """Return whether a message is indexed."""
         return seqno <= self._highest.get(stream, -1) and key_of(stream, seqno) in self.keys
+
+    def has_earlier(self, stream: bytes, seqno: int) -> bool:
+        """Return whether an earlier message of a stream is indexed."""
+        return next(self._stream(stream, 0), (seqno,))[0] < seqno
 
     def add(self, place: Place, topic: str, *, is_repaired: bool) -> None:
         """Index the next message."""

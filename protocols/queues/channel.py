@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
+from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.consumer import ChannelConsumer, HeldMessage, not_in_flight
 from dep2p.protocols.queues.cursor import PartitionCursor
 from dep2p.protocols.queues.failure_history import CONSUMER_GONE, add_failure, ended_in_crash, failures_of, was_forgiven
@@ -74,6 +75,10 @@ class ChannelQueue(Protocol):
 
     @property
     def registry(self) -> ChannelRegistry: ...
+
+    def begin_us(self, channel: "Channel") -> int:
+        """Return the Unix time before which a channel wants no repaired message."""
+        ...
 
     def add_dead_letter(self, channel: "Channel", row: DeadLetterRow) -> None:
         """Keep a dead letter."""
@@ -324,7 +329,7 @@ class Channel:
                 self.report_expired(self.queue.registry.trace, position.log.id, message)
             self._done(position, seq)
             return False
-        if message.only_channel and message.only_channel != self.id:
+        if self._is_for_others(message):
             self._done(position, seq)
             return False
         if self.filter and not message.only_channel and not self.filter.matches(message.attributes, message.body):
@@ -354,6 +359,11 @@ class Channel:
             return False
         self._make_ready(position.log.id, message)
         return True
+
+    def _is_for_others(self, message: QueuedMessage) -> bool:
+        if message.only_channel:
+            return message.only_channel != self.id
+        return 0 < repaired_us(message.attributes) < self.queue.begin_us(self)
 
     def _is_blocked(self, position: PartitionCursor, message: QueuedMessage) -> bool:
         """Whether an exclusive channel must not read a partition further for now."""

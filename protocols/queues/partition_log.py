@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from dep2p.protocols.queues.attributes import REPAIRED_KEY
 from dep2p.protocols.queues.body_sizes import BodySizes
 from dep2p.protocols.queues.message import OVERHEAD_BYTES, QueuedMessage
 from dep2p.protocols.queues.range_set import Ranges
@@ -291,6 +292,8 @@ class PartitionLog:
         first, seq = (known.start, known.stop) if known.start <= start <= known.stop else (start, start)
         while seq < end and (message := rows.get(seq)) is not None:
             if message.due_us or message.expires_us or message.only_channel or message.priority:
+                break
+            if message.attributes and REPAIRED_KEY in message.attributes:
                 break
             seq += 1
         self._plain = range(first, seq)

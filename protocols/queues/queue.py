@@ -41,6 +41,10 @@ _GAP_RANGES: Final = 64
 """Messages, and ranges of them, that one batch removes from the middle of a queue's logs, so that no commit stalls."""
 
 
+def _begin_note(channel: Channel | None) -> str:
+    return "begin" if channel is None else f"begin-{channel.id}"
+
+
 class QueueRegistryView(ExclusiveRegistry, Protocol):
     """The registry of all queues, as a queue uses it."""
 
@@ -539,6 +543,18 @@ class Queue:
         """Return the ack floors of a new channel."""
         return {log.id: log.trimmed if from_start or not self.channels else log.visible for log in self.logs.values()}
 
+    def begin_at(self, channel: Channel | None, time_us: int) -> None:
+        """Keep from a channel what repair brings from before a Unix time; 0 lifts that. Repair appends old messages to
+        the log, where the cursor cannot exclude them. None stands for a first channel that is yet to be created."""
+        if time_us > 0 and self.options.capture:
+            self.set_note(_begin_note(channel), time_us.to_bytes(8))
+        elif _begin_note(channel) in self.notes:
+            self.set_note(_begin_note(channel), None)
+
+    def begin_us(self, channel: Channel | None) -> int:
+        """Return the time of `begin_at`."""
+        return int.from_bytes(self.notes.get(_begin_note(channel), b""))
+
     def new_channel(self, name: str, filter_text: str, *, exclusive: bool) -> Channel:
         """Return a channel for `add_channel`. Raises what `create_channel` raises."""
         check_name(name, "channel")
@@ -564,6 +580,7 @@ class Queue:
         """Delete a channel with its messages and dead letters; close its consumers. Raises ChannelNotFoundError."""
         channel = self.channel(name)
         del self.channels[name]
+        self.begin_at(channel, 0)
         channel.close(f"the channel {name!r} was deleted")
         self.registry.forget_channel(self, channel)
         self.recount()

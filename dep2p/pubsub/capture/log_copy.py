@@ -21,6 +21,7 @@ from dep2p.queues.broker.engine import QueueEngine
 _REMOVALS_NOTE: Final = "removals"
 _RUNS_NOTE: Final = "runs"
 _REPAIRED_NOTE: Final = "repaired"
+_ALIGNED_NOTE: Final = "aligned"
 _RUNS_MAX: Final = 256
 _PRUNED_KEYS_PER_S: Final = 20_000
 _NOTE_BYTES_PER_S: Final = 16_384
@@ -55,9 +56,17 @@ class LogCopy:
         self._scan = scan
         log = self._log = queue.logs[queue.partition_ids[0]]
         removals = self._note(_REMOVALS_NOTE, Removals(Floors()))
-        if removals.trimmed < log.trimmed:
-            removals.trimmed = removals.unknown_until = log.trimmed
         self.index: LogIndex = LogIndex(removals)
+        self._aligned_until = log.trimmed
+        if _RUNS_NOTE not in queue.notes:  # it is new, or from dep2p 0.3, which kept no record of removals
+            for channel in (None, *queue.channels.values()):
+                queue.begin_at(channel, engine.wall_us())
+            if log.trimmed or (queue.channels and log.gaps.items):
+                removals.forgotten_us = engine.wall_us()
+                self._note_unknown_removals()
+        if removals.trimmed < log.trimmed:
+            removals.trimmed = log.trimmed
+            self._note_unknown_removals()
         self.run: int = 1 + entropy.randbits(47)
         self._starts = [*self._note(_RUNS_NOTE, _Runs()).starts[-_RUNS_MAX:], (self.run, log.visible)]
         queue.set_note(_RUNS_NOTE, encode(_Runs(self._starts)))
@@ -75,6 +84,26 @@ class LogCopy:
         with suppress(KeyError, ProtocolError):
             return decode(self._queue.notes[name], type(default))
         return default
+
+    def _note_unknown_removals(self) -> None:
+        """Note that messages have left the log without passing through the index, as just before a crash."""
+        removals, aligned_us = self.index.removals, int.from_bytes(self._queue.notes.get(_ALIGNED_NOTE, b""))
+        removals.unknown_until = max(removals.unknown_until, self._log.trimmed)
+        removals.forgotten_us = max(removals.forgotten_us, aligned_us)
+        if not self._queue.is_deleted:
+            self._queue.set_note(_REMOVALS_NOTE, encode(removals))
+
+    def note_aligned(self, at_us: int) -> None:
+        """Note that this copy has had everything that the other copies had stored by a Unix time."""
+        if at_us and self._aligned_until < self._log.visible and not self._queue.is_deleted:
+            self._aligned_until = self._log.visible
+            self._queue.set_note(_ALIGNED_NOTE, at_us.to_bytes(8))
+            self._engine.changed()
+
+    def may_have_removed(self, message: RpcMessage, stored_us: int) -> bool:
+        """Return whether a message that no floor covers may have been here before."""
+        is_old = stored_us < self.index.removals.forgotten_us and not self._queue.options.capture_last
+        return is_old and not self.index.has_earlier(stream_of(message), int.from_bytes(message.seqno))
 
     @property
     def age_max_s(self) -> float:
@@ -105,12 +134,12 @@ class LogCopy:
 
     async def update(self) -> None:
         """Index what the log has now. A cancelled call keeps its progress."""
-        until, removals = self._log.visible, self.index.removals
+        until = self._log.visible
         while self.indexed < until:
             async with self._lock:
                 messages, end = await self._scan(self.indexed)
                 if self._log.trimmed > self.indexed:
-                    removals.unknown_until = max(removals.unknown_until, self._log.trimmed)
+                    self._note_unknown_removals()
                 for message in messages:
                     self._add(message)
                 self.indexed = max(self.indexed, end)

@@ -70,6 +70,8 @@ class _Other:
     run: int = 0
     covered: tuple[int, int] | None = None
     """Its run and the end of its log in the last complete round."""
+    covered_us: int = 0
+    """When that round began."""
     retry_s: float = 0.0
     taken: dict[bool, RangeSummary] = field(default_factory=dict[bool, RangeSummary])
     """Its summaries of positions (True) and of messages when this copy had all that it wanted of them."""
@@ -206,7 +208,8 @@ class Repair:
             if not is_all:
                 return
             other.taken[False] = state.messages
-        other.covered = state.run, state.end
+        other.covered, other.covered_us = (state.run, state.end), asked_us
+        self._copy.note_aligned(min((each.covered_us for each in self._others.values()), default=0))
         self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
 
     async def _fetch_positions(self, source: CaptureSource) -> None:
@@ -267,7 +270,7 @@ class Repair:
         context.counts["repairs_refused"] += len(rows) - len(signed)
         for message, theirs_us in signed:
             stored_us = max(1, min(now_us, clock.local_us(theirs_us)))
-            if 0 < age_max_us < now_us - stored_us:
+            if 0 < age_max_us < now_us - stored_us or self._copy.may_have_removed(message, stored_us):
                 other.expired.raise_to(key_of(stream_of(message), int.from_bytes(message.seqno)))
             elif self._sources.may_have_published(message, stored_us / 1e6):
                 accepted.append((message, stored_us))

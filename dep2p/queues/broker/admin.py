@@ -94,9 +94,6 @@ class BrokerAdmin:
 
     async def create_channel(self, request: admin.CreateChannel) -> admin.Done:
         """Make a channel."""
-        queue, ack_floors = await self._engine.loaded(self._namespace, request.queue), None
-        if request.start is not None and request.channel not in queue.channels:
-            ack_floors = await LogReader(self._engine.inspector, queue).ack_floors(request.start)
         await self._engine.create_channel(
             self._namespace,
             request.queue,
@@ -104,7 +101,7 @@ class BrokerAdmin:
             from_start=request.from_start,
             filter_text=request.filter,
             exclusive=request.exclusive,
-            ack_floors=ack_floors,
+            start=request.start,
         )
         return admin.Done()
 
@@ -176,7 +173,9 @@ class BrokerAdmin:
         """Move a channel."""
         engine, namespace, name = self._engine, self._namespace, request.queue
         ack_floors = await LogReader(engine.inspector, await engine.loaded(namespace, name)).ack_floors(request.to)
-        waiting = await engine.change(namespace, name, lambda changes: changes.seek(request.channel, ack_floors))
+        waiting = await engine.change(
+            namespace, name, lambda changes: changes.seek(request.channel, ack_floors, request.to)
+        )
         return admin.MessageCount(messages=waiting)
 
     async def retain(self, request: admin.SetRetention) -> admin.Done:

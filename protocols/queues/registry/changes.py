@@ -67,13 +67,30 @@ class QueueChanges:
 
         return apply
 
-    def add_channel(self, channel: Channel, ack_floors: Mapping[int, int]) -> Callable[[], Channel]:
-        """Add a channel of `Queue.new_channel`."""
+    def add_channel(
+        self, channel: Channel, ack_floors: Mapping[int, int], start: str | float | None = "start"
+    ) -> Callable[[], Channel]:
+        """Add a channel of `Queue.new_channel`. ``start`` is the position that gave the ack floors, if any."""
         if not channel.is_ephemeral:
             draft = self.queue.draft()
             draft.channels[channel.name] = channel
             self.define(draft)
-        return partial(self.queue.add_channel, channel, self._place(channel, ack_floors))
+        floors = self._place(channel, ack_floors)
+
+        def apply() -> Channel:
+            self._begin(channel, start)
+            return self.queue.add_channel(channel, floors)
+
+        return apply
+
+    def _begin(self, channel: Channel, start: str | float | None) -> None:
+        queue = self.queue
+        if start is None and not queue.channels:
+            queue.begin_at(channel, queue.begin_us(None))
+        elif start is None or start == "end":
+            queue.begin_at(channel, self._registry.wall_us)
+        else:
+            queue.begin_at(channel, 0 if isinstance(start, str) else min(round(start * 1e6), self._registry.wall_us))
 
     def delete_channel(self, name: str) -> Callable[[], None]:
         """Delete a channel. Raises ChannelNotFoundError."""
@@ -114,6 +131,7 @@ class QueueChanges:
 
             def apply() -> int:
                 dropped = channel.skip_all()
+                self._begin(channel, "end")
                 queue.recount()
                 return dropped
 
@@ -123,7 +141,7 @@ class QueueChanges:
         self.batch.trims.update(ends)
         return queue.empty
 
-    def seek(self, name: str, ack_floors: Mapping[int, int]) -> Callable[[], int]:
+    def seek(self, name: str, ack_floors: Mapping[int, int], start: str | float = "start") -> Callable[[], int]:
         """Move a channel; the step returns the messages that wait then. Raises ChannelNotFoundError, and
         ``ValueError`` while a seek could break the order of keys."""
         channel = self.queue.channel(name)
@@ -139,6 +157,7 @@ class QueueChanges:
                 for key in list(consumer.held):
                     channel.release(consumer, key)
             channel.seek(floors)
+            self._begin(channel, start)
             channel.counts["seeks"] += 1
             self.queue.recount()
             return channel.depth
