@@ -334,6 +334,7 @@ class Incoming:
         subscription._open_feed = partial(self._open, for_handler=True)  # pyright: ignore[reportPrivateUsage]
 
         async def work(started: Callable[[], None]) -> None:
+            subscription._stopping = self._background.stopping  # pyright: ignore[reportPrivateUsage]
             try:
                 async with subscription as messages:
                     started()

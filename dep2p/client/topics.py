@@ -1,6 +1,7 @@
 """Topics through the daemon: handles, subscriptions, and the conversions of what the client's calls give."""
 
 import json
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
@@ -65,6 +66,10 @@ from dep2p.types import Headers, PeerId, RealmId
 
 _LOOK_TIMEOUT_S: Final = 10.0
 _PUBLISH_TIMEOUT_S: Final = 120.0  # a publish waits while neighbours' queues are full
+_CONFIRM_INTERVAL_S: Final = 0.2
+_LAST_CONFIRM_S: Final = 2.0
+_BACKLOG_DRAIN_S: Final = 1.0
+"""How long a durable handler takes further messages once its client stops. The rest waits for its next run."""
 _QUERY_HEADERS_BYTES_MAX: Final = 8_192
 _RESULT: Final = Decoder(PublishResult).decode
 
@@ -332,6 +337,12 @@ class ClientSubscription(BaseSubscription):
         self._items: NoticingEventStream[list[TopicMessage] | ConfirmLine | Lagged] | None = None
         self._ready: deque[TopicMessage] = deque()
         self._is_over = False
+        self._is_durable = "durable" in params
+        self._is_in_hand = False
+        """Whether the program has a message, and has not asked for the next one."""
+        self._confirm_at_s = -math.inf
+        self._stopping: anyio.Event | None = None
+        self._stop_at_s = math.inf
         self._stop_reading: Callable[[], None] = lambda: None
         self.lagged_total: int = 0
         """Messages dropped so far."""
@@ -357,6 +368,9 @@ class ClientSubscription(BaseSubscription):
     ) -> None:
         self.close()
         try:
+            if self._is_durable and self._reader is not None:
+                with anyio.move_on_after(_LAST_CONFIRM_S, shield=True):
+                    await self._reader.confirm(len(self._ready) + (kind is not None and self._is_in_hand))
             if kind is None and self._reader is not None:
                 await self._reader.confirm(len(self._ready))
         finally:
@@ -377,6 +391,9 @@ class ClientSubscription(BaseSubscription):
             raise StopAsyncIteration
         if self._items is None:
             raise RuntimeError("enter the subscription first: `async with topic.subscribe() as messages`")
+        if self._is_durable:
+            self._is_in_hand = False
+            await self._keep_place()
         while not self._ready:
             if self._reader is not None and self._reader.is_asked:
                 await self._reader.confirm(0)
@@ -393,7 +410,19 @@ class ClientSubscription(BaseSubscription):
                 self._ready.extend(item)
                 if self._reader is not None:
                     self._reader.received += len(item)
+        self._is_in_hand = True
         return self._ready.popleft()
+
+    async def _keep_place(self) -> None:
+        """Report the progress within a backlog, and end a handler between two messages when its client stops."""
+        now = anyio.current_time()
+        if self._stopping is not None and self._stopping.is_set():
+            self._stop_at_s = min(self._stop_at_s, now + _BACKLOG_DRAIN_S)
+            if now >= self._stop_at_s:
+                raise StopAsyncIteration
+        if now >= self._confirm_at_s and self._reader is not None:
+            self._confirm_at_s = now + _CONFIRM_INTERVAL_S  # first, so that a reader that polls is not starved
+            await self._reader.confirm(len(self._ready))
 
 
 class _Rows(Struct):

@@ -1,9 +1,11 @@
 """History through the control API: an embedded client."""
 
+from contextlib import asynccontextmanager, suppress
+
 import pytest
 import trio
 
-from dep2p import Realm
+from dep2p import Identity, Realm
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
 
@@ -32,3 +34,49 @@ async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
             async with client.subscribe("sensors.>", durable="x"):
                 with pytest.raises(FeedEndedError, match="taken the durable name"):
                     await anext(first)
+
+
+@asynccontextmanager
+async def capturing_client(backlog=0, **options):
+    host = MemoryNetwork().host()
+    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity, **options) as client:
+        await client.queues.of("team").create("readings", {"capture": "sensors.>"})
+        for number in range(backlog):
+            await client.publish("sensors.a", b"%d" % number)
+        await trio.sleep(1)
+        yield client
+
+
+async def test_progress_within_a_backlog_is_saved_as_it_goes_and_after_an_error(autojump_clock):
+    async with capturing_client(50) as client:
+        with suppress(KeyError):
+            async with client.subscribe("sensors.>", durable="x") as messages:
+                for _ in range(10):
+                    await anext(messages)
+                    await trio.sleep(1)
+                assert [each.lag for each in await client.queues.of("team").durables("readings")] == [41]
+                for _ in range(5):
+                    await anext(messages)
+                raise KeyError
+        async with client.subscribe("sensors.>", durable="x") as messages:
+            assert (await anext(messages)).body == b"14"
+
+
+async def test_a_handler_with_a_backlog_stops_between_two_messages_and_goes_on_there(autojump_clock, tmp_path):
+    realm, identity, steps = Realm.generate("team"), Identity.generate(), []
+    for run in range(3):
+        host = MemoryNetwork().host(identity)
+        async with Client.embedded(realm, host=host, identity=identity, data_dir=tmp_path) as client:
+            if not run:
+                await client.queues.of("team").create("readings", {"capture": "a"})
+                for number in range(200):
+                    await client.publish("a", b"%d" % number)
+
+            @client.on_message("a", durable="x")
+            async def handle(message):
+                steps.append(int(message.body))
+                await trio.sleep(0.3)
+
+            await trio.sleep(3)
+    assert len(steps) > 20
+    assert steps == list(range(len(steps)))
