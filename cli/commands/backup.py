@@ -170,7 +170,6 @@ def _pack(run: Invocation, packer: "NodePacker") -> list[str]:
     """Pack the node, running or stopped. Returns what is left out."""
     from dep2p.config.node_record import KEY, QUEUES, RECORD
     from dep2p.daemon.backup import directory
-    from dep2p.daemon.backup.parts import STORES
 
     files = packer.files
     with contextlib.ExitStack() as stack:
@@ -180,10 +179,8 @@ def _pack(run: Invocation, packer: "NodePacker") -> list[str]:
             _require(files, KEY)  # a running daemon can still copy a store whose file was deleted
             server = run.with_transport(lambda transport: _pack_running(transport, packer))
         else:
-            _require(files, KEY, *STORES)
-            for name in STORES:
-                packer.add_store(name, files.places[name])
-            for name, path in directory.mqtt_stores(files.data_dir).items():
+            _require(files, *files.places)
+            for name, path in files.stores().items():
                 packer.add_store(name, path)
             server = files.server
         packer.add_small_files()
@@ -207,6 +204,7 @@ async def _pack_running(transport: "Transport", packer: "NodePacker") -> str:
     """Add the stores, which the daemon copies. Returns the server of its queues, if it has one."""
     from dep2p.config.node_record import KEY, OUTBOX, QUEUES
     from dep2p.daemon.backup import directory
+    from dep2p.daemon.backup.parts import kind_of
     from dep2p.identity import Identity
 
     status, key_file = await transport.status(), packer.files.places[KEY]
@@ -216,19 +214,18 @@ async def _pack_running(transport: "Transport", packer: "NodePacker") -> str:
             "D1001",
             tries=("run this on the daemon's machine, with its --data-dir and without a context",),
         )
-    routes, store = {OUTBOX: "/v1/outbox-backup"}, status.queues.store
-    if store != "memory" and "://" not in store:
-        routes[QUEUES] = "/v1/queue-backup"
-    else:
-        packer.add_store(QUEUES, packer.files.places[QUEUES])  # a file from before the change, if there is one
-    for name, path in directory.mqtt_stores(packer.files.data_dir).items():
-        if directory.is_locked(path):
-            routes[name] = "/v1/mqtt-backup"
-        else:  # the listener is off, or serves another realm
-            packer.add_store(name, path)
-    for name, route in routes.items():
+    store = status.queues.store
+    in_use = {OUTBOX: True, QUEUES: store != "memory" and "://" not in store}
+    serves_mqtt = status.mqtt is not None and not status.mqtt.problem
+    for name, place in packer.files.stores().items():
+        if name not in in_use:
+            in_use[name] = serves_mqtt if name in packer.files.missing else directory.is_locked(place)
+        if not in_use[name]:  # it is left from other settings, or from another realm
+            if name not in packer.files.missing:
+                packer.add_store(name, place)
+            continue
         path = packer.folder / name
-        async with transport.opened("GET", route) as body:
+        async with transport.opened("GET", kind_of(name).backup_route) as body:
             with open(directory.create_private(path), "wb") as copy:  # noqa: ASYNC230 (no event loop runs)
                 while piece := await body.piece():
                     copy.write(piece)

@@ -43,6 +43,9 @@ class NodeRecord(Struct, frozen=True, kw_only=True):
     queues_term: int = 0
     """The node's term as the owner of that database. Each start has a higher one, unless the server has lost data."""
     outbox_file: str = ""
+    mqtt_file: str = ""
+    starts: dict[str, tuple[int, int]] = {}
+    """The id of each SQLite store and how often it was opened, by its name. An older copy has a lower count."""
     socket: str = ""
     data_dir: str = ""
     """Where the directory was. A copy must not take the original's socket for its own, or restore over its files."""
@@ -101,7 +104,7 @@ def record_if_readable(data_dir: Path) -> NodeRecord:
         return NodeRecord()
 
 
-def update_record(data_dir: Path, /, **changes: str | int) -> None:
+def update_record(data_dir: Path, /, **changes: object) -> None:
     """Change fields of the record, and keep all others, also unknown ones. Raises StoreError, ``OSError``."""
     import json
 

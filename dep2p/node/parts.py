@@ -8,7 +8,7 @@ from dep2p.config.node_record import KEY, read_record, record_if_readable, recor
 from dep2p.identity import Identity
 from dep2p.node.services import NodeServices, OutboxKind
 from dep2p.queues.settings import QueueSettings
-from dep2p.storage.recorded_stores import RecordedStores
+from dep2p.storage.recorded_stores import RecordedStores, record_opened
 
 _RUN_SEQNOS: Final = 1 << 36
 """More than a node publishes in one run."""
@@ -54,3 +54,4 @@ class NodeParts:
                 **self._key,
                 **stores.opened(),
             )
+            record_opened(data_dir, services.files, services.losses.add)

@@ -69,6 +69,8 @@ class NodeQueueStore:
         self.hosts: dict[RealmId, Callable[[], list[HostedQueue]]] = {}
         """Lists the queues of each joined realm."""
         self._ownership: StoreOwnership | None = None
+        self.file: SqliteStore | None = None
+        """The store, if it is a file."""
         if settings.standby:
             from dep2p.queues.broker.ownership import LeasedStoreOwnership
 
@@ -79,7 +81,7 @@ class NodeQueueStore:
             self._store = settings.make_store(data_dir)
             self._calls = StoreCalls(self._store.location)
             if isinstance(self._store, SqliteStore):
-                self._store.on_loss = on_loss
+                self.file, self._store.on_loss = self._store, on_loss
             if "://" in settings.store:
                 self._own_alone()
 

@@ -37,7 +37,9 @@ from dep2p.realm.rights.roster import NodeRoster
 from dep2p.sessions.service import SessionHandlers, SessionService
 from dep2p.storage.calls import StoreCalls
 from dep2p.storage.delivery_store import MemoryDeliveryStore, SqliteDeliveryStore
+from dep2p.storage.kinds import DELIVERY_STORE, QUEUE_STORE, StoreKind
 from dep2p.storage.losses import LossRecord
+from dep2p.storage.recorded_stores import OpenedFile
 from dep2p.tracing.clock_sync import Clocks
 from dep2p.tracing.realm_traces import RealmTraces
 from dep2p.tracing.shared_trace import SharedTrace
@@ -149,6 +151,8 @@ class NodeServices:
         self.blocks: BlockList = BlockList(host, data_dir, self.roster.resolve)
         self.blocks.load()
         self.losses: LossRecord = LossRecord(data_dir)
+        self.files: dict[StoreKind, OpenedFile] = {}
+        """The open SQLite stores."""
         self.session_registry: SessionHandlers = SessionHandlers()
         self._outbox_on_disk = outbox != "memory" and data_dir is not None
         self.journal: Journal = Journal(MemoryDeliveryStore())
@@ -159,12 +163,15 @@ class NodeServices:
     async def start(self, nursery: trio.Nursery) -> None:
         """Start the parts that all realms share, before the first one is joined. Raises StoreError."""
         if self._outbox_on_disk and self._data_dir is not None:
-            path = self._data_dir / "delivery.sqlite"
+            path = self._data_dir / DELIVERY_STORE.file
             store = await StoreCalls(str(path)).open(lambda: SqliteDeliveryStore(path, self.losses.add))
             self.journal = Journal(store)
+            self.files[DELIVERY_STORE] = store
         await nursery.start(self.fairness.run)
         await nursery.start(self.journal.run)
         await self.queue_store.open()
+        if self.queue_store.file is not None:
+            self.files[QUEUE_STORE] = self.queue_store.file
         await nursery.start(self.queue_store.run)
 
     def begin_stop(self) -> None:

@@ -5,18 +5,38 @@ from typing import Final
 
 from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.checksums import row_sum
-from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, StoreBatch
+from dep2p.protocols.queues.records import RETAINED_KEY, DeadLetterRow, MessageRow, StoreBatch
 from dep2p.storage.compression import BodyCodec, PackedRow
+from dep2p.storage.kinds import QUEUE_STORE
 from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.queue_store import DAMAGED_META
 
-QUEUED: Final = "queued messages"
+QUEUED: Final = QUEUE_STORE.contents
 DEAD: Final = "dead letters"
 _REMEMBERED_MAX: Final = 65_536
 _MARK: Final = b"\xff"
 _MARK_LEAST: Final = b"\x7f"
 """The mark with one bit flipped is at least this. A row of dep2p 0.1 or 0.2 has none, and begins with a zero byte."""
 _HEAD_BYTES: Final = 5
+_EXPENDABLE: Final = {
+    RETAINED_KEY: "retained values",
+    "schedule/": "schedules",
+    **dict.fromkeys(("once/", "publisher/"), "records of publishes (a retry may be stored twice)"),
+}
+
+
+def expendable_of_queues(key: str) -> str:
+    """Return what is lost with a damaged definition, or "" if queues would be wrong or unprotected without it.
+
+    The damage may be in the key itself:
+
+    >>> expendable_of_queues("retaimed/a"), expendable_of_queues("access/a")
+    ('retained values', '')
+    """
+    for start, what in _EXPENDABLE.items():
+        if sum(ours == stored for ours, stored in zip(start, key, strict=False)) >= len(start) - 1:
+            return what
+    return ""
 
 
 class DamageReport:

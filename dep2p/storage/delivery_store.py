@@ -388,6 +388,7 @@ class SqliteDeliveryStore:
                 raise
             raise raised from error
         self._deletion = DeletionWatch(path, RELIABLE, on_loss)
+        self.start = self._tally.start
 
     def _prepare(self) -> None:
         db = self._db

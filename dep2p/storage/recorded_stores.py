@@ -2,14 +2,17 @@
 
 import logging
 import os
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from dep2p.api.control.losses import DataLoss
 from dep2p.base.text.secret_text import SecretText
-from dep2p.config.node_record import OUTBOX, QUEUES, NodeRecord, place_of, read_record
+from dep2p.config.node_record import OUTBOX, QUEUES, NodeRecord, place_of, read_record, update_record
 from dep2p.errors import StoreError
 from dep2p.errors.outside_text import printable
+from dep2p.storage.kinds import StoreKind
+from dep2p.storage.losses import OnLoss
 from dep2p.storage.replication import without_password
 from dep2p.storage.sqlite.tally import tally_of
 
@@ -25,6 +28,38 @@ def queues_file(store: str, data_dir: Path) -> Path | None:
     if store == "memory" or "://" in store:
         return None
     return data_dir / QUEUES if store == "auto" else Path(store).expanduser()
+
+
+def report_if_missing(data_dir: Path, kind: StoreKind, path: Path, on_loss: OnLoss) -> None:
+    """Report a recorded store that is about to be created again. Raises StoreError."""
+    was_there = kind.place_in(read_record(data_dir) or NodeRecord()) == place_of(path, data_dir)
+    if was_there and not path.exists() and not tally_of(path).exists():  # with its tally, it reports that itself
+        on_loss(DataLoss(place=str(path), what=kind.contents, cause="the file was deleted or moved away"))
+
+
+class OpenedFile(Protocol):
+    """An open SQLite store."""
+
+    path: Path
+    start: tuple[int, int] | None
+
+
+def record_opened(data_dir: Path, stores: Mapping[StoreKind, OpenedFile], on_loss: OnLoss) -> None:
+    """Add open stores to a node's record, and report those that are older than it. Raises StoreError."""
+    if (before := read_record(data_dir)) is None:
+        return
+    starts = dict(before.starts)
+    for kind, store in stores.items():
+        if store.start is not None:
+            (store_id, count), starts[kind.name] = starts.get(kind.name, (0, 0)), store.start
+            if store.start[0] == store_id and store.start[1] <= count:
+                cause = "the file was replaced by a copy from before the node's last start"
+                on_loss(DataLoss(place=str(store.path), what=kind.contents, cause=cause))
+    places = {kind.field: place_of(store.path, data_dir) for kind, store in stores.items()}
+    try:
+        update_record(data_dir, starts=starts, **places)
+    except OSError as error:  # a node has to start on a full disk
+        _logger.warning("cannot record the stores in %s: %s", data_dir, error)
 
 
 class RecordedStores:

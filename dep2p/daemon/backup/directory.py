@@ -11,6 +11,7 @@ from dep2p.base.system.files import is_plain_name, open_descriptor
 from dep2p.base.system.locks import lock_database, lock_file
 from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD
 from dep2p.errors import StoreError, StoreLockedError
+from dep2p.storage.kinds import MQTT_STORE
 
 RESTORING: Final = "restore.incomplete"
 """Exists while a restore exchanges the files. A daemon does not start then."""
@@ -22,7 +23,7 @@ _LEFTOVERS: Final = (
     "*.replaced-*",
 )  # fmt: skip
 """Not copied by a backup: logins of browsers, temporary files, and copies that were set aside."""
-MQTT_STORES: Final = "mqtt/*.sqlite"
+MQTT_STORES: Final = MQTT_STORE.file
 _DEPTH_MAX: Final = 4
 _NAME_BYTES_MAX: Final = 255
 

@@ -11,6 +11,7 @@ from dep2p.config.node_record import FROM_RECORD, KEY, OUTBOX, QUEUES, RECORD, p
 from dep2p.daemon.backup.directory import mqtt_stores, require_restored, unused
 from dep2p.daemon.backup.restoring import copy_durably, new_aside_folder
 from dep2p.identity import Identity
+from dep2p.storage.kinds import STORE_KINDS
 from dep2p.storage.losses import LOSSES_FILE
 from dep2p.storage.sqlite.integrity import files_of
 
@@ -40,7 +41,7 @@ def renew_identity(config: Config) -> tuple[Identity, Path]:
         stores = [OUTBOX, QUEUES, LOSSES_FILE, *mqtt_stores(data_dir)]
         if record:
             stores += [record.queues_file] if record.queues_file and not os.path.isabs(record.queues_file) else []
-            update_record(data_dir, queues_file="", queues_server="", outbox_file="")
+            update_record(data_dir, queues_server="", **{kind.field: "" for kind in STORE_KINDS})
             give_to_owner(data_dir / RECORD, data_dir)
         for store in (data_dir / name for name in stores):
             for entry in sorted(store.parent.glob(f"{glob.escape(store.name)}*")):

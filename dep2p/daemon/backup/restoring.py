@@ -130,6 +130,8 @@ def _write_record(folder: Path, data_dir: Path, outside: Mapping[str, Path | str
         queues_server=server,
         outbox_file=place_for(OUTBOX, OUTBOX),
         data_dir=os.path.realpath(data_dir),
+        mqtt_file=backed_up.mqtt_file if (folder / backed_up.mqtt_file).is_file() else "",
+        starts={},
         socket="",
         restored=True,
     )

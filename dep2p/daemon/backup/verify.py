@@ -14,9 +14,8 @@ from dep2p.base.files import formats
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_bytes
 from dep2p.base.files.checksums import checked_text, has_checksum_line, with_checksum_line
 from dep2p.base.files.stored_json import check_version
-from dep2p.config.node_record import KEY, OUTBOX, PEERS, QUEUES, RECORD, read_record, record_if_readable
+from dep2p.config.node_record import KEY, PEERS, RECORD, read_record, record_if_readable
 from dep2p.daemon.backup.archive import unpack_archive
-from dep2p.daemon.backup.directory import MQTT_STORES, mqtt_stores
 from dep2p.daemon.backup.parts import STORES, NodeFiles, unpacked_files
 from dep2p.daemon.backup.unfinished import private_folder
 from dep2p.errors import Dep2pError
@@ -30,6 +29,7 @@ from dep2p.realm.ledger.file import read_ledger
 from dep2p.realm.records_file import check_records
 from dep2p.storage.damage import QUEUED
 from dep2p.storage.delivery_store import RELIABLE, check_outbox
+from dep2p.storage.kinds import DELIVERY_STORE, MQTT_STORE, QUEUE_STORE, STORE_KINDS
 from dep2p.storage.losses import LOSSES_FILE, losses_file
 from dep2p.storage.sqlite.backup import check_backup, count_messages
 from dep2p.storage.sqlite.integrity import SQLITE_ERRORS, as_one_file, files_of
@@ -109,9 +109,9 @@ def _queues(path: Path) -> tuple[bool, str]:
 
 def _mqtt_sessions(path: Path) -> tuple[bool, str]:
     losses: list[DataLoss] = []
-    with as_one_file(path, QUEUED, losses.append) as whole:
+    with as_one_file(path, MQTT_STORE.contents, losses.append) as whole:
         store = SqliteStore(whole)
-        store.on_loss = losses.append
+        store.on_loss, store.contents = losses.append, MQTT_STORE.contents
         with store.reading():
             definitions = store.load()
             messages = sum(count_messages(store, each) for each in stored_partitions(definitions))
@@ -141,9 +141,9 @@ _CHECKS: Final[dict[str, _Check]] = _TEXTS | {
     "members/*.book": _read_by(read_book),
     "members/*.ledger": _read_by(read_ledger),
     PEERS: _read_by(read_addresses),
-    QUEUES: _queues,
-    OUTBOX: _outbox,
-    MQTT_STORES: _mqtt_sessions,
+    QUEUE_STORE.file: _queues,
+    DELIVERY_STORE.file: _outbox,
+    MQTT_STORE.file: _mqtt_sessions,
 }
 
 
@@ -171,7 +171,7 @@ def verify_file(name: str, path: Path) -> list[StoredFileState]:
 
 def verify_node(files: NodeFiles) -> list[StoredFileState]:
     """Check the files of a node that is not running. Raises ``OSError``."""
-    paths = files.small_files() | {name: files.places[name] for name in STORES} | mqtt_stores(files.data_dir)
+    paths = files.small_files() | files.stores()
     verdicts = [StoredFileState(name, "damaged", cause) for name, cause in files.missing.items()]
     verdicts += [each for name, path in paths.items() if name not in files.missing for each in verify_file(name, path)]
     record = record_if_readable(files.data_dir)
@@ -193,7 +193,7 @@ def verify_archive(source: IO[bytes], shown: str) -> list[StoredFileState]:
 
     def check_and_delete(name: str) -> None:
         """Keep no secret on the disk while the stores are checked, which takes long."""
-        if not (name.startswith(STORES) or fnmatchcase(name, MQTT_STORES + "*")):
+        if not any(fnmatchcase(name, kind.file + "*") for kind in STORE_KINDS):
             verdicts.extend(verify_file(name, folder / name))
             (folder / name).unlink()
 

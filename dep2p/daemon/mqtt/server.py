@@ -17,6 +17,7 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.http.client_listeners import ClientListener, ListenerCertificate, open_client_listeners
 from dep2p.daemon.mqtt.connection import BROKEN, READ_BYTES, ListenerParts, MqttConnection
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
+from dep2p.daemon.mqtt.session_file import SessionFile
 from dep2p.daemon.mqtt.summaries import client_summary, site_summary
 from dep2p.daemon.mqtt.transport import ClientBytes, open_transport
 from dep2p.daemon.node_interface import NodeInterface
@@ -30,9 +31,9 @@ from dep2p.protocols.mqtt.encoder import encode_connack
 from dep2p.protocols.mqtt.fields import Property, encode_property
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
+from dep2p.storage.kinds import MQTT_STORE
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.sqlite.integrity import restored_mark
-from dep2p.storage.sqlite.store import SqliteStore
 
 _logger = logging.getLogger("dep2p.daemon.mqtt")
 _CONNECT_TIMEOUT_S: Final = 10.0
@@ -54,9 +55,10 @@ class MqttServer:
         node: NodeInterface,
         tokens: TokenTable,
         data_dir: Path,
-        store_at: Callable[[Path], QueueStore] = SqliteStore,
+        store_at: Callable[[Path], QueueStore] | None = None,
     ) -> None:
-        self._store_at = store_at
+        self._store_at = store_at or partial(SessionFile, data_dir, node.losses.add)
+        self._open_error = ""
         self._config = config
         self._node = node
         self._data_dir = data_dir
@@ -109,6 +111,13 @@ class MqttServer:
             sites_backlog=sum(each.backlog for each in self.sites()),
         )
 
+    def store_state(self) -> tuple[str, bool]:
+        """Return why the store fails, or "", and whether that makes the daemon unready."""
+        if self.site is None:
+            return self._open_error, bool(self._open_error)
+        health = self.site.store.commit.health
+        return health.problem, health.is_down
+
     def clients(self) -> list[MqttClientSummary]:
         """Describe all sessions, the oldest first."""
         return [] if self.site is None else list(map(client_summary, self.site.broker.sessions.values()))
@@ -132,10 +141,11 @@ class MqttServer:
                         if self._problem != str(error):
                             _logger.warning("MQTT clients are refused for now", extra={"reason": str(error)})
                         self._problem = str(error)
+                        self._open_error = str(error) if isinstance(error, StoreError) else ""
                         await trio.sleep(_STORE_RETRY_S if isinstance(error, StoreError) else _REALM_POLL_S)
 
     def _file_of(self, joined: Joined) -> Path:
-        return self._data_dir / "mqtt" / f"{joined.realm.realm_id}.sqlite"
+        return self._data_dir / MQTT_STORE.file.replace("*", joined.realm.realm_id)
 
     def _chosen_realm(self) -> Joined:
         """Return the realm of the settings, the only one, or the only one that was served before."""
@@ -158,7 +168,7 @@ class MqttServer:
             except StoreError as error:
                 failure: Exception = error
             else:
-                self.site = site
+                self.site, self._open_error = site, ""
                 self._attached.set()
                 await joined.ended.wait()
                 failure = NotInRealmError("this node has left the realm")

@@ -19,9 +19,11 @@ from dep2p.protocols.queues.fresh_numbers import LEAD_KEY, lead_after_restore
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.storage.queue_store import DAMAGED_META
-from dep2p.storage.sqlite.file import damaged
+from dep2p.storage.sqlite.connection import connect
+from dep2p.storage.sqlite.file import damaged, explain
 from dep2p.storage.sqlite.integrity import SQLITE_ERRORS, as_one_file, files_of
 from dep2p.storage.sqlite.store import SqliteStore
+from dep2p.storage.sqlite.tally import forget_starts
 from dep2p.storage.sqlite.wal import log_of
 
 _PAGE_ITEMS: Final = 1_024
@@ -109,6 +111,11 @@ def restore(backup: Path, path: Path) -> tuple[BackupSummary, Path | None]:
                 raise StoreLockedError(f"the queues' file {path} is in use: stop its daemon first") from None
         shutil.copyfile(backup, partial)
         skip_lost_numbers(partial, highest)
+        try:
+            with contextlib.closing(connect(partial)) as db:
+                forget_starts(db)
+        except SQLITE_ERRORS as error:
+            raise explain(partial, error) from error
         give_to_owner(partial, path if path.exists() else path.parent)
         sync_file(partial)
         aside = path.with_name(f"{path.name}.replaced-{time.time_ns() // 1_000_000}")

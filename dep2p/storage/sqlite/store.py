@@ -7,12 +7,14 @@ import contextlib
 import errno
 import logging
 import sqlite3
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
+from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.checksums import row_sum
 from dep2p.base.seams import time
 from dep2p.base.system.files import sync_file
@@ -28,7 +30,7 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
     StoreStatistics,
 )
-from dep2p.storage.damage import DEAD, QUEUED, DamageReport
+from dep2p.storage.damage import DEAD, QUEUED, DamageReport, expendable_of_queues
 from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.queue_store import DAMAGED_META, GAPS_CHANNEL, no_wait
 from dep2p.storage.sequence_check import check_numbers
@@ -115,13 +117,20 @@ class SqliteStore:
         self._commits = self._fsyncs = self._rows = 0
         self.on_wait = no_wait
         self.on_loss: OnLoss = log_loss
+        self.contents: str = QUEUED
+        """The messages, as the report of a loss calls them."""
+        self.expendable: Callable[[str], str] = expendable_of_queues
+        """Returns what is lost with a damaged definition, or "" if the store cannot be used without it."""
+        self.start: tuple[int, int] | None = None
+        """See `Tally.start`."""
+        self._is_backup = False
         self._damage = DamageReport(str(self.path), lambda loss: self.on_loss(loss))
 
     # Life
 
     def open(self) -> None:
         """Create or migrate the file, lock it, check it. Raises StoreError, StoreLockedError."""
-        self._tally = Tally(self.path, QUEUED)
+        self._tally = Tally(self.path, self.contents)
         self._db = open_file(self.path, is_synced=self.sync == "always")
         try:
             self._know_partitions(self._db)
@@ -135,12 +144,14 @@ class SqliteStore:
                 raise explain(self.path, error) from error
             raise
         self._tally.begin(self._db)
-        self._deletion = DeletionWatch(self.path, QUEUED, lambda loss: self.on_loss(loss))
+        self.start, self._is_backup = self._tally.start, False
+        self._deletion = DeletionWatch(self.path, self.contents, lambda loss: self.on_loss(loss))
 
     @contextlib.contextmanager
     def reading(self) -> Generator[None, None, None]:
         """Open a backup for reads only, in place of `open`. Raises StoreError."""
         db = self._db = open_backup(self.path)
+        self._is_backup = True
         try:
             self._know_partitions(db)
             yield
@@ -186,7 +197,7 @@ class SqliteStore:
 
     def _report_damaged_messages(self) -> None:
         found, self._bodies.damaged = self._bodies.damaged, []
-        self._damage.add(QUEUED, found)
+        self._damage.add(self.contents, found)
 
     @property
     def _open_db(self) -> sqlite3.Connection:
@@ -195,15 +206,37 @@ class SqliteStore:
         return self._db
 
     def load(self) -> dict[str, bytes]:
-        """All definitions."""
+        """Return all definitions. A damaged one that is `expendable` is reported and removed."""
+        found: dict[str, bytes] = {}
+        lost: Counter[str] = Counter()
+        query = "select cast(key as blob), cast(value as blob), sum from definitions order by key"
         try:
-            found: dict[str, bytes] = {}
-            for key, value, total in self._open_db.execute("select key, value, sum from definitions order by key"):
-                self._check_sum(total, (), key, value)
-                found[key] = value
+            for stored_key, value, total in self._open_db.execute(query).fetchall():
+                key = bytes(stored_key or b"").decode(errors="replace")
+                if total == row_sum((), key, value):
+                    found[key] = value
+                elif not self._is_backup and (what := self.expendable(key)):
+                    lost[what] += 1
+                else:
+                    raise damaged(self.path, f"the record {key[:80]!r} fails its checksum")
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
+        for what, count in lost.items():
+            self.on_loss(DataLoss(place=self.location, what=what, cause="their checksums are wrong", count=count))
+        if lost:
+            with contextlib.suppress(StoreFullError):  # then the next start skips them again
+                self._step_with_room(lambda db: self._redefine(db, found), may_spend=False)
         return found
+
+    def _redefine(self, db: sqlite3.Connection, definitions: dict[str, bytes]) -> None:
+        """Rebuild the table, since a damaged key may be out of order, where no statement finds it."""
+        db.execute("delete from definitions")
+        self._define(db, {**definitions})
+
+    @property
+    def partitions(self) -> list[int]:
+        """The ids of all partitions that have had a message, and are still in the file."""
+        return list(self._last)
 
     def load_partition(self, partition: int) -> PartitionRecord:
         """All of a partition but its messages."""

@@ -7,6 +7,8 @@ disk. So a row that is behind it at the next start means lost commits, and the d
 
 The row is in the main file from the start of a run, and is deleted at a clean end. So a main file that was copied
 without its log and without ``NAME-tally`` still shows that it is incomplete. Earlier releases ignore both.
+
+The table ``starts`` counts the runs. The node's record has the same count, which exposes an older copy of the store.
 """
 
 import contextlib
@@ -63,6 +65,19 @@ def mark_closed(db: sqlite3.Connection) -> None:
         db.execute("delete from tally")
 
 
+def forget_starts(db: sqlite3.Connection) -> None:
+    """Make a copy a store of its own, so that restoring it is not reported as an accident. Raises ``sqlite3.Error``."""
+    db.execute("drop table if exists starts")
+
+
+def _count_start(db: sqlite3.Connection) -> tuple[int, int]:
+    db.execute("create table if not exists starts(one integer primary key, id, count, sum)")
+    row = db.execute("select id, count, sum from starts").fetchone()
+    start = (row[0], row[1] + 1) if row and row[2] == row_sum(row[:2]) else (entropy.randbits(53), 1)
+    db.execute("replace into starts values(1,?,?,?)", (*start, row_sum(start)))
+    return start
+
+
 class Tally:
     """The counts of one run. Make it before the file is opened. ``what``: the store's messages, as users call them."""
 
@@ -73,6 +88,8 @@ class Tally:
         self._had_log = has_log(path)
         self._counts = self._pending = _Counts(entropy.randbits(63), 0, 0)
         self._descriptor: int | None = None
+        self.start: tuple[int, int] | None = None
+        """The store's id, and the number of this run; None if that could not be stored."""
 
     def loss(self, db: sqlite3.Connection) -> DataLoss | None:
         """Return what the file has lost of the run before. Writes nothing. Raises ``sqlite3.Error``."""
@@ -101,9 +118,13 @@ class Tally:
         """Begin the run. On a full disk the store has to open all the same, and runs without counts."""
         descriptor = None
         try:
-            db.execute("create table if not exists tally(one integer primary key, run, commits, messages, sum)")
-            db.execute("replace into tally values(1,?,?,?,?)", _summed(self._counts))
+            with db:
+                db.execute("begin immediate")
+                db.execute("create table if not exists tally(one integer primary key, run, commits, messages, sum)")
+                db.execute("replace into tally values(1,?,?,?,?)", _summed(self._counts))
+                start = _count_start(db)
             db.execute("pragma wal_checkpoint").fetchall()
+            self.start = start
             descriptor = open_descriptor(tally_of(self._path), os.O_WRONLY | os.O_CREAT, 0o600)
             os.write(descriptor, _RECORD.pack(*_summed(self._counts)))
         except (OSError, sqlite3.Error) as error:

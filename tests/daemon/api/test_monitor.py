@@ -207,7 +207,10 @@ def member(state: str, path: str = "") -> MemberRow:
         (NodeCondition(members=[member("left")]), "warn cut_off"),
         (NodeCondition(members=[msgspec.structs.replace(member("down"), is_intermittent=True)]), ""),
         (NodeCondition(members=[member("down")], problems=["x"]), "fail cut_off, warn problem"),
-        (NodeCondition(state="draining", store_problem="full", free_bytes=0), "fail draining, fail store, fail disk"),
+        (
+            NodeCondition(state="draining", store_faults=[("queue", "full", False)], free_bytes=0),
+            "fail draining, fail store, fail disk",
+        ),
         (NodeCondition(free_bytes=10**8, loop_delay_ms=2_000), "warn disk, warn loop_blocked"),
         (NodeCondition(figures=NodeFigures(failed=1)), "warn failed"),
         (

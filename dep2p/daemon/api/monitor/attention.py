@@ -7,6 +7,7 @@ from typing import Final
 
 from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, MemberRow, NodeFigures, TableName
 from dep2p.api.control.replies import StoreCheckSummary
+from dep2p.daemon.api.store_faults import StoreFault
 from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.hosts import HostedQueue
 
@@ -26,8 +27,7 @@ class NodeCondition:
     figures: NodeFigures = field(default_factory=NodeFigures)
     problems: Sequence[str] = ()
     losses: Sequence[str] = ()
-    store_problem: str = ""
-    outbox_problem: str = ""
+    store_faults: Sequence[StoreFault] = ()
     store_checks: Sequence[StoreCheckSummary] = ()
     members: Sequence[MemberRow] = ()
     queues: Sequence[BacklogRow] = ()
@@ -71,12 +71,8 @@ def _label(member: MemberRow) -> str:
 def _process(node: NodeCondition) -> Iterator[Attention]:
     if node.state != "running":
         yield _fail("draining", f"The daemon is {node.state} and accepts no new work", "Restart it to resume.", "log")
-    if node.store_problem:
-        yield _fail(
-            "store", f"The queue store is failing: {node.store_problem}", "Check its disk or its server.", "log"
-        )
-    if node.outbox_problem:
-        yield _fail("store", f"The delivery store is failing: {node.outbox_problem}", "Check its disk.", "log")
+    for store, problem, _is_down in node.store_faults:
+        yield _fail("store", f"The {store} store is failing: {problem}", "Check its disk or its server.", "log")
     for each in node.store_checks:
         if each.state != "ok":
             kind: AttentionKind = "store_unchecked" if each.state == "unknown" else "store_setup"

@@ -37,6 +37,7 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.drops import drop_findings, read_drops
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory, matching_rows, page_start, sorted_rows
 from dep2p.daemon.api.monitor.tables import TABLES, TableReading
+from dep2p.daemon.api.store_faults import store_faults
 from dep2p.daemon.vitals import free_bytes
 from dep2p.errors import Dep2pError
 
@@ -325,8 +326,7 @@ class NodeMonitor:
             ],
             copies=[each for realm in realms for each in node.services(realm.realm_id).captures.lagging()],
             losses=[loss.text for loss in node.losses.unacknowledged],
-            store_problem=node.queue_store.problem(),
-            outbox_problem=node.journal.health.problem,
+            store_faults=store_faults(control),
             store_checks=msgspec.convert(node.queue_store.status(), StoreOwnershipSummary).checks,
             members=members,
             queues=queues,

@@ -31,6 +31,7 @@ from dep2p.daemon.api.route_rights import OBSERVE, AnyName, every_token, owner_o
 from dep2p.daemon.api.route_types import REALM_QUERY, RouteTypes, feed_of, returns, takes
 from dep2p.daemon.api.routes.peers import limited_peers
 from dep2p.daemon.api.routing import ApiRoute
+from dep2p.daemon.api.store_faults import store_faults
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse
 from dep2p.daemon.problems import json_response
 from dep2p.node.queue_store import load_queue_modules
@@ -60,19 +61,15 @@ async def readyz(control: Control, _request: HttpRequest) -> ASGIApp:
     if control.config.node.listen and not control.node.listen_addrs():
         reasons.append("the node is not listening on any of its addresses")
     # Every token may call this route, so the reasons name no file or server.
-    if control.node.queue_store.is_down():
-        reasons.append("the queue store is failing (`dep2p check` shows the cause)")
-    if control.node.journal.health.is_down:
-        reasons.append("the delivery store is failing (`dep2p check` shows the cause)")
+    down = [each.store for each in store_faults(control) if each.is_down]
+    reasons += [f"the {store} store is failing (`dep2p check` shows the cause)" for store in down]
     if (loss := control.node.losses.latest) is not None:
         reasons.append(f"a store has lost {loss.what} (see `dep2p losses`, then acknowledge the loss)")
     return json_response(Readiness(ready=not reasons, reasons=tuple(reasons)), 503 if reasons else 200)
 
 
 def _store_problems(control: Control) -> list[str]:
-    node = control.node
-    problems = {"queue": node.queue_store.problem(), "delivery": node.journal.health.problem}
-    return [f"the {store} store is failing: {problem}" for store, problem in problems.items() if problem]
+    return [f"the {each.store} store is failing: {each.problem}" for each in store_faults(control)]
 
 
 async def metrics(control: Control, _request: HttpRequest) -> ASGIApp:

@@ -1,0 +1,48 @@
+"""The SQLite file of a realm's MQTT sessions. A damaged record costs one session or site, and each loss is reported."""
+
+from pathlib import Path
+
+from dep2p.api.control.losses import DataLoss
+from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
+from dep2p.protocols.mqtt.recovery import stored_partitions
+from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY
+from dep2p.protocols.queues.records import StoreBatch
+from dep2p.storage.kinds import MQTT_STORE
+from dep2p.storage.losses import OnLoss
+from dep2p.storage.recorded_stores import record_opened, report_if_missing
+from dep2p.storage.sqlite.store import SqliteStore
+
+
+class SessionFile(SqliteStore):
+    """A queue store that the node in ``data_dir`` has in its record."""
+
+    def __init__(self, data_dir: Path, on_loss: OnLoss, path: Path) -> None:
+        super().__init__(path)
+        self._data_dir = data_dir
+        self.on_loss, self.contents = on_loss, MQTT_STORE.contents
+        self.expendable = lambda _key: "records of MQTT sessions or sites"
+
+    def open(self) -> None:
+        """Open the file, and compare it with the node's record. Raises StoreError."""
+        report_if_missing(self._data_dir, MQTT_STORE, self.path, self.on_loss)
+        super().open()
+        record_opened(self._data_dir, {MQTT_STORE: self}, self.on_loss)
+
+    def load(self) -> dict[str, bytes]:
+        """Return the records, after removing what belonged to damaged ones. Raises StoreError, ``DecodeError``."""
+        records = super().load()
+        used = set(stored_partitions(records))
+        repair = StoreBatch()
+        for key in records:
+            if key.startswith(PROGRESS_KEY) and SESSION_KEY + key.removeprefix(PROGRESS_KEY) not in records:
+                repair.definitions[key] = None
+        if LAST_PARTITION_KEY not in records and (ids := [*used, *self.partitions]):
+            repair.definitions[LAST_PARTITION_KEY] = encode_record(max(ids))
+        orphans = {each: self.load_partition(each).messages for each in self.partitions if each not in used}
+        if count := sum(orphans.values()):
+            cause = "the record of their session or site was damaged"
+            self.on_loss(DataLoss(place=self.location, what=self.contents, cause=cause, count=count))
+            repair.partitions_removed += orphans
+        if not repair.is_empty:
+            self.commit(repair)
+        return {key: value for key, value in (records | repair.definitions).items() if value is not None}
