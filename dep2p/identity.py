@@ -3,7 +3,6 @@
 import glob
 import logging
 import os
-import stat
 from pathlib import Path
 from typing import Final, Self
 
@@ -15,7 +14,7 @@ from dep2p.base.files.checksums import ChecksumError, checked_text, with_checksu
 from dep2p.base.files.formats import NODE_KEY, LaterReleaseError
 from dep2p.base.seams import entropy
 from dep2p.base.system.files import NO_FOLLOW, open_descriptor, rename_new, sync_directory
-from dep2p.base.system.permissions import is_open_to_others
+from dep2p.base.system.permissions import exposure
 from dep2p.errors import IdentityError
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 
@@ -57,15 +56,15 @@ class Identity:
         """Read a key file; warns when others can read it. Raises :class:`IdentityError`, which says what to do."""
         try:
             content = read_bytes(path)
-            mode = stat.S_IMODE(path.stat().st_mode)
+            exposed = exposure(path, "the key file")
         except FileNotFoundError:
             raise IdentityError(f"no key file at {path}: `dep2p id --new` creates one") from None
         except OSError as error:
             raise IdentityError(
                 f"cannot read the key file {path}: {error}. Check its owner and mode (0600)."
             ) from error
-        if is_open_to_others(mode):
-            _logger.warning("the key file %s can be read by others (mode %04o): chmod 600 it", path, mode)
+        if exposed:
+            _logger.warning("%s", exposed)
         try:
             header, _, digits = checked_text(content).decode("ascii", "replace").strip().partition(":")
             NODE_KEY.check_mark(path, header, _FILE_MARK)

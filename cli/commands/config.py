@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from dep2p.base.loading.distributions import HAS_NODE
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.render import table
 
@@ -36,8 +37,12 @@ def check_config(
         Path | None, typer.Argument(help="The file; by default the one the daemon reads.", metavar="[FILE]")
     ] = None,
 ) -> None:
-    """Check a configuration file together with the environment. Exit status 2 when something is wrong."""
+    """Check the settings, and the files and addresses that they name. Exit status 2 if the daemon would refuse them."""
     config = run.config(file=given)
+    if HAS_NODE:
+        from dep2p.daemon.preflight import check_start
+
+        check_start(config)
     where = None if config.file is None else str(config.file)
     if run.json:
         run.emit({"ok": True, "file": where} | ({"warnings": config.warnings} if config.warnings else {}))

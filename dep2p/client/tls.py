@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 
 from dep2p.api.control.errors import ControlError
-from dep2p.base.files.bounded_files import CA_FILE_BYTES_MAX, read_bytes
+from dep2p.base.files.pem import load_authorities
 from dep2p.config.contexts import SYSTEM_CA
 from dep2p.errors import ConfigError
 
@@ -59,8 +59,7 @@ def _context(ca_file: str) -> ssl.SSLContext:
         context.load_default_certs(ssl.Purpose.SERVER_AUTH)
     else:
         try:
-            read_bytes(Path(ca_file), CA_FILE_BYTES_MAX)  # OpenSSL would search a file of any size
-            context.load_verify_locations(ca_file)
-        except (OSError, ssl.SSLError) as error:
-            raise ConfigError(f"cannot use the CA file {ca_file}: {error.strerror or error}", "D1004") from None
+            load_authorities(context, Path(ca_file))
+        except OSError as error:
+            raise ConfigError(f"cannot use the CA file: {error}", "D1004") from None
     return context

@@ -15,7 +15,8 @@ from dep2p.base.files.checksums import checked_text
 from dep2p.base.files.formats import CONTEXTS, LaterReleaseError
 from dep2p.base.files.stored_json import check_version, encode_indented, unknown_fields
 from dep2p.base.system.locks import locked_directory
-from dep2p.base.system.permissions import is_open_to_others
+from dep2p.base.system.permissions import is_open_to_everyone
+from dep2p.base.system.process import IS_WINDOWS
 from dep2p.config.validation import split_address
 from dep2p.errors import ConfigError
 
@@ -214,7 +215,7 @@ class ContextsFile:
                 raise ConfigError(
                     f"{self.path}: {found.st_size} bytes is too large for a contexts file: move the file away."
                 )
-            if is_open_to_others(found.st_mode):
+            if not IS_WINDOWS and is_open_to_everyone(self.path):
                 raise ConfigError(f"{self.path}: other users can read it, and it holds tokens: chmod 600 it.")
             content = read_bytes(self.path, FILE_BYTES_MAX)
         except (FileNotFoundError, NotADirectoryError):

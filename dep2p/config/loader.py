@@ -45,7 +45,8 @@ class NodeConfig:
 
     data_dir: Path = Path("~/.local/share/dep2p")
     """Directory of the key, realms, peer store, lock and control socket; mode 0700. The default is
-    $XDG_DATA_HOME/dep2p, or ~/.local/share/dep2p. Change it to run several daemons on one machine."""
+    $XDG_DATA_HOME/dep2p, or ~/.local/share/dep2p; on Windows %LOCALAPPDATA%/dep2p. Change it to run several daemons on
+    one machine."""
     key_file: str = "auto"
     """File with the node's private key; created on first start. "auto" is <data_dir>/node.key. If it is not set,
     the node keeps the file of its last start."""
@@ -111,7 +112,8 @@ class ControlConfig:
 
     socket: str = "auto"
     """Path of the Unix socket (mode 0600). "auto" is <data_dir>/control.sock, or a path under $XDG_RUNTIME_DIR/dep2p
-    when that path is longer than the 107-byte limit for socket paths."""
+    when that path is longer than the 107-byte limit for socket paths. On Windows it is a private file that leads
+    to a loopback port."""
     tcp: str = ""
     """Also listen on this loopback HOST:PORT, for programs that cannot use the socket; "" disables it. Needs the
     token."""
@@ -122,12 +124,15 @@ class ControlConfig:
     """PEM file with the certificate for tls, and its chain. "auto" is <data_dir>/control.crt, created on
     first start; programs then verify it by its fingerprint."""
     tls_key_file: str = "auto"
-    """PEM file with the certificate's private key (mode 0600). "auto" is <data_dir>/control.key."""
+    """PEM file with the certificate's private key (mode 0600 or 0640). "auto" is <data_dir>/control.key."""
     token_file: str = "auto"
-    """File with the bearer token for tcp and tls (mode 0600); created if missing. "auto" is
+    """File with the bearer token for tcp and tls (mode 0600 or 0640); created if missing. "auto" is
     <data_dir>/control.token."""
     origins: tuple[str, ...] = ()
     """Origins of the web pages that may call tcp and tls with a token, such as "https://app.example.com"."""
+    probes: str = ""
+    """Serve /healthz and /readyz on this HOST:PORT over plain HTTP, without a token; "" disables it. An answer has a
+    status and no body, and the port serves nothing else."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -234,6 +234,7 @@ _CHECKS: Final[dict[str, Callable[[object, str], None]]] = {
     "control.token_file": _check_filled,
     "control.tcp": _check_tcp,
     "control.tls": _check_tls,
+    "control.probes": partial(_check_listener, 4783),
     "control.tls_cert_file": _check_filled,
     "control.tls_key_file": _check_filled,
     "dashboard.listen": _check_dashboard,

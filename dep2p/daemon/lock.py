@@ -1,5 +1,6 @@
 """One daemon or embedded node for each data directory: the directory itself, and a lock that dies with its process."""
 
+import contextlib
 import errno
 import logging
 import os
@@ -11,53 +12,67 @@ from pathlib import Path
 from dep2p.api.control.lock_file import EMBEDDED_MARK
 from dep2p.base.system.files import NO_FOLLOW, open_descriptor, read_at, write_at
 from dep2p.base.system.locks import lock_file, unlock_file
-from dep2p.base.system.permissions import MOUNT_ADVICE, is_open_to_others, is_own, set_mode
+from dep2p.base.system.permissions import (
+    MOUNT_ADVICE,
+    is_group_volume,
+    is_open_to_everyone,
+    is_own,
+    is_private,
+    make_private,
+)
 from dep2p.daemon.problems import Problem
 
 _logger = logging.getLogger("dep2p.daemon")
 _OURS = ("daemon.lock", "node.key", "config.toml", "realms", "members", "peers.sqlite", "control.token", "control.key")
+_SECRETS = ("node.key", "control.key", "mqtt.key", "nsq.key", "control.token", "tokens.json", "realms/*.realm")
+
+
+def check_data_dir(path: Path) -> None:
+    """Raise :class:`Problem` D3004 unless an existing directory is this user's to close, or a volume of its group."""
+    try:
+        found = path.stat()
+        if not stat.S_ISDIR(found.st_mode):
+            raise Problem("D3004", f"{path} is not a directory")
+        names = set(os.listdir(path)) - {"lost+found"}
+        if is_group_volume(found):
+            return
+        if not is_own(found):
+            raise Problem(
+                "D3004",
+                f"the data directory {path} belongs to another user (uid {found.st_uid}): "
+                f"run the daemon as that user, or in Kubernetes set fsGroup; {MOUNT_ADVICE}",
+            )
+        if names and names.isdisjoint(_OURS) and not is_private(path):
+            raise Problem(
+                "D3004",
+                f"other users can access {path} (mode {stat.S_IMODE(found.st_mode):04o}), which holds other files: "
+                f"chmod 700 it, or choose another directory; {MOUNT_ADVICE}",
+            )
+    except OSError as error:
+        raise Problem("D3004", f"cannot use the data directory {path}: {error.strerror or error}") from None
 
 
 def prepare_data_dir(path: Path) -> None:
-    """Make the directory with mode 0700, or check that it is this user's alone.
-
-    Raises :class:`Problem` D3004.
-    """
+    """Make or check the directory, and close it and the secrets in it to others. Raises :class:`Problem` D3004."""
     try:
         path.mkdir(parents=True, mode=0o700)
-        return
     except FileExistsError:
-        if not path.is_dir():
-            raise Problem("D3004", f"{path} is not a directory") from None
+        check_data_dir(path)
     except OSError as error:
         raise Problem("D3004", f"cannot create the data directory {path}: {error.strerror or error}") from None
     try:
-        found = path.stat()
-        names = sorted(os.listdir(path))
-    except OSError as error:
-        raise Problem("D3004", f"cannot use the data directory {path}: {error.strerror or error}") from None
-    if not is_own(found):
-        raise Problem(
-            "D3004",
-            f"the data directory {path} belongs to another user (uid {found.st_uid}): "
-            f"run the daemon as that user; {MOUNT_ADVICE}",
-        )
-    if stat.S_IMODE(found.st_mode) & 0o077 == 0:
-        return
-    if names and not any(name in _OURS for name in names):
-        # It holds other files: closing it is not ours to do.
-        mode = stat.S_IMODE(found.st_mode)
-        raise Problem(
-            "D3004",
-            f"other users can access {path} (mode {mode:04o}): chmod 700 it, or choose another directory; "
-            f"{MOUNT_ADVICE}",
-        )
-    try:
-        set_mode(path, 0o700)
-        if is_open_to_others(path.stat().st_mode):
-            _logger.warning("other users can read the node's secrets in %s: %s", path, MOUNT_ADVICE)
+        if is_own(path.stat()) and not is_private(path):
+            make_private(path)
+            if not is_private(path):
+                _logger.warning("other users can read the node's secrets in %s: %s", path, MOUNT_ADVICE)
     except OSError as error:
         raise Problem("D3004", f"cannot restrict the permissions of {path}: {error.strerror or error}") from None
+    for file in (file for pattern in _SECRETS for file in path.glob(pattern)):
+        with contextlib.suppress(OSError):  # a read-only mount; the file's reader reports what stays open
+            if not file.is_symlink() and is_own(file.stat()) and not is_private(file):
+                if is_open_to_everyone(file):
+                    _logger.warning("%s was open to everyone: closing it", file)
+                make_private(file)
 
 
 @contextmanager

@@ -5,10 +5,10 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -17,7 +17,7 @@ from dep2p.api.control.errors import code_of
 from dep2p.base.concurrency.exception_groups import leaves
 from dep2p.base.concurrency.imports import lasting_objects
 from dep2p.base.seams import threads, time
-from dep2p.base.system.process import STOP_SIGNALS, descriptors_max, raise_descriptors_max
+from dep2p.base.system.process import RELOAD_SIGNALS, STOP_SIGNALS, descriptors_max, raise_descriptors_max
 from dep2p.config.loader import Config
 from dep2p.config.nsq import NsqConfig
 from dep2p.daemon.api.context import Control
@@ -33,9 +33,6 @@ from dep2p.errors import Dep2pError
 from dep2p.errors.codes import ERRORS
 from dep2p.errors.outside_text import one_line
 from dep2p.host.libp2p_import import import_libp2p
-
-if TYPE_CHECKING:
-    from dep2p.daemon.http.remote import RemoteControl
 
 _logger = logging.getLogger("dep2p.daemon")
 _OPEN_FILES_WANTED: Final = 65_536
@@ -99,13 +96,14 @@ class _Daemon:
         self._config = config
         self._sink = sink
         self._stop = trio.Event()
+        self._reload = trio.Event()
         self._serving = False
         self._failure: Exception | None = None
         self._timers: list[threading.Timer] = []
 
     async def run(self) -> None:
         """Do everything between start and end."""
-        with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
+        with trio.open_signal_receiver(*STOP_SIGNALS, *RELOAD_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch, signals, nursery.cancel_scope)
                 await self._node()
@@ -135,10 +133,26 @@ class _Daemon:
         _logger.error("the queue store is lost: draining, then stopping")
         self._begin_stop()
 
+    async def _reload_on_request(self, control: Control, *logins: Callable[[], Awaitable[None]]) -> None:
+        from dep2p.daemon.api.hub_health import served_certificates
+
+        while True:
+            await self._reload.wait()
+            self._reload = trio.Event()
+            served_certificates(control)  # loads those that have changed, and logs their faults
+            for reload in logins:
+                try:
+                    await reload()
+                except Dep2pError as error:
+                    _logger.error("%s. The previous logins stay in use", error)
+            _logger.info("reread certificates and logins")
+
     async def _watch(self, signals: AsyncIterator[int], all_of_it: trio.CancelScope) -> None:
         async for number in signals:
             name = signal.Signals(number).name
-            if not self._stop.is_set():
+            if number in RELOAD_SIGNALS:
+                self._reload.set()
+            elif not self._stop.is_set():
                 _logger.info("a signal: draining, then stopping", extra={"signal": name})
                 self._begin_stop()
                 if not self._serving:
@@ -164,7 +178,7 @@ class _Daemon:
         with lasting_objects():
             import_libp2p()
             import_module("dep2p.host.host")
-            import_module("dep2p.daemon.api.app")
+            import_module("dep2p.daemon.control_listeners")
             if config.nsq != NsqConfig():
                 import_module("dep2p.daemon.nsq.server")
             if config.mqtt.addresses:
@@ -212,14 +226,9 @@ class _Daemon:
 
     async def _serve(self, control: Control, started_s: float) -> None:
         from dep2p.daemon.api.app import ControlApp
-        from dep2p.daemon.http.listeners import load_token, open_tcp, open_unix
-        from dep2p.daemon.http.origins import AllowedOrigins
+        from dep2p.daemon.control_listeners import ControlListeners
 
-        config, server, remote_server = self._config, HttpServer(control.bounds), HttpServer(control.bounds)
-        browser_server = HttpServer(control.bounds)
-        servers = (server, remote_server, browser_server)
-        control.connections = lambda: sum(each.connection_count for each in servers)
-        control.refused = lambda: sum(each.refused for each in servers)
+        config = self._config
         if config.nsq != NsqConfig():
             from dep2p.daemon.nsq.server import nsq_server
 
@@ -230,23 +239,20 @@ class _Daemon:
             control.mqtt = MqttServer(config.mqtt, control.node, control.tokens, config.data_dir)
             control.mqtt.listen()
         brokers = [each for each in (control.nsq, control.mqtt) if each is not None]
-        control_apps: list[tuple[ControlApp | AllowedOrigins, trio.SocketListener]] = [
-            (ControlApp(control), open_unix(config.socket_path))
-        ]
-        if config.control.tcp:
-            tcp_app = AllowedOrigins(ControlApp(control, load_token(config.token_file)), config.control.origins)
-            control_apps.append((tcp_app, open_tcp(config.control.tcp)))
-        remote = await threads.run_sync(_open_remote, config, control, remote_server)
+        listeners, browser_server = ControlListeners(control), HttpServer(control.bounds)
+        await listeners.open()
+        servers = (*listeners.servers, browser_server)
+        control.connections = lambda: sum(each.connection_count for each in servers)
+        control.refused = lambda: sum(each.refused for each in servers)
         async with trio.open_nursery() as nursery:
             if config.dashboard.enabled:
                 control.dashboard = DashboardServer(
                     config, control.node.peer_id, ControlApp(control), browser_server, nursery, control.counts
                 )
                 await control.dashboard.start()
-            if remote is not None:
-                nursery.start_soon(remote[0].serve, ControlApp(control), remote[1], config.control.origins)
-            for control_app, listener in control_apps:
-                nursery.start_soon(server.serve, control_app, [listener])
+            for task in listeners.tasks:
+                nursery.start_soon(task)
+            nursery.start_soon(self._reload_on_request, control, listeners.reload, control.tokens.reload)
             for broker in brokers:
                 await nursery.start(broker.run)
             tune_gc()  # all modules are loaded by now
@@ -270,36 +276,6 @@ class _Daemon:
                     await each.wait_closed()
             nursery.cancel_scope.cancel()
         config.socket_path.unlink(missing_ok=True)
-
-
-def _open_remote(
-    config: Config, control: Control, server: HttpServer
-) -> "tuple[RemoteControl, trio.SocketListener] | None":
-    """Listen with TLS for other machines when the configuration says where."""
-    if not config.control.tls:
-        return None
-    from dep2p.config.contexts import certificate_fingerprint
-    from dep2p.daemon.http.certificate import load_tls_context, make_certificate
-    from dep2p.daemon.http.listeners import load_token, open_tls
-    from dep2p.daemon.http.remote import RemoteControl
-    from dep2p.host.certificate_dates import read_certificate_dates
-
-    cert_file, key_file = config.tls_files
-    if config.control.tls_cert_file == "auto":
-        make_certificate(cert_file, key_file)
-    context = load_tls_context(cert_file, key_file)
-    control.certificate_dates = read_certificate_dates(cert_file)
-    token = load_token(config.token_file)
-    listener = open_tls(config.control.tls)
-    _logger.info(
-        "the control API is listening with TLS for programs on other machines",
-        extra={"address": config.control.tls, "fingerprint": certificate_fingerprint(cert_file)},
-    )
-
-    def is_issued(secret: bytes) -> bool:
-        return control.tokens.find(secret) is not None
-
-    return RemoteControl(server, context, token, control.bounds, control.counts, is_issued), listener
 
 
 def _trace_file(chosen: str) -> Path | None:

@@ -20,14 +20,20 @@ from dep2p.storage.recorded_stores import RecordedStores
 _logger = logging.getLogger("dep2p.daemon")
 
 
-def open_recorded_node(config: Config) -> Identity:
-    """Check that no part of the node is missing, and return its identity. Blocks. Raises IdentityError, StoreError."""
+def check_recorded_node(config: Config) -> None:
+    """Check that no part of the node is missing. Blocks. Raises IdentityError, StoreError."""
     data_dir = config.data_dir
     refuse_lost_key(data_dir, config.key_file)
     stores = RecordedStores(data_dir, config.queues.store)
     if config.origins.get("queues.store") == "default":
         stores.require_server_setting()
     stores.require()
+
+
+def open_recorded_node(config: Config) -> Identity:
+    """Check the node, record its start and return its identity. Blocks. Raises IdentityError, StoreError."""
+    check_recorded_node(config)
+    data_dir = config.data_dir
     for setting, value in (("node.key_file", config.node.key_file), ("queues.store", config.queues.store)):
         if config.origins.get(setting) == FROM_RECORD:
             _logger.warning(

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -69,6 +70,12 @@ class _StoredToken(msgspec.Struct, frozen=True, omit_defaults=True):
     member: PeerId | None = None
 
 
+def _end(token: IssuedToken) -> None:
+    token.is_revoked = True
+    for scope in token.scopes:
+        scope.cancel()
+
+
 class TokenTable:
     """The issued tokens of one daemon."""
 
@@ -85,18 +92,35 @@ class TokenTable:
         self._clock = clock
         self._is_member = is_member
         self._changing = trio.Lock()
-        self._by_hash: dict[str, IssuedToken] = {}
-        self._by_name: dict[str, IssuedToken] = {}
+        self._keep(self._read())
+
+    def _read(self) -> dict[str, IssuedToken]:
         try:
-            for each in self._file.read():
-                rights = RightSet(each.rights)
-                self._by_hash[each.sha256] = self._by_name[each.name] = IssuedToken(
-                    each.name, rights, each.created_at_s, each.expires_at_s, each.member
+            return {
+                each.sha256: IssuedToken(
+                    each.name, RightSet(each.rights), each.created_at_s, each.expires_at_s, each.member
                 )
+                for each in self._file.read()
+            }
         except (FileNotFoundError, NotADirectoryError):  # the second: an embedded node without a data directory
-            return
+            return {}
         except (OSError, ValueError, msgspec.DecodeError) as error:
-            raise Problem("D4043", f"cannot read the tokens in {path}: {error}") from None
+            raise Problem("D4043", f"cannot read the tokens in {self._path}: {error}") from None
+
+    def _keep(self, by_hash: dict[str, IssuedToken]) -> None:
+        self._by_hash, self._by_name = by_hash, {each.name: each for each in by_hash.values()}
+
+    async def reload(self) -> None:
+        """Read the file again, and end the calls of tokens that have gone or changed. Raises like the constructor."""
+        terms = attrgetter("name", "rights", "expires_at_s", "member")
+        async with self._changing:
+            found = await trio.to_thread.run_sync(self._read)
+            for digest, token in self._by_hash.items():
+                if digest in found and terms(found[digest]) == terms(token):
+                    found[digest] = token
+                else:
+                    _end(token)
+            self._keep(found)
 
     def find(self, secret: bytes) -> IssuedToken | None:
         """Return the token of a secret; None when it is unknown, revoked or expired."""
@@ -186,9 +210,7 @@ class TokenTable:
             if token is None:
                 raise Problem("D4041", f"there is no token {name[:80]!r}")
             last = self.summary(token)
-            token.is_revoked = True
-            for scope in token.scopes:
-                scope.cancel()
+            _end(token)
             with trio.CancelScope(shield=True):
                 await self._store(self._by_hash)
         _logger.info("revoked a token", extra={"token_name": name, "calls_ended": last.open_calls})
@@ -205,4 +227,4 @@ class TokenTable:
             await threads.run_sync(replace_private_file, self._path, content)
         except OSError as error:
             raise Problem("D4043", f"cannot write {self._path}: {error.strerror or error}") from None
-        self._by_hash, self._by_name = kept, {each.name: each for each in kept.values()}
+        self._keep(kept)

@@ -71,13 +71,14 @@ def libp2p_host(
                 proxy=None if network.proxy == "off" else parse_proxy_url(network.proxy),
                 no_proxy=tuple(network.no_proxy),
                 proxy_fallback=network.proxy_fallback,
-                cert_file=_path(network.wss_cert_file),
-                key_file=_path(network.wss_key_file),
-                ca_file=_path(network.wss_ca_file),
+                cert_file=optional_path(network.wss_cert_file),
+                key_file=optional_path(network.wss_key_file),
+                ca_file=optional_path(network.wss_ca_file),
             ),
         ),
     )
 
 
-def _path(file: Path | str) -> Path | None:
+def optional_path(file: Path | str) -> Path | None:
+    """Return the file that a setting names, if any."""
     return Path(file).expanduser() if file else None

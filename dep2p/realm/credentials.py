@@ -8,7 +8,6 @@ import json
 import logging
 import os
 import re
-import stat
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -24,7 +23,7 @@ from dep2p.base.files.checksums import ChecksumError, checked_text, with_checksu
 from dep2p.base.files.formats import INVITE, REALM, LaterReleaseError
 from dep2p.base.seams import entropy, time
 from dep2p.base.system.files import replace_file
-from dep2p.base.system.permissions import is_open_to_others, make_private
+from dep2p.base.system.permissions import exposure, make_private
 from dep2p.base.text.member_names import check_member_name
 from dep2p.errors import ProtocolError, RealmFileError, RealmSecretError
 from dep2p.identity import Identity
@@ -246,7 +245,7 @@ class Realm(BaseRealm):
         path = Path(path)
         try:
             with path.open("rb") as file:
-                mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+                exposed = exposure(path, "the realm file")
                 data = read_bytes(file, _FILE_BYTES_MAX)
         except FileTooLargeError:
             raise RealmFileError(
@@ -260,8 +259,8 @@ class Realm(BaseRealm):
             raise RealmFileError(
                 f"cannot read the realm file {path} ({error.strerror}): check its owner and mode (0600)."
             ) from error
-        if is_open_to_others(mode):
-            _logger.warning("the realm file %s can be read by others (mode %04o): chmod 600 it", path, mode)
+        if exposed:
+            _logger.warning("%s", exposed)
         return cls.from_file_bytes(data, source=str(path))
 
     def save(self, path: Path | str, *, overwrite: bool = False) -> None:

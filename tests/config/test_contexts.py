@@ -97,7 +97,7 @@ def test_the_file_is_the_users_alone_and_is_written_whole(file: ContextsFile) ->
     file.remove("home")
     assert (file.contexts(), file.selected()) == ({}, "")
     assert [path.name for path in file.path.parent.iterdir()] == ["contexts.json"]
-    file.path.chmod(0o640)
+    file.path.chmod(0o644)
     with pytest.raises(ConfigError, match="other users can read it"):
         file.contexts()
 

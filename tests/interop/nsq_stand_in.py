@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 from dep2p.config.nsq import NsqConfig
-from dep2p.daemon.nsq.listeners import open_listeners, tls_context
+from dep2p.daemon.nsq.listeners import listener_tls, open_listeners
 from tests.daemon.nsq.world import nsq_world
 
 _PROTOCOLS = {"listen": "TCP", "http": "HTTP", "https": "HTTPS"}
@@ -34,7 +34,7 @@ async def serve_one(data_dir: Path, process: trio.SocketStream) -> None:
     async with nsq_world(config=config) as world, trio.open_nursery() as nursery:
         server = world.server
         server.listeners = open_listeners(config)
-        server.tls_context = server.https_context = tls_context(config, data_dir, asks_certificate=False)
+        server.tls = server.https_tls = listener_tls(config, data_dir, asks_certificate=False)
         await nursery.start(server.run)
         lines = [f"{_PROTOCOLS[kind]}: listening on {each.address}\n" for kind, each in server.listeners.items()]
         try:

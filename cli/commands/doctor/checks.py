@@ -13,7 +13,7 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Final, Literal
 
-from dep2p.base.system.permissions import is_open_to_others, is_own
+from dep2p.base.system.permissions import is_group_volume, is_open_to_everyone, is_own, is_private
 from dep2p.base.system.process import descriptors_max
 from dep2p.base.system.sockets import OWN_PORT, UNIX_FAMILY
 from dep2p.cli.commands.netcheck.text import named_advice
@@ -96,13 +96,15 @@ def check_data_directory(run: Invocation) -> list[CheckResult]:
         return [
             CheckResult("fail", name, f"{path} is not a directory", "move it away, or choose another with --data-dir")
         ]
+    if is_group_volume(status):
+        return [CheckResult("ok", name, f"{path}, a volume of group {status.st_gid}")]
     if not is_own(status):
         return [
             CheckResult(
                 "fail", name, f"{path} belongs to another user", f"chown it, or run as that user: ls -ld {path}"
             )
         ]
-    if is_open_to_others(status.st_mode):
+    if not is_private(path):
         mode = stat.S_IMODE(status.st_mode)
         return [
             CheckResult("fail", name, f"{path} has mode {mode:04o}: other users can access it", f"chmod 700 {path}")
@@ -238,7 +240,7 @@ def check_key_file(run: Invocation) -> list[CheckResult]:
     except IdentityError as error:
         return [CheckResult("fail", "key file", str(error), f"ls -l {path}; restore it from a backup")]
     mode = stat.S_IMODE(path.stat().st_mode)
-    if is_open_to_others(mode):
+    if is_open_to_everyone(path):
         return [CheckResult("fail", "key file", f"{path} can be read by others (mode {mode:04o})", f"chmod 600 {path}")]
     return [CheckResult("ok", "key file", f"{short_peer(identity.peer_id)}, mode {mode:04o}")]
 
@@ -259,7 +261,7 @@ def check_realm_files(run: Invocation) -> list[CheckResult]:
             findings.append(CheckResult("fail", "realm file", str(error), f"restore or remove {path}"))
             continue
         mode = stat.S_IMODE(path.stat().st_mode)
-        if is_open_to_others(mode):
+        if is_open_to_everyone(path):
             findings.append(
                 CheckResult("fail", "realm file", f"{path} can be read by others ({mode:04o})", f"chmod 600 {path}")
             )
@@ -344,7 +346,7 @@ def daemon_checks(run: Invocation) -> list[CheckResult]:
         )
     elif os.path.exists(where):
         mode = stat.S_IMODE(where.stat().st_mode)
-        if is_open_to_others(mode):
+        if not is_private(where):
             findings.append(CheckResult("fail", "socket", f"{where} has mode {mode:04o}", f"chmod 600 {where}"))
         else:
             findings.append(CheckResult("ok", "socket", f"{where}, mode {mode:04o}"))

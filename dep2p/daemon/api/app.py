@@ -104,7 +104,7 @@ class ControlApp:
 
     def __init__(self, control: Control, token: str | None = None) -> None:
         self._control = control
-        self._token = None if token is None else token.encode("utf-8")
+        self.token = token
         self.link_api: LinkApi = LinkApi(control, self, _OPERATIONS, _load_queue_routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -160,7 +160,7 @@ class ControlApp:
     def _check_caller(self, scope: Scope) -> IssuedToken | None:
         """Return the caller's issued token; None for the owner. Raises :class:`Problem` D1010, D1008."""
         hosts = (value.decode("latin-1") for name, value in scope["headers"] if name == b"host")
-        if self._token is not None and not all(map(is_loopback_host, hosts)):
+        if self.token is not None and not all(map(is_loopback_host, hosts)):
             raise Problem("D1010", "the Host of the request does not name this machine")
         given: list[bytes] = [value for name, value in scope["headers"] if name == b"authorization"]
         if any(SECRET_PREFIX.encode() in each for each in given):
@@ -168,7 +168,9 @@ class ControlApp:
             if issued is None:
                 raise Problem("D1008", "the bearer token is unknown, revoked or expired")
             return issued
-        if self._token is not None and (len(given) != 1 or not hmac.compare_digest(given[0], b"Bearer " + self._token)):
+        if self.token is not None and (
+            len(given) != 1 or not hmac.compare_digest(given[0], f"Bearer {self.token}".encode())
+        ):
             raise Problem("D1008", "the bearer token is missing or wrong")
         return None
 

@@ -83,7 +83,7 @@ class Control:
     """The NSQ server; None unless [nsq] is on."""
     mqtt: "MqttServer | None" = None
     """The MQTT server; None unless [mqtt] is on."""
-    certificate_dates: CertificateDates | None = None
+    certificate_dates: Callable[[], CertificateDates | None] = lambda: None
     """Those of the control API's TLS listener."""
     problems: list[str] = field(default_factory=list[str])
     """Problems of a daemon that runs nevertheless, human-readable: the status shows them."""

@@ -21,9 +21,9 @@ def served_certificates(control: Control) -> dict[str, CertificateDates]:
     host = control.node.host
     found = {
         "wss": host.certificate_dates() if isinstance(host, LibP2PHost) else None,
-        "control": control.certificate_dates,
-        "nsq": None if control.nsq is None else control.nsq.certificate_dates,
-        "mqtt": None if control.mqtt is None else control.mqtt.certificate_dates,
+        "control": control.certificate_dates(),
+        "nsq": control.nsq.tls.dates() if control.nsq and control.nsq.tls else None,
+        "mqtt": control.mqtt.tls.dates() if control.mqtt and control.mqtt.tls else None,
     }
     return {listener: dates for listener, dates in found.items() if dates is not None}
 
@@ -36,7 +36,7 @@ def certificate_findings(certificates: Mapping[str, CertificateDates], now_s: fl
             continue
         state = "is not valid before" if is_early else "expired on" if left_s < 0 else "expires on"
         when = datetime.fromtimestamp(dates.not_before_s if is_early else dates.not_after_s, UTC)
-        then = "; if you have, the log says why it was not loaded" if listener == "wss" else ", then restart the daemon"
+        then = "; if you have, the log says why it was not loaded"
         yield Attention(
             kind="certificate",
             level="fail" if is_early or left_s < 0 else "warn",

@@ -1,5 +1,6 @@
 """The sockets of the control API: a private Unix socket, loopback TCP with its token, and TCP for TLS."""
 
+import contextlib
 import os
 import socket
 import stat
@@ -8,14 +9,16 @@ from pathlib import Path
 import trio
 
 from dep2p.base.files.bounded_files import read_text
+from dep2p.base.files.port_file import PortFile, connect_by_file
 from dep2p.base.seams import entropy
 from dep2p.base.system.files import open_descriptor
-from dep2p.base.system.permissions import MOUNT_ADVICE
-from dep2p.base.system.sockets import unix_family
+from dep2p.base.system.permissions import exposure
+from dep2p.base.system.sockets import UNIX_FAMILY, listen_tcp, unix_family
 from dep2p.config.validation import split_address, split_loopback
 from dep2p.daemon.problems import Problem
 
 _BACKLOG = 128
+_STALE_TIMEOUT_S = 1.0
 
 
 def open_unix(path: Path) -> trio.SocketListener:
@@ -42,13 +45,33 @@ def open_unix(path: Path) -> trio.SocketListener:
     return trio.SocketListener(trio.socket.from_stdlib_socket(opened))
 
 
-def _remove_stale(path: Path) -> None:
+def open_port_file(path: Path) -> tuple[trio.SocketListener, PortFile]:
+    """Like `open_unix`, without Unix sockets. Each connection must then pass a `PortGuard`."""
     try:
-        mode = path.lstat().st_mode
-    except FileNotFoundError:
-        return
-    if not stat.S_ISSOCK(mode):
+        with contextlib.suppress(FileNotFoundError, ConnectionError, TimeoutError):
+            connect_by_file(path, _STALE_TIMEOUT_S).close()
+            raise _taken(path)
+        with contextlib.ExitStack() as undo:
+            opened = undo.enter_context(listen_tcp("127.0.0.1", 0, _BACKLOG))
+            file = PortFile.create(path, opened.getsockname()[1])
+            if exposed := exposure(path, "the control socket"):
+                raise Problem("D3005", exposed)
+            undo.pop_all()
+    except OSError as error:
+        raise Problem("D3005", f"cannot listen on the control socket {path}: {error.strerror or error}") from None
+    return trio.SocketListener(trio.socket.from_stdlib_socket(opened)), file
+
+
+def check_socket_path(path: Path) -> None:
+    """Raise :class:`Problem` D3005 if another kind of file is in the control socket's place."""
+    if UNIX_FAMILY is not None and os.path.lexists(path) and not stat.S_ISSOCK(path.lstat().st_mode):
         raise Problem("D3005", f"{path} exists and is not a socket")
+
+
+def _remove_stale(path: Path) -> None:
+    if not os.path.lexists(path):
+        return
+    check_socket_path(path)
     with socket.socket(unix_family(), socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
@@ -58,7 +81,11 @@ def _remove_stale(path: Path) -> None:
             return
         except BlockingIOError:
             pass  # a daemon listens there, and is busy
-    raise Problem("D3005", f"another program is listening on {path}: give each daemon a [control] socket of its own")
+    raise _taken(path)
+
+
+def _taken(path: Path) -> Problem:
+    return Problem("D3005", f"another program is listening on {path}: give each daemon a [control] socket of its own")
 
 
 def open_tcp(text: str) -> trio.SocketListener:
@@ -73,6 +100,12 @@ def open_tls(text: str) -> trio.SocketListener:
     return _open(host, port, text)
 
 
+def open_probes(text: str) -> trio.SocketListener:
+    """Listen at ``HOST:PORT`` of any network, for health probes. Raises ConfigError, :class:`Problem` D3005."""
+    host, port = split_address(text, "[control] probes")
+    return _open(host, port, text, "health probes")
+
+
 def open_dashboard(text: str) -> trio.SocketListener:
     """Listen at loopback ``HOST:PORT`` for browsers. Raises ConfigError, :class:`Problem` D3005."""
     host, port = split_loopback(text, "[dashboard] listen")
@@ -81,15 +114,7 @@ def open_dashboard(text: str) -> trio.SocketListener:
 
 def _open(host: str, port: int, text: str, purpose: str = "the control API") -> trio.SocketListener:
     try:
-        opened = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
-        try:
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            opened.bind((host, port))
-            opened.listen(_BACKLOG)
-        except BaseException:
-            opened.close()
-            raise
+        opened = listen_tcp(host, port, _BACKLOG)
     except OSError as error:
         raise Problem("D3005", f"cannot listen on {text} for {purpose}: {error.strerror or error}") from None
     return trio.SocketListener(trio.socket.from_stdlib_socket(opened))
@@ -101,19 +126,25 @@ def load_token(path: Path) -> str:
         try:
             descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
-            token = read_text(path).strip()
-            if stat.S_IMODE(path.stat().st_mode) & 0o077:
-                raise Problem(
-                    "D3005", f"other users can read the token file {path}: chmod 600 it; {MOUNT_ADVICE}"
-                ) from None
-            if len(token) < 16 or not token.isascii() or not token.isprintable() or " " in token:
-                raise Problem("D3005", f"{path} does not contain a token (16 characters or more): delete it") from None
-            return token
+            return read_token(path)
         token = entropy.token_urlsafe(32)
         with os.fdopen(descriptor, "w", encoding="ascii") as file:
             file.write(token + "\n")
     except OSError as error:
         raise Problem("D3005", f"cannot use the token file {path}: {error}") from None
+    return token
+
+
+def read_token(path: Path, *, allows_open: bool = False) -> str:
+    """Return the bearer token in a file. Raises :class:`Problem` D3005."""
+    try:
+        token = read_text(path).strip()
+        if not allows_open and (exposed := exposure(path, "the token file")):
+            raise Problem("D3005", exposed)
+    except OSError as error:
+        raise Problem("D3005", f"cannot use the token file {path}: {error.strerror or error}") from None
+    if len(token) < 16 or not token.isascii() or not token.isprintable() or " " in token:
+        raise Problem("D3005", f"{path} does not contain a token (16 characters or more): delete it")
     return token
 
 

@@ -8,7 +8,6 @@ So neither guesses nor idle connections cost much, and no address is ever shut o
 import hmac
 import ipaddress
 import logging
-import ssl
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.origins import AllowedOrigins
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.problems import Problem, problem_response
+from dep2p.host.server_tls import ServerTls
 
 _logger = logging.getLogger("dep2p.daemon.http")
 _LOG_INTERVAL_S: Final = 60.0
@@ -70,7 +70,7 @@ class RemoteControl:
     def __init__(
         self,
         server: HttpServer,
-        context: ssl.SSLContext,
+        tls: ServerTls,
         token: str,
         bounds: ControlBounds,
         counts: Counter[str],
@@ -79,8 +79,8 @@ class RemoteControl:
         """``token`` is the owner's. ``is_issued`` knows the others, whose rights the app checks."""
         self._is_issued = is_issued
         self._server = server
-        self._context = context
-        self._expected = b"Bearer " + token.encode("utf-8")
+        self._tls = tls
+        self.token = token
         self._bounds = bounds
         self._counts = counts
         self._unproven: dict[_UnprovenConnection, None] = {}
@@ -104,7 +104,7 @@ class RemoteControl:
         connection = self._admit(_block_of(stream))
         try:
             with connection.scope:
-                secured = trio.SSLStream(stream, self._context, server_side=True, https_compatible=True)
+                secured = trio.SSLStream(stream, self._tls.context(), server_side=True, https_compatible=True)
                 try:
                     with trio.fail_after(self._bounds.tls_handshake_timeout_s):
                         await secured.do_handshake()
@@ -138,7 +138,8 @@ class RemoteControl:
         """Raises :class:`Problem` D1008 for a request without the token, after a pause."""
         given = [value for name, value in scope["headers"] if name == b"authorization"]
         if len(given) == 1 and (
-            hmac.compare_digest(given[0], self._expected) or self._is_issued(given[0].removeprefix(b"Bearer "))
+            hmac.compare_digest(given[0], f"Bearer {self.token}".encode())
+            or self._is_issued(given[0].removeprefix(b"Bearer "))
         ):
             self._unproven.pop(connection, None)
             connection.scope.deadline = float("inf")

@@ -1,10 +1,9 @@
 """The listeners of [mqtt], and the broker of their realm while the node is in it."""
 
 import logging
-import ssl
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -14,8 +13,9 @@ import trio
 from dep2p.api.control.mqtt import MqttClientSummary, MqttSiteSummary, MqttSummary
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.config.mqtt import MqttConfig
-from dep2p.daemon.http.client_listeners import ClientListener, ListenerCertificate, open_client_listeners
+from dep2p.daemon.http.client_listeners import ClientListener, hosts_of, open_client_listeners
 from dep2p.daemon.mqtt.connection import BROKEN, READ_BYTES, ListenerParts, MqttConnection
+from dep2p.daemon.mqtt.listeners import mqtt_certificate
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.daemon.mqtt.session_file import SessionFile
 from dep2p.daemon.mqtt.summaries import client_summary, site_summary
@@ -23,8 +23,8 @@ from dep2p.daemon.mqtt.transport import ClientBytes, open_transport
 from dep2p.daemon.node_interface import NodeInterface
 from dep2p.daemon.shared_pool import SharedPool
 from dep2p.daemon.tokens import TokenTable
-from dep2p.errors import ConfigError, NotInRealmError, StoreError
-from dep2p.host.certificate_dates import CertificateDates, read_certificate_dates
+from dep2p.errors import NotInRealmError, StoreError
+from dep2p.host.server_tls import ServerTls
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_connack
@@ -66,7 +66,6 @@ class MqttServer:
             tokens, SharedPool(config.connections_max), SharedPool(max(1, config.memory_bytes_max // 4)), self._log
         )
         self._origins = [each.lower().rstrip("/") for each in config.origins]
-        self._context: ssl.SSLContext | None = None
         self._lines = TokenBucket(0.2, 20)
         self._unproven: dict[trio.CancelScope, None] = {}
         """The connections that are not accepted yet, oldest first."""
@@ -77,27 +76,17 @@ class MqttServer:
         self.site: RealmBroker | None = None
         self.connections: dict[MqttConnection, None] = {}
         self.listeners: dict[str, ClientListener] = {}
-        self.certificate_dates: CertificateDates | None = None
+        self.tls: ServerTls | None = None
         self.counts: Counter[str] = Counter()
 
     def listen(self) -> None:
         """Open all listeners, or none. Raises ConfigError, :class:`Problem` D3005."""
         config = self._config
-        certificate = ListenerCertificate("mqtt", config.tls_cert_file, config.tls_key_file, self._data_dir)
+        if certificate := mqtt_certificate(config, self._data_dir):
+            hosts = [host for kind, host in hosts_of("mqtt", config.addresses).items() if kind.endswith("tls")]
+            self.tls = certificate.serve(hosts)
+            certificate.warn_of_missing_addresses(hosts)
         self.listeners = open_client_listeners("mqtt", config.addresses, config.auth)
-        with ExitStack() as undo:
-            for each in self.listeners.values():
-                undo.callback(each.socket.socket.close)
-            for kind, each in self.listeners.items():
-                if each.demands.tls and not (kind.endswith("tls") or config.allow_plain):
-                    raise ConfigError(
-                        f"[mqtt] {kind}: {each.address} is not loopback, so tokens would travel unencrypted. Use tls "
-                        "or websocket_tls, or set allow_plain = true."
-                    )
-            if hosts := [each.host for kind, each in self.listeners.items() if kind.endswith("tls")]:
-                self._context = certificate.context(hosts)
-                self.certificate_dates = read_certificate_dates(certificate.file)
-            undo.pop_all()
 
     def status(self) -> MqttSummary:
         """Return the addresses and the totals."""
@@ -200,6 +189,7 @@ class MqttServer:
     async def _accept(self, kind: str, listener: ClientListener, socket: trio.SocketStream) -> None:
         with suppress(OSError):  # the client may be gone already
             host, port = socket.socket.getpeername()[:2]
+            host = host.removeprefix("::ffff:")
             socket.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_KEEPALIVE, 1)  # a keep-alive of 0 is allowed
             address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
             await self.serve(socket, address, kind, needs_token=listener.demands.token)
@@ -215,7 +205,7 @@ class MqttServer:
         self._unproven[scope] = None
         try:
             with scope, suppress(*BROKEN):
-                context = self._context if kind.endswith("tls") else None
+                context = self.tls.context() if self.tls and kind.endswith("tls") else None
                 stream = await open_transport(socket, context, self._origins if "websocket" in kind else None)
                 address, error = await self._converse(stream, address, scope, needs_token)
                 with trio.move_on_after(_CLOSE_S):

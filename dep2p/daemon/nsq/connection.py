@@ -3,7 +3,6 @@
 import json
 import logging
 import math
-import ssl
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Final, Protocol
@@ -25,6 +24,7 @@ from dep2p.errors import (
     QueueNotFoundError,
 )
 from dep2p.errors.outside_text import one_line
+from dep2p.host.server_tls import ServerTls
 from dep2p.protocols.nsq.commands import (
     Authenticate,
     Close,
@@ -97,7 +97,7 @@ class NsqQueues(Protocol):
     counts: Counter[str]
     rng: Random
     tokens: TokenTable | None
-    tls_context: ssl.SSLContext | None
+    tls: ServerTls | None
     unproven_log: TokenBucket
     """The rate of log lines about clients without a token, which any machine can cause."""
 
@@ -134,9 +134,7 @@ class NsqConnection:
         demands: ListenerDemands = NO_DEMANDS,
     ) -> None:
         self.remote = remote
-        security = NsqSecurity(
-            offers_tls=queues.tls_context is not None, requires_tls=demands.tls, requires_auth=demands.token
-        )
+        security = NsqSecurity(offers_tls=queues.tls is not None, requires_tls=demands.tls, requires_auth=demands.token)
         self.session: NsqSession = NsqSession(queues.limits, security)
         self.transport: NsqTransport = NsqTransport(stream)
         self.token: IssuedToken | None = None
@@ -329,7 +327,7 @@ class NsqConnection:
     async def _identify(self, *, is_last: bool) -> None:
         """Answer IDENTIFY, and add the layers that it asks for; the first frame of each is OK."""
         session, transport, settings = self.session, self.transport, self.session.settings
-        context = self._queues.tls_context if settings.wants_tls else None
+        context = self._queues.tls.context() if self._queues.tls and settings.wants_tls else None
         compresses = settings.wants_snappy or bool(settings.deflate_level)
         if context is not None or compresses:
             # Plaintext after IDENTIFY would pass as encrypted data, and any machine on the path can inject it.

@@ -1,7 +1,6 @@
 """An HTTP listener of [nsq]: TLS, the name in a client's certificate, and few slots for clients without a token."""
 
 import math
-import ssl
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from dep2p.daemon.http.client_listeners import ClientListener
 from dep2p.daemon.http.remote import TlsStream
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.nsq.http import HttpCaller, NsqHttp
+from dep2p.host.server_tls import ServerTls
 
 _STRANGER_S: Final = 30.0
 """How long a connection may stay open without a token."""
@@ -30,7 +30,7 @@ class HttpListener:
     app: NsqHttp
     server: HttpServer
     counts: Counter[str]
-    context: ssl.SSLContext | None
+    tls: ServerTls | None
     is_lookupd: bool
 
     async def serve(self) -> None:
@@ -66,8 +66,8 @@ class HttpListener:
     async def _serve_one(self, socket: trio.SocketStream, proven: Callable[[], None]) -> None:
         stream: trio.abc.HalfCloseableStream = socket
         name = ""
-        if self.context is not None:
-            secured = trio.SSLStream(socket, self.context, server_side=True, https_compatible=True)
+        if self.tls is not None:
+            secured = trio.SSLStream(socket, self.tls.context(), server_side=True, https_compatible=True)
             try:
                 with trio.fail_after(self.server.bounds.tls_handshake_timeout_s):
                     await secured.do_handshake()
@@ -80,7 +80,7 @@ class HttpListener:
                 name = next((str(value) for key, value in subject if key == "commonName"), "")
         caller = HttpCaller(
             demands=self.listener.demands,
-            has_tls=self.context is not None,
+            has_tls=self.tls is not None,
             is_at_lookupd=self.is_lookupd,
             certified_name=name,
             on_proven=proven,

@@ -2,29 +2,33 @@
 
 import ipaddress
 import socket
-import ssl
 from pathlib import Path
 from typing import Literal
 
-from dep2p.base.files.bounded_files import CA_FILE_BYTES_MAX, read_bytes
 from dep2p.config.nsq import NsqConfig
 from dep2p.config.validation import split_address
-from dep2p.daemon.http.client_listeners import ClientListener, ListenerCertificate, open_client_listeners
-from dep2p.daemon.problems import Problem
+from dep2p.daemon.http.certificate import ListenerCertificate
+from dep2p.daemon.http.client_listeners import ClientListener, hosts_of, is_loopback, open_client_listeners
+from dep2p.errors import ConfigError
+from dep2p.host.server_tls import ServerTls
 
 ListenerKind = Literal["listen", "http", "https", "lookup_http"]
 """The key of a listener in [nsq]."""
 
 
-def open_listeners(config: NsqConfig) -> dict[ListenerKind, ClientListener]:
-    """Open all listeners of [nsq], or none. Raises ConfigError, :class:`Problem` D3005."""
-    wanted: dict[ListenerKind, str] = {
+def addresses_of(config: NsqConfig) -> dict[ListenerKind, str]:
+    """Return the address of each listener; "" for one that is off."""
+    return {
         "listen": config.listen,
         "http": config.http,
         "https": config.https,
         "lookup_http": config.lookup_http,
     }
-    return open_client_listeners("nsq", wanted, config.auth)
+
+
+def open_listeners(config: NsqConfig) -> dict[ListenerKind, ClientListener]:
+    """Open all listeners of [nsq], or none. Raises ConfigError, :class:`Problem` D3005."""
+    return open_client_listeners("nsq", addresses_of(config), config.auth)
 
 
 def broadcast_address(config: NsqConfig) -> str:
@@ -35,22 +39,20 @@ def broadcast_address(config: NsqConfig) -> str:
     return socket.gethostname() if host != "localhost" and ipaddress.ip_address(host).is_unspecified else host
 
 
-def certificate_of(config: NsqConfig, data_dir: Path) -> ListenerCertificate:
-    """Return the listeners' certificate. Raises ConfigError."""
-    return ListenerCertificate("nsq", config.tls_cert_file, config.tls_key_file, data_dir)
+def nsq_certificate(config: NsqConfig, data_dir: Path) -> ListenerCertificate | None:
+    """Check the listeners' settings, and return their certificate if they need one. Raises ConfigError."""
+    if config.lookupd and not (config.listen and config.http):
+        raise ConfigError("[nsq] lookupd: an nsqlookupd needs both ports of a node. Set listen and http, too.")
+    if config.tls_client_ca_file and not config.https:
+        raise ConfigError("[nsq] tls_client_ca_file applies only to the https listener. Set https, too.")
+    certificate = ListenerCertificate("nsq", config.tls_cert_file, config.tls_key_file, data_dir)
+    hosts = hosts_of("nsq", addresses_of(config)).values()
+    has_tokens = config.auth == "always" or not all(map(is_loopback, hosts))
+    return certificate if hosts and (config.https or config.tls_cert_file != "auto" or has_tokens) else None
 
 
-def tls_context(config: NsqConfig, data_dir: Path, *, asks_certificate: bool) -> ssl.SSLContext:
-    """Return a context for a listener; "auto" makes the certificate first. Raises :class:`Problem` D3005."""
-    context = certificate_of(config, data_dir).context([broadcast_address(config)])
-    if asks_certificate and config.tls_client_ca_file:
-        try:
-            ca_file = Path(config.tls_client_ca_file).expanduser()
-            read_bytes(ca_file, CA_FILE_BYTES_MAX)  # OpenSSL would search a file of any size
-            context.load_verify_locations(ca_file)
-        except OSError as error:
-            raise Problem(
-                "D3005", f"[nsq] tls_client_ca_file: cannot use {config.tls_client_ca_file}: {error}"
-            ) from None
-        context.verify_mode = ssl.CERT_OPTIONAL
-    return context
+def listener_tls(config: NsqConfig, data_dir: Path, *, asks_certificate: bool) -> ServerTls:
+    """Load the certificate for a listener; "auto" makes it first. Raises :class:`Problem` D3005."""
+    certificate = ListenerCertificate("nsq", config.tls_cert_file, config.tls_key_file, data_dir)
+    hosts = [broadcast_address(config), *hosts_of("nsq", addresses_of(config)).values()]
+    return certificate.serve(hosts, config.tls_client_ca_file if asks_certificate else "")

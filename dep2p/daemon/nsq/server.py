@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import logging
 import socket
-import ssl
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -25,13 +24,12 @@ from dep2p.daemon.nsq.connection import NsqConnection
 from dep2p.daemon.nsq.directory import RealmDirectory
 from dep2p.daemon.nsq.http import NsqHttp
 from dep2p.daemon.nsq.http_listener import HttpListener
-from dep2p.daemon.nsq.listeners import ListenerKind, broadcast_address, certificate_of, open_listeners, tls_context
+from dep2p.daemon.nsq.listeners import ListenerKind, broadcast_address, listener_tls, nsq_certificate, open_listeners
 from dep2p.daemon.nsq.lookupd import LookupdRegistrations
 from dep2p.daemon.nsq.quotas import NsqQuotas
-from dep2p.daemon.problems import Problem
 from dep2p.daemon.tokens import IssuedToken, TokenTable
-from dep2p.errors import ConfigError, Dep2pError, NotInRealmError, QueueExistsError, QueueFullError, QueueNotFoundError
-from dep2p.host.certificate_dates import CertificateDates, read_certificate_dates
+from dep2p.errors import Dep2pError, NotInRealmError, QueueExistsError, QueueFullError, QueueNotFoundError
+from dep2p.host.server_tls import ServerTls
 from dep2p.protocols.nsq.frames import FRAME_ERROR, encode_frame
 from dep2p.protocols.nsq.limits import NsqLimits
 from dep2p.protocols.nsq.lookup import NsqAddress, NsqListing, channels_of
@@ -91,9 +89,8 @@ class NsqServer:
         self.started_unix_s: float = time.time()
         self.listeners: dict[ListenerKind, ClientListener] = {}
         self.tokens: TokenTable | None = None
-        self.certificate_dates: CertificateDates | None = None
-        self.tls_context: ssl.SSLContext | None = None
-        self.https_context: ssl.SSLContext | None = None
+        self.tls: ServerTls | None = None
+        self.https_tls: ServerTls | None = None
         self.directory: RealmDirectory | None = None
         """The other members; `nsq_server` sets this and the four before it."""
         self.unproven_log: TokenBucket = TokenBucket(0.2, 20)
@@ -232,7 +229,7 @@ class NsqServer:
         except OSError:
             await trio.aclose_forcefully(stream)
             return
-        connection = NsqConnection(self, stream, f"{peer[0]}:{peer[1]}", demands)
+        connection = NsqConnection(self, stream, f"{peer[0]}:{peer[1]}".removeprefix("::ffff:"), demands)
         connection.connected_s = int(time.time())
         self.connections[connection] = None
         self.counts["connections_opened"] += 1
@@ -264,7 +261,7 @@ class NsqServer:
             app=app,
             server=server,
             counts=self.counts,
-            context=self.https_context if kind == "https" else None,
+            tls=self.https_tls if kind == "https" else None,
             is_lookupd=kind == "lookup_http",
         ).serve()
 
@@ -337,11 +334,10 @@ def nsq_server(config: NsqConfig, node: NodeInterface, tokens: TokenTable, data_
     def namespace() -> str:
         return str(node.realm(config.realm).realm_id) if config.realm else ""
 
-    if config.lookupd and not (config.listen and config.http):
-        raise ConfigError("[nsq] lookupd: an nsqlookupd needs both ports of a node. Set listen and http, too.")
-    if config.tls_client_ca_file and not config.https:
-        raise ConfigError("[nsq] tls_client_ca_file applies only to the https listener. Set https, too.")
-    certificate = certificate_of(config, data_dir)
+    tls = https_tls = None
+    if nsq_certificate(config, data_dir):
+        tls = listener_tls(config, data_dir, asks_certificate=False)
+        https_tls = listener_tls(config, data_dir, asks_certificate=True)
     listeners = open_listeners(config)
     if not listeners:
         return None
@@ -349,13 +345,5 @@ def nsq_server(config: NsqConfig, node: NodeInterface, tokens: TokenTable, data_
     server.listeners, server.tokens = listeners, tokens
     if config.realm:
         server.directory = RealmDirectory(node, config.realm, server.counts)
-    if config.https or config.tls_cert_file != "auto" or any(each.demands.token for each in listeners.values()):
-        try:
-            server.tls_context = tls_context(config, data_dir, asks_certificate=False)
-            server.https_context = tls_context(config, data_dir, asks_certificate=True)
-            server.certificate_dates = read_certificate_dates(certificate.file)
-        except Problem:
-            for each in listeners.values():
-                each.socket.socket.close()
-            raise
+    server.tls, server.https_tls = tls, https_tls
     return server

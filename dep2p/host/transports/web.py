@@ -20,7 +20,8 @@ from dep2p.host.transports.tcp import Prepare, tcp_stream
 from dep2p.protocols.addresses.proxy_routes import DialRoute, dial_routes
 
 if TYPE_CHECKING:
-    from dep2p.host.transports.tls import TlsClient, TlsServer
+    from dep2p.host.server_tls import ServerTls
+    from dep2p.host.transports.tls import TlsClient
     from dep2p.host.transports.websocket import WebSocketStream
 
 
@@ -58,12 +59,12 @@ class WebLayers:
     def __init__(self, options: WebOptions) -> None:
         self._options = options
         self._tls_client: TlsClient | None = None
-        self._tls_server: TlsServer | None = None
+        self._tls_server: ServerTls | None = None
         self._loading = trio.Lock()
 
     def certificate_dates(self) -> CertificateDates | None:
         """Return the dates of the certificate for secure WebSockets; None without such a listener."""
-        return None if self._tls_server is None else self._tls_server.certificate_dates()
+        return None if self._tls_server is None else self._tls_server.dates()
 
     async def check_files(self) -> None:
         """Read the file of certificate authorities now, if there is one. Raises ``ValueError``."""
@@ -117,11 +118,20 @@ class WebLayers:
                 "or listen on /ws behind a reverse proxy (docs/howto/port-443.md)"
             )
         await import_in_thread(_TLS)
-        from dep2p.host.transports.tls import TlsConnection, TlsServer
+        await import_in_thread("dep2p.host.server_tls")
+        from dep2p.host.server_tls import ServerTls
+        from dep2p.host.transports.tls import TlsConnection
 
-        server = self._tls_server = self._tls_server or TlsServer(self._options.cert_file, self._options.key_file)
+        try:  # this key protects nothing that Noise does not
+            server = self._tls_server or ServerTls(
+                self._options.cert_file, self._options.key_file, allows_open_key=True
+            )
+        except OSError as error:
+            raise ListenError(str(error)) from None
+        self._tls_server = server
 
         async def accept(tcp: TrioTCPStream) -> ReadWriteCloser:
-            return await websocket.accept(TlsConnection(server.secure(tcp.stream), tcp.get_remote_address()))
+            secured = trio.SSLStream(tcp.stream, server.context(), server_side=True, https_compatible=True)
+            return await websocket.accept(TlsConnection(secured, tcp.get_remote_address()))
 
         return accept

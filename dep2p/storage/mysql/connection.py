@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pymysql
 from pymysql.constants import CLIENT, CR
 
-from dep2p.base.files.bounded_files import CA_FILE_BYTES_MAX, read_bytes
+from dep2p.base.files.pem import load_authorities, load_certificate
 from dep2p.storage.relational.dialect import TIMEOUT_S, SqlRow, Values
 
 _PARAMETERS: Final = ("ssl", "ssl_ca", "ssl_cert", "ssl_key", "ssl_mode", "unix_socket")
@@ -63,14 +63,14 @@ class MysqlAddress:
         """Return a context that verifies the server, if the address asks for TLS. Raises ``OSError``."""
         if not any(name.startswith("ssl") for name in self.parameters):
             return None
-        for name in self.parameters.keys() & {"ssl_ca", "ssl_cert", "ssl_key"}:
-            if self.parameters[name]:
-                read_bytes(Path(self.parameters[name]), CA_FILE_BYTES_MAX)  # OpenSSL would search a file of any size
-        context = ssl.create_default_context(cafile=self.parameters.get("ssl_ca"))
+        if ca_file := self.parameters.get("ssl_ca"):
+            load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), Path(ca_file))  # explains an unusable file
+        context = ssl.create_default_context(cafile=ca_file)
         context.check_hostname = self._checks_host
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the certificates that MySQL generates do not pass it
         if "ssl_cert" in self.parameters:
-            context.load_cert_chain(self.parameters["ssl_cert"], self.parameters.get("ssl_key"))
+            cert_file = self.parameters["ssl_cert"]
+            load_certificate(context, Path(cert_file), Path(self.parameters.get("ssl_key", cert_file)))
         return context
 
 

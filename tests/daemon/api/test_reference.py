@@ -31,7 +31,7 @@ def test_the_configuration_page_is_made_from_the_code() -> None:
 
 
 def test_every_metric_is_documented_and_every_documented_one_is_there(served: Served) -> None:
-    served.control.certificate_dates = CertificateDates(ROOT / "control.crt", 0, 1)
+    served.control.certificate_dates = lambda: CertificateDates(ROOT / "control.crt", 0, 1)
     served.http.get("/v1/status")
     with served.http.stream("GET", "/v1/events"), served.http.stream("GET", "/v1/topics/chat/messages"):
         served.do(served.control.counts.update, ["lagged_events"])

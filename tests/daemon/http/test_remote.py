@@ -28,12 +28,13 @@ from dep2p.config.contexts import certificate_fingerprint
 from dep2p.daemon.api.link.server import ControlLink, LinkApi
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
-from dep2p.daemon.http.certificate import load_tls_context, make_certificate
+from dep2p.daemon.http.certificate import ListenerCertificate, make_certificate
 from dep2p.daemon.http.connection import UPGRADE
 from dep2p.daemon.http.listeners import open_tls
 from dep2p.daemon.http.remote import RemoteControl
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.problems import Problem
+from dep2p.host.server_tls import ServerTls
 from dep2p.protocols.control_link.opening import LINK_PATH
 
 pytestmark = pytest.mark.real
@@ -81,7 +82,7 @@ async def world(directory: Path, bounds: ControlBounds = BOUNDS, *, made: bool =
     if made:
         make_certificate(cert, key)
     counts: Counter[str] = Counter()
-    remote = RemoteControl(HttpServer(bounds), load_tls_context(cert, key), TOKEN, bounds, counts)
+    remote = RemoteControl(HttpServer(bounds), ServerTls(cert, key), TOKEN, bounds, counts)
     listener = open_tls("127.0.0.1:0")
     found = World(int(listener.socket.getsockname()[1]), certificate_fingerprint(cert), remote, counts)
 
@@ -269,13 +270,13 @@ def test_the_certificate_is_made_once_and_its_key_is_private(tmp_path: Path) -> 
     assert certificate_fingerprint(cert) == first
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert sorted(path.name for path in tmp_path.iterdir()) == ["control.crt", "control.key"]
-    key.chmod(0o640)
-    with pytest.raises(Problem, match="other users can read the private key"):
-        load_tls_context(cert, key)
+    key.chmod(0o644)
+    with pytest.raises(Problem, match="can be read by others"):
+        ListenerCertificate("control", str(cert), str(key), tmp_path).serve([])
     key.chmod(0o600)
     key.write_bytes(b"x")
     with pytest.raises(Problem, match="cannot use the certificate"):
-        load_tls_context(cert, key)
+        ListenerCertificate("control", str(cert), str(key), tmp_path).serve([])
 
 
 def authority(directory: Path) -> Path:
@@ -311,5 +312,5 @@ async def test_tls_1_2_is_the_oldest_version_that_is_served(tmp_path: Path) -> N
         stream = await here.tls(version=ssl.TLSVersion.TLSv1_2)
         await stream.send_all(f"GET /a HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode())
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
-    context = load_tls_context(tmp_path / "control.crt", tmp_path / "control.key")
-    assert context.minimum_version is ssl.TLSVersion.TLSv1_2
+    context = ServerTls(tmp_path / "control.crt", tmp_path / "control.key")
+    assert context.context().minimum_version is ssl.TLSVersion.TLSv1_2

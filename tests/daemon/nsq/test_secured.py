@@ -22,7 +22,7 @@ from dep2p.config.nsq import NsqConfig
 from dep2p.daemon.http.client_listeners import ListenerDemands
 from dep2p.daemon.nsq import http
 from dep2p.daemon.nsq.connection import STRANGER_S
-from dep2p.daemon.nsq.listeners import open_listeners, tls_context
+from dep2p.daemon.nsq.listeners import listener_tls, open_listeners
 from dep2p.daemon.tokens import TokenTable
 from dep2p.protocols.rights.right_set import RightSet
 from tests.daemon.nsq.world import NsqClient, NsqWorld, nsq_world
@@ -59,7 +59,7 @@ async def secured(folder: Path) -> AsyncGenerator[Secured]:
     _, secret = await tokens.create("app", RightSet.parse("queue-publish:in,queue-consume:out,queue-administer:own"))
     async with nsq_world() as world:
         world.server.tokens = tokens
-        world.server.tls_context = tls_context(NsqConfig(), folder, asks_certificate=False)
+        world.server.tls = listener_tls(NsqConfig(), folder, asks_certificate=False)
         yield Secured(world, tokens, secret, ssl.create_default_context(cafile=folder / "nsq.crt"))
 
 
@@ -133,7 +133,7 @@ async def test_a_tool_follows_to_https_and_its_certificate_stands_for_a_token(tm
     async with secured(tmp_path) as site, trio.open_nursery() as nursery:
         server = site.world.server
         server.listeners = open_listeners(config)
-        server.https_context = tls_context(config, tmp_path, asks_certificate=True)
+        server.https_tls = listener_tls(config, tmp_path, asks_certificate=True)
         await nursery.start(server.run)
 
         async def post(origin: str, certificate: Path) -> httpx.Response:

@@ -214,6 +214,8 @@ MQTT_CALLS = {
 LISTENERS = {
     **{f"[mqtt] {kind}": "mqtt" for kind in ("listen", "tls", "websocket", "websocket_tls")},
     "daemon/http/listeners.py: open_unix": "link",
+    "daemon/http/listeners.py: open_port_file": "link",
+    "daemon/http/listeners.py: open_probes": "http",  # only two routes, which need no right
     "daemon/http/listeners.py: open_tcp": "http",
     "daemon/http/listeners.py: open_tls": "link",
     "daemon/http/listeners.py: open_dashboard": "dashboard",

@@ -44,7 +44,7 @@ _LIMITED_SHOWN: Final = 16
 """Peers over limited relays that `status` shows."""
 
 
-async def healthz(control: Control, _request: HttpRequest) -> ASGIApp:
+async def healthz(control: Control, _request: HttpRequest) -> HttpResponse:
     """Report whether the node is running."""
     state = control.lifecycle.state
     alive = state != "stopping"
@@ -53,7 +53,7 @@ async def healthz(control: Control, _request: HttpRequest) -> ASGIApp:
     return json_response(body, 200 if alive else 503)
 
 
-async def readyz(control: Control, _request: HttpRequest) -> ASGIApp:
+async def readyz(control: Control, _request: HttpRequest) -> HttpResponse:
     """Report whether the node accepts work, and the reasons if it does not."""
     reasons: list[str] = []
     if control.lifecycle.state != "running":

@@ -1,0 +1,98 @@
+"""The listeners of [control]: the socket, loopback TCP, TLS for other machines, and health probes."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dep2p.base.system.sockets import UNIX_FAMILY
+from dep2p.config.validation import split_address
+from dep2p.daemon.api.app import ControlApp
+from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.routes.process import healthz, readyz
+from dep2p.daemon.asgi import HttpRequest, HttpResponse, Receive, Scope, Send
+from dep2p.daemon.bounds import ControlBounds
+from dep2p.daemon.http.listeners import (
+    load_token,
+    open_port_file,
+    open_probes,
+    open_tcp,
+    open_tls,
+    open_unix,
+    read_token,
+)
+from dep2p.daemon.http.origins import AllowedOrigins
+from dep2p.daemon.http.port_guard import PortGuard
+from dep2p.daemon.http.server import HttpServer
+
+if TYPE_CHECKING:
+    from dep2p.daemon.http.remote import RemoteControl
+
+_logger = logging.getLogger("dep2p.daemon")
+_PROBES: Final = {"/healthz": healthz, "/readyz": readyz}
+_PROBE_BOUNDS: Final = ControlBounds(head_timeout_s=2.0, keep_alive_timeout_s=2.0, write_stall_timeout_s=2.0)
+
+
+class ControlListeners:
+    """The open listeners. Each of `tasks` serves one until it is cancelled."""
+
+    def __init__(self, control: Control) -> None:
+        self._control = control
+        self._guarded: list[ControlApp | RemoteControl] = []
+        self.servers: list[HttpServer] = []
+        self.tasks: list[Callable[[], Awaitable[None]]] = []
+
+    async def open(self) -> None:
+        """Raises ConfigError, :class:`Problem` D3005."""
+        control, config = self._control, self._control.config
+        self.servers.append(server := HttpServer(control.bounds))
+        if UNIX_FAMILY is None:
+            listener, file = await trio.to_thread.run_sync(open_port_file, config.socket_path)
+            guard = PortGuard(file, partial(server.handle, ControlApp(control)))
+            self.tasks.append(partial(trio.serve_listeners, guard, [listener]))
+        else:
+            self.tasks.append(partial(server.serve, ControlApp(control), [open_unix(config.socket_path)]))
+        if config.control.tcp:
+            self._guarded.append(app := ControlApp(control, load_token(config.token_file)))
+            allowed = AllowedOrigins(app, config.control.origins)
+            self.tasks.append(partial(server.serve, allowed, [open_tcp(config.control.tcp)]))
+        if config.control.probes:  # a server of their own, so that strangers take no place of a program
+            self.tasks.append(
+                partial(HttpServer(_PROBE_BOUNDS).serve, self._probe, [open_probes(config.control.probes)])
+            )
+        if config.control.tls:
+            await trio.to_thread.run_sync(self._open_remote)
+
+    def _open_remote(self) -> None:
+        from dep2p.config.contexts import certificate_fingerprint
+        from dep2p.daemon.http.certificate import ListenerCertificate
+        from dep2p.daemon.http.remote import RemoteControl
+
+        def is_issued(secret: bytes) -> bool:
+            return control.tokens.find(secret) is not None
+
+        control, config, chosen = self._control, self._control.config, self._control.config.control
+        certificate = ListenerCertificate("control", chosen.tls_cert_file, chosen.tls_key_file, config.data_dir)
+        tls = certificate.serve([split_address(chosen.tls, "[control] tls")[0]])
+        control.certificate_dates = tls.dates
+        self.servers.append(server := HttpServer(control.bounds))
+        remote = RemoteControl(server, tls, load_token(config.token_file), control.bounds, control.counts, is_issued)
+        self._guarded.append(remote)
+        self.tasks.append(partial(remote.serve, ControlApp(control), open_tls(chosen.tls), chosen.origins))
+        _logger.info(
+            "the control API is listening with TLS for programs on other machines",
+            extra={"address": chosen.tls, "fingerprint": certificate_fingerprint(certificate.file)},
+        )
+
+    async def _probe(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer with a status and nothing else."""
+        route = _PROBES.get(scope["path"]) if scope["method"] in ("GET", "HEAD") else None
+        status = 404 if route is None else (await route(self._control, HttpRequest(scope, receive, {}))).status
+        await HttpResponse(b"", "text/plain", status)(scope, receive, send)
+
+    async def reload(self) -> None:
+        """Read the owner's token again. Raises :class:`Problem` D3005, and then keeps the old one."""
+        for each in self._guarded:
+            each.token = await trio.to_thread.run_sync(read_token, self._control.config.token_file)

@@ -1,0 +1,20 @@
+"""The rules for the listeners of [mqtt]."""
+
+from pathlib import Path
+
+from dep2p.config.mqtt import MqttConfig
+from dep2p.daemon.http.certificate import ListenerCertificate
+from dep2p.daemon.http.client_listeners import hosts_of, is_loopback
+from dep2p.errors import ConfigError
+
+
+def mqtt_certificate(config: MqttConfig, data_dir: Path) -> ListenerCertificate | None:
+    """Check the listeners' settings, and return their certificate if they need one. Raises ConfigError."""
+    certificate = ListenerCertificate("mqtt", config.tls_cert_file, config.tls_key_file, data_dir)
+    for kind, host in hosts_of("mqtt", config.addresses).items():
+        if not (is_loopback(host) or kind.endswith("tls") or config.allow_plain):
+            raise ConfigError(
+                f"[mqtt] {kind}: {config.addresses[kind]} is not loopback, so tokens would travel unencrypted. Use tls "
+                "or websocket_tls, or set allow_plain = true."
+            )
+    return certificate if config.tls or config.websocket_tls else None
