@@ -1,5 +1,8 @@
 # `make run` starts a node, `make test` runs everything that CI runs. Both set up what they need first.
 PY := .venv/bin/python
+# Any Python starts the set-up, which then looks for one that fits.
+ANY_PYTHON = "$(or $(PYTHON),$(shell for each in 3 3.11 3.12 3.13 3.14 ''; do command -v python$$each && break; done),$(error install Python 3.11 to 3.14))"
+LOCK = .venv/bin/uv pip compile pyproject.toml --universal --python-version 3.11 --no-emit-index-url --no-header --no-annotate --generate-hashes -q
 # A file stays with one worker, which starts its daemons once. Unsorted, a slow file with one test does not come last.
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder
 # Collecting all other tests takes longer than looking for these.
@@ -8,16 +11,19 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup services run test test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
+.PHONY: help setup setup-node wine services run test test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
 
 setup:
-	@packaging/setup.sh
+	@$(ANY_PYTHON) packaging/bootstrap.py --dev
 
-run: setup  ## set up, start a node and say what to type next
-	@exec packaging/run.sh
+setup-node:
+	@$(ANY_PYTHON) packaging/bootstrap.py
+
+run:  ## set up, start a node and say what to type next
+	@exec $(ANY_PYTHON) packaging/run.py
 
 # The real tests have timeouts on the wall clock, so nothing runs beside them.
 test: test-tools  ## set up, then everything that CI runs, the fast tests first
@@ -27,7 +33,7 @@ test: test-tools  ## set up, then everything that CI runs, the fast tests first
 test-spark: spark  ## the tests of trace analysis, which share one Spark session
 	$(PYTEST) -m "spark and not long" $(SPARK_TESTS)
 
-test-long: test-tools  ## the matrices, soaks and benchmark runs that `make test` leaves out
+test-long: test-tools wine  ## the matrices, soaks and benchmark runs that `make test` leaves out
 	$(PYTEST) -n 2 -m "long and not spark"
 	$(PYTEST) -m "long and spark" $(SPARK_TESTS)
 
@@ -48,7 +54,7 @@ check: setup  ## ruff, mypy --strict, pyright, import-linter
 quick: setup  ## the fast tests only: the inner loop
 	$(PYTEST) -n 2 -m "not real and not interop and not fuzz and not spark and not long"
 
-demo: setup  ## three daemons in one realm that talk; ends by itself
+demo: setup-node  ## three daemons in one realm that talk; ends by itself
 	$(PY) packaging/demo.py
 
 demo-mqtt: setup  ## a hub, two sites, MQTT devices and a Python worker; ends by itself
@@ -65,6 +71,9 @@ fuzz: setup  ## each fuzz target for FUZZ_S seconds (60); keeps new inputs and f
 services:  ## PostgreSQL, MariaDB, Redis, Chromium and Prometheus for the tests
 	@packaging/services.sh
 
+wine: setup services  ## Wine and a Python for Windows in build/wine, for tests/platforms
+	@tests/platforms/wine/install.sh
+
 interop-peer: setup  ## install the peers of the interop tests: js-libp2p, go-libp2p, NSQ clients
 	@tests/interop/install.sh
 
@@ -79,9 +88,10 @@ bench: setup  ## the benchmarks against their peers, quick form
 simulator-compiled: setup  ## build/simulator/simulate: `dep2p simulate`, compiled by mypyc; needs a C compiler
 	$(PY) packaging/compile_simulator.py
 
-lock: setup  ## make requirements.lock anew, with the hashes of all files
+lock: setup  ## make the locks anew, for all systems and with the hashes of all files
 	.venv/bin/python -m pip install -q uv
-	.venv/bin/uv pip compile pyproject.toml --group dev --python-version 3.11 --no-emit-index-url --no-header --no-annotate --generate-hashes -o requirements.lock -q
+	$(LOCK) --group dev -o requirements.lock
+	$(LOCK) --excludes packaging/excludes.txt --constraints requirements.lock -o packaging/node.lock
 
 linters: setup  ## install the checkers of the container's and Grafana's files
 	@cd tests/packaging/linters && { cmp -s package-lock.json node_modules/.locked || { \
@@ -93,7 +103,8 @@ tour: setup services  ## make the moving picture of the README anew
 generate: setup  ## write the reference pages and the types of the blocking client anew
 	$(PY) packaging/generate.py
 
-docs: setup  ## the documents as a site for `dep2p docs`; fails on a broken link
+docs: setup-node  ## the documents as a site for `dep2p docs`; fails on a broken link
+	@$(PY) -c 'import zensical, merm' 2>/dev/null || $(PY) -m pip install -q $$(grep -oE '^(zensical|merm)==[0-9.]+' requirements.lock)
 	$(PY) packaging/docs_site.py --strict
 
 release: setup  ## wheels, source archive, Debian package, bill of materials and hashes in dist/

@@ -20,7 +20,7 @@ from setuptools import build_meta
 from source_tree import ROOT
 
 Settings = dict[str, str] | None
-"""With ``strict-docs``, as in a release, a broken link in the documents fails the build."""
+"""With ``strict-docs``, as in a release, a broken link fails the build. ``without-docs`` omits the site."""
 _PLAIN_BUILD = '[build-system]\nrequires = ["setuptools>=77"]\nbuild-backend = "setuptools.build_meta"\n\n'
 
 
@@ -32,6 +32,11 @@ def stage(tree: Path, project: str, files: dict[str, Path]) -> None:
     for name in ("README.md", "LICENSE"):
         shutil.copyfile(ROOT / name, tree / name)
     (tree / "pyproject.toml").write_text(re.sub(r"(?s)\[build-system\].*?\n\n", _PLAIN_BUILD, project), "utf-8")
+
+
+def _build_site(top: Path, settings: Settings) -> None:
+    if "without-docs" not in (settings or {}):
+        docs_site.build(top / docs_site.ARCHIVE, strict="strict-docs" in (settings or {}))
 
 
 class Backend:
@@ -62,7 +67,7 @@ class Backend:
         out = os.path.abspath(out)
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
             stage(Path(folder), self._project(), self._files())
-            docs_site.build(Path(folder, "src/dep2p", docs_site.ARCHIVE), strict="strict-docs" in (settings or {}))
+            _build_site(Path(folder, "src/dep2p"), settings)
             return hook(out)
 
 
@@ -70,7 +75,7 @@ def build_editable(wheel_directory: str, config_settings: Settings = None, metad
     """Write a wheel that puts ``src/`` on the path: a plain path is one that type checkers follow."""
     if not (ROOT / "src/dep2p/cli").is_dir():
         sys.exit("error: an editable install needs the symbolic links of the checkout. Install without -e.")
-    docs_site.build(ROOT / docs_site.ARCHIVE, strict=False)
+    _build_site(ROOT, config_settings)
     return build_meta.build_editable(wheel_directory)
 
 

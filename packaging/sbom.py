@@ -17,11 +17,11 @@ ROOT = Path(__file__).resolve().parents[1]
 EXCLUDES = ROOT / "packaging/excludes.txt"
 
 
-def locked() -> dict[str, tuple[str, list[str]]]:
-    """Version and SHA-256 sums of each package in requirements.lock, by its normal name."""
+def locked(lock: str = "requirements.lock") -> dict[str, tuple[str, list[str]]]:
+    """Version and SHA-256 sums of each package in a lock, by its normal name."""
     found: dict[str, tuple[str, list[str]]] = {}
     name = ""
-    for line in (ROOT / "requirements.lock").read_text().splitlines():
+    for line in (ROOT / lock).read_text().splitlines():
         if start := re.match(r"([\w.-]+)(?:\[[^]]*\])?==([^\s;\\]+)", line):
             name = normal(start[1])
             found[name] = (start[2], [])

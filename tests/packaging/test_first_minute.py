@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -12,25 +13,26 @@ pytestmark = pytest.mark.real
 
 
 def test_the_set_up_speaks_while_pip_is_silent() -> None:
-    script = "set -euo pipefail; . packaging/progress.sh; pip_progress 2"
+    pip = [sys.executable, "-uc", "print('Collecting a\\nCollecting trio==0.30'); input(); print('more'); exit(7)"]
+    script = f"import bootstrap; exit(bootstrap.run_with_progress({pip}, 0.05))"
     with subprocess.Popen(
-        ["bash", "-c", script], cwd=ROOT, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        [sys.executable, "-c", script], cwd=ROOT / "packaging", stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as run:
-        assert run.stdin and run.stderr
-        print("Requirement already satisfied: a\nCollecting trio==0.30 (from -r lock)", file=run.stdin, flush=True)
-        assert any("fetching package 2 of 2: trio\n" in line for line in run.stderr)
-        run.stdin.close()
-        assert run.wait() == 0
+        assert any("fetching package 2: trio\n" in line for line in run.stderr)
+        run.communicate("\n")
+        assert run.returncode == 7
 
 
 def test_the_next_commands_come_when_the_node_answers_and_a_second_run_finds_it() -> None:
-    script = ROOT / "packaging/run.sh"
+    script = [sys.executable, "-c", "import run; exit(run.run_node())"]
     with tempfile.TemporaryDirectory(prefix="dep2p-") as folder:
         env = {**os.environ, "DEP2P_DATA_DIR": folder, "DEP2P_LISTEN": "/ip4/127.0.0.1/tcp/0"}
-        with subprocess.Popen([script], env=env, stderr=subprocess.PIPE, text=True) as run:
+        with subprocess.Popen(script, cwd=ROOT / "packaging", env=env, stderr=subprocess.PIPE, text=True) as run:
             try:
                 assert run.stderr and any("realm invite team" in line for line in run.stderr)
-                second = subprocess.run([script], env=env, capture_output=True, text=True, timeout=60)
+                second = subprocess.run(
+                    script, cwd=ROOT / "packaging", env=env, capture_output=True, text=True, timeout=60
+                )
                 assert second.returncode == 0 and "A node runs already" in second.stderr
             finally:
                 run.terminate()

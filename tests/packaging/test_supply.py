@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import sbom
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -16,6 +18,12 @@ def test_each_locked_package_has_its_hashes() -> None:
     assert len(packages) > 50
     for entry in packages:
         assert re.match(r"[\w.-]+(\[[\w,-]+\])?==\S+", entry) and "--hash=sha256:" in entry, entry
+
+
+def test_the_lock_of_a_node_is_the_part_of_the_whole_lock_that_a_node_needs() -> None:
+    node = sbom.locked("packaging/node.lock")
+    assert node == {name: pin for name, pin in sbom.locked().items() if name in node}, "run `make lock`"
+    assert node.keys() - {"colorama"} == sbom.dependencies().keys() - {"dep2p"}, "run `make lock`"
 
 
 def test_the_bill_of_materials_names_what_is_installed_as_it_is_locked() -> None:

@@ -1,0 +1,173 @@
+"""Makes .venv with what a node needs, or with --dev what the tests need. Fast when nothing has changed.
+
+It also starts on Python 3.9, which macOS brings, to look for a newer one. The variable PYTHON names the one to use.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import NoReturn
+
+ROOT = Path(__file__).resolve().parents[1]
+VENV = ROOT / ".venv"
+PYTHON = VENV / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
+STAMP = VENV / ".dep2p-setup"
+NODE_LOCK, DEV_LOCK = ROOT / "packaging/node.lock", ROOT / "requirements.lock"
+SOURCES = [ROOT / name for name in ("dep2p", "protocols", "gossipsub", "cli", "spark_analytics")]
+HAS_LINKS = (ROOT / "src/dep2p/cli").is_dir()
+STARTED_S = time.monotonic()
+
+
+def say(text: str) -> None:
+    print(f"setup: {text}", file=sys.stderr, flush=True)
+
+
+def fail(cause: str, remedy: str) -> NoReturn:
+    sys.exit(f"setup: error: {cause}\nsetup: try:   {remedy}")
+
+
+def works(*command: str | Path, given: bytes = b"") -> bool:
+    try:
+        return subprocess.run(command, input=given, capture_output=True).returncode == 0
+    except OSError:
+        return False
+
+
+def fingerprint() -> str:
+    """Sum up what .venv is made from. Without symbolic links it holds a copy of the sources."""
+    files = [NODE_LOCK, DEV_LOCK, ROOT / "pyproject.toml", Path(__file__)]
+    if not HAS_LINKS:
+        files += sorted(each for top in SOURCES for each in top.rglob("*") if each.is_file() and each.suffix != ".pyc")
+    return hashlib.sha256(bytes(ROOT) + b"".join(each.read_bytes() for each in files)).hexdigest()
+
+
+def choose_python(*, is_dev: bool) -> str | Path:
+    """Return that of .venv if it fits. Next is a distribution's, which is faster than a default build of pyenv."""
+    newest = 13 if is_dev else 14  # the tests import all of py-libp2p, whose coincurve has no build for 3.14
+    fits = f"import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, {newest}))"
+    if works(PYTHON, "-c", f"import pip; {fits}"):
+        return PYTHON
+    candidates = ["/usr/bin/python3"] if sys.platform == "linux" else []
+    candidates += [os.path.realpath(sys.executable), *(f"python3.{minor}" for minor in range(11, newest + 1))]
+    if named := os.environ.get("PYTHON"):
+        candidates = [named]
+    if not (fitting := [each for each in candidates if works(each, "-c", fits)]):
+        found = f"PYTHON={named} is not one" if named else "none was found"
+        fail(
+            f"{'the tests need' if is_dev else 'a node needs'} Python 3.11 to 3.{newest}, and {found}",
+            "install one, and put it on the PATH or in the variable PYTHON",
+        )
+    return min(fitting, key=lambda each: len(missing_packages(each, is_dev=is_dev)))
+
+
+def missing_packages(python: str | Path, *, is_dev: bool) -> list[str]:
+    """Return Debian's names for what this machine lacks."""
+    has = {"python3-venv": python == PYTHON or works(python, "-c", "import ensurepip, venv")}
+    if is_dev:  # py-libp2p's fastecdsa has no wheel, and is compiled against GMP
+        has["python3-dev"] = works(
+            python, "-c", "import os, sysconfig; os.stat(sysconfig.get_path('include') + '/Python.h')"
+        )
+        has["gcc"] = has["libc6-dev"] = works("gcc", "-E", "-x", "c", "-", given=b"#include <stdio.h>\n")
+        has["libgmp-dev"] = works("gcc", "-E", "-x", "c", "-", given=b"#include <gmp.h>\n")
+    return [name for name, is_there in has.items() if not is_there]
+
+
+def install_system_packages(names: str) -> None:
+    line = f"apt-get update && apt-get install -y {names}"
+    if not shutil.which("apt-get"):
+        fail(f"missing on this machine: {names}", "install what your system has for these packages of Debian")
+    if os.geteuid() != 0:
+        fail(f"missing on this machine: {names}", f"sudo sh -c '{line}'")
+    say(f"installing {names}")
+    if not works("env", "DEBIAN_FRONTEND=noninteractive", "sh", "-c", line):
+        fail(f"apt-get could not install {names}", line)
+
+
+def run_with_progress(command: list[str | Path], every_s: float = 5.0) -> int:
+    """Run pip, say at intervals what it does, and return its exit status. Its errors go to the terminal."""
+    doing, fetched, ended = "preparing", 0, threading.Event()
+
+    def report() -> None:
+        while not ended.wait(every_s):
+            say(f"  {time.monotonic() - STARTED_S:3.0f} s  {doing}")
+
+    threading.Thread(target=report, daemon=True).start()
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, errors="replace") as process:
+        for line in process.stdout or ():
+            if found := re.match(r"Collecting ([\w.-]+)", line):
+                fetched += 1
+                doing = f"fetching package {fetched}: {found[1]}"
+            elif found := re.match(r"Building wheels for collected packages: (.*)", line):
+                doing = f"building {found[1]}"
+            elif line.startswith("Installing collected packages"):
+                doing = "unpacking"
+    ended.set()
+    return process.returncode
+
+
+def pip_install(*words: str | Path) -> None:
+    # --no-deps: the locks are complete, and the node's omits what py-libp2p requires and a node does not use.
+    # --use-pep517: else Debian's pip records no list of files for some packages, which the Debian package needs.
+    options = "--disable-pip-version-check --progress-bar=off --no-compile --no-deps --use-pep517".split()
+    if run_with_progress([PYTHON, "-m", "pip", "install", *options, *words]):
+        fail("pip has failed", "read its lines above, then run the command again: it goes on where it stopped")
+
+
+def install(*, is_dev: bool) -> None:
+    lock = DEV_LOCK if is_dev else NODE_LOCK
+    say(f"2/3 installing the packages of {lock.name}, each checked against its hash")
+    if is_dev:
+        pip_install("-r", lock)
+    else:  # two packages of pure Python have no wheel, and one setuptools builds them and dep2p
+        builder = VENV / "setuptools.lock"
+        builder.write_text(re.findall(r"(?m)^setuptools==.*\n(?: .*\n)+", DEV_LOCK.read_text())[0])
+        pip_install("-r", builder)
+        pip_install("--no-build-isolation", "-r", lock)
+    say("3/3 installing dep2p")
+    options = ["--no-build-isolation"] + ([] if is_dev else ["--config-settings=without-docs=true"])
+    pip_install(*options, "--editable" if HAS_LINKS else "--force-reinstall", ROOT)
+    # trio-typing, which py-libp2p pulls in, ships stubs of an old trio that hide the types of the installed one.
+    for name in ("trio", "outcome", "async_generator"):
+        for stubs in VENV.glob(f"lib/*/site-packages/{name}-stubs"):
+            shutil.rmtree(stubs)
+    # Where Python writes no bytecode, as in many containers, each start would compile all that it imports.
+    if is_dev or sys.dont_write_bytecode:
+        works(PYTHON, "-m", "compileall", "-q", "-j", "0", VENV / "lib", *SOURCES, *[ROOT / "bench"] * is_dev)
+
+
+def set_up(*, is_dev: bool) -> None:
+    """Make or complete .venv, or exit with the cause and the remedy."""
+    wanted = {fingerprint(), *["dev"] * is_dev}
+    if PYTHON.exists() and STAMP.exists() and wanted <= set(STAMP.read_text().split()):
+        return
+    if is_dev and not HAS_LINKS:
+        fail("the tests need the symbolic links of the checkout", "git clone -c core.symlinks=true")
+    python = choose_python(is_dev=is_dev)
+    if missing := missing_packages(python, is_dev=is_dev):
+        install_system_packages(" ".join(missing))
+    say(f"this takes about {'two minutes' if is_dev else 'half a minute'}, once")
+    say(f"1/3 making .venv with {subprocess.check_output([python, '--version'], text=True).strip()}")
+    if python != PYTHON and subprocess.call([python, "-m", "venv", "--clear", VENV]):
+        fail(f"cannot make {VENV}", "check that you may write there, and that the disk has room")
+    STAMP.unlink(missing_ok=True)
+    install(is_dev=is_dev)
+    STAMP.write_text("\n".join(wanted))
+    say(f"done after {time.monotonic() - STARTED_S:.0f} s")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--dev", action="store_true", help="add the tools of the tests; needs a C compiler")
+    try:
+        set_up(is_dev=parser.parse_args().dev)
+    except KeyboardInterrupt:
+        sys.exit(130)
