@@ -199,7 +199,7 @@ def test_checkers_answer_alike_with_and_without_what_the_spark_extra_brings() ->
         for package in packages - optional - sys.stdlib_module_names - {"annotationlib"}:  # since Python 3.14
             brought = {re.sub("[._]", "-", name).lower() for name in distributions.get(package, [])}
             here = package == "generators" or (ROOT / package).exists()
-            here = here or any((folder / f"{package}.py").exists() for folder in path.parents)
+            here = here or any((folder / f"{package}.py").exists() for folder in (*path.parents, ROOT / "packaging"))
             assert here or brought & locked, f"{path} imports {package}, which requirements.lock does not bring"
 
 

@@ -29,7 +29,7 @@ class MqttConfig:
     tls_cert_file: str = "auto"
     """Certificate in PEM. "auto" creates <data_dir>/mqtt.crt if a listener uses TLS."""
     tls_key_file: str = "auto"
-    """Its private key in PEM, mode 0600; "auto": <data_dir>/mqtt.key."""
+    """Its private key in PEM, mode 0600 or 0640; "auto": <data_dir>/mqtt.key."""
     connections_max: int = 16_384
     """Connections to all listeners; above it the oldest one that has not sent CONNECT is closed."""
     sessions_max: int = 65_536

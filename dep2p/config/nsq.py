@@ -35,7 +35,7 @@ class NsqConfig:
     tls_cert_file: str = "auto"
     """Certificate in PEM. "auto" creates <data_dir>/nsq.crt if https is set or a listener requires a token."""
     tls_key_file: str = "auto"
-    """Its private key in PEM, mode 0600; "auto": <data_dir>/nsq.key."""
+    """Its private key in PEM, mode 0600 or 0640; "auto": <data_dir>/nsq.key."""
     tls_client_ca_file: str = ""
     """CA certificate in PEM for https clients that cannot send a token, such as nsqadmin. A client certificate signed
     by this CA acts as the token whose name is the certificate's common name."""

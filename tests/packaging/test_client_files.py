@@ -2,6 +2,7 @@
 
 import ast
 import importlib.util
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -46,17 +47,16 @@ def test_each_dependency_of_the_client_has_the_range_of_the_node():
 
 @pytest.mark.real
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("platform", "files"), [("darwin", "package_files"), ("win32", "client_files")])
-@pytest.mark.long
-def test_the_sources_type_check_for_another_platform(platform, files, tmp_path):
+@pytest.mark.parametrize("platform", ["darwin", "win32"])
+def test_the_sources_type_check_for_another_platform(platform, tmp_path):
     """Only the files that import the system's modules, without following imports: `make check` has the rest."""
     chosen = [
         f"--module={name}"
-        for name, path in modules(getattr(source_tree, files)()).items()
+        for name, path in modules(source_tree.package_files()).items()
         if SYSTEM_MODULES & set(source_tree.imports(ast.walk(ast.parse(path.read_bytes()))))
     ]
     options = [f"--platform={platform}", f"--cache-dir={tmp_path}", "--config-file=", "--follow-imports=skip"]
     done = subprocess.run([sys.executable, "-m", "mypy", *options, *chosen], cwd=ROOT, capture_output=True, text=True)
     assert f"{len(chosen)} source files" in done.stdout, done.stdout + done.stderr
     # Other errors come from the imports that are not followed.
-    assert [line for line in done.stdout.splitlines() if "has no attribute" in line and "Module" in line] == []
+    assert [line for line in done.stdout.splitlines() if re.search('(Module.*|"socket") has no attribute', line)] == []

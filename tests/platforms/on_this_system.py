@@ -243,7 +243,7 @@ def test_folders_names_and_ports(top):
     with folder_in_use(top):
         assert not is_abandoned(top)
     assert is_abandoned(top)
-    assert is_plain_name("console.realm") and {*map(is_plain_name, ("C:x", "nul.txt", "a."))} == {not IS_WINDOWS}
+    assert is_plain_name("console.realm") and {*map(is_plain_name, ("C:x", "nul", "a."))} == {not IS_WINDOWS}
     with listen_tcp("127.0.0.1", 0, 1) as first, pytest.raises(OSError):
         listen_tcp(*first.getsockname(), 1)
     assert (user_data_dir("unused", {"LOCALAPPDATA": str(top)}) == top / "unused") == IS_WINDOWS

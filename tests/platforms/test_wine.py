@@ -77,7 +77,7 @@ def test_the_uses_work_on_windows(tmp_path_factory):
         with Person(top, "linux") as linux:
             linux.start()
             linux.run("realm", "new", "team")
-            linux.background("reply", "system", "--exec", "uname")
+            linux.background("reply", "system", "--command", "uname")
             environment["DEP2P_TEST_INVITE"] = linux.run("realm", "invite", "team").stdout.strip()
             environment["DEP2P_TEST_PEER"] = linux.peer_id
             wine(".venv/Scripts/python.exe", *USE)

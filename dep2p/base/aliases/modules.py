@@ -14,6 +14,7 @@ from dep2p.base.aliases import warn
 MOVED: Final = {
     "dep2p.arguments": "dep2p.base.arguments",
     "dep2p.backup": "dep2p.daemon.backup",
+    "dep2p.base.files.operating_system": "dep2p.deprecated.operating_system",
     "dep2p.bounded_files": "dep2p.base.files.bounded_files",
     "dep2p.capture": "dep2p.pubsub.capture",
     "dep2p.checksums": "dep2p.base.files.checksums",
@@ -31,7 +32,7 @@ MOVED: Final = {
     "dep2p.links": "dep2p.realm.links",
     "dep2p.loggers": "dep2p.base.loading.loggers",
     "dep2p.member_names": "dep2p.base.text.member_names",
-    "dep2p.operating_system": "dep2p.base.files.operating_system",
+    "dep2p.operating_system": "dep2p.deprecated.operating_system",
     "dep2p.outside_text": "dep2p.errors.outside_text",
     "dep2p.private_file": "dep2p.base.files.private_file",
     "dep2p.public_keys": "dep2p.base.public_keys",

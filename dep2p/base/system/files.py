@@ -7,7 +7,6 @@ owner of every file from the options of their mount. Each call that needs these 
 import contextlib
 import errno
 import os
-import re
 import sys
 import time
 from collections.abc import Generator
@@ -64,10 +63,8 @@ def replace_file(source: Path | str, target: Path | str) -> None:
 
 def is_plain_name(name: str) -> bool:
     """Whether a name without slashes means a file in its folder. On Windows, ``C:x`` and ``NUL`` do not."""
-    return not (
-        IS_WINDOWS
-        and re.search(r'[<>:"|?*]|[. ]$|^(con(in\$|out\$)?|prn|aux|nul|(com|lpt)[\d¹²³]) *(\.|$)', name, re.I)
-    )
+    path = f"C:\\{name}"
+    return not IS_WINDOWS or (":" not in name and os.path.abspath(path) == path)
 
 
 def sync_file(path: Path) -> None:

@@ -21,6 +21,8 @@ _DARWIN_PEER_PID: Final = (0, 2)
 """SOL_LOCAL and LOCAL_PEERPID of sys/un.h, which Python does not name."""
 _DARWIN_UNSENT_BYTES: Final = 0x1024
 """SO_NWRITE of sys/socket.h."""
+REUSE_PORT: Final[int] = getattr(socket, "SO_REUSEPORT", 0)
+"""0 where sockets cannot share a port."""
 OWN_PORT: Final[tuple[int, int, int]] = (
     socket.SOL_SOCKET,
     getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR),

@@ -14,12 +14,11 @@ from typing import Final
 import trio
 from libp2p.io.trio import TrioTCPStream
 
+from dep2p.base.system.sockets import REUSE_PORT
 from dep2p.host.addresses import Address, resolve_host, socket_family
 from dep2p.host.transports.small_segments import PrepareSocket
 from dep2p.host.transports.tcp import tcp_stream
 
-_SHARES_PORTS: Final = hasattr(socket, "SO_REUSEPORT")
-"""Whether the system has sockets that share a port."""
 _PORT_NOT_USABLE: Final = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
 _NAMED_S: Final = 1.0
 """The timeout for each address of a DNS name. If none connects, all are tried in parallel, from any port."""
@@ -33,7 +32,7 @@ class ListeningPorts:
 
     def add(self, listener: trio.socket.SocketType) -> None:
         """Let dials leave from the port of a listener."""
-        if _SHARES_PORTS:
+        if REUSE_PORT:
             self._listeners.append(listener)
 
     async def connect(self, address: Address, prepare: PrepareSocket) -> tuple[TrioTCPStream, int] | None:
@@ -108,12 +107,12 @@ def _bind_beside(listener: trio.socket.SocketType, source: str, port: int) -> so
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.setsockopt(socket.SOL_SOCKET, REUSE_PORT, 1)
+        listener.setsockopt(socket.SOL_SOCKET, REUSE_PORT, 1)
         try:
             sock.bind((source, port))
         finally:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
+            listener.setsockopt(socket.SOL_SOCKET, REUSE_PORT, 0)
     except OSError:
         sock.close()
         return None

@@ -182,7 +182,7 @@ class OneSender:
     def _flush(self, sock: socket.socket) -> None:
         while self._unsent:
             batch, addr = self._unsent[0]
-            if len(batch) == 1 or not OneSender.segments:
+            if sys.platform != "linux" or len(batch) == 1 or not OneSender.segments:
                 self._send_each(sock, batch, addr)
             else:
                 try:

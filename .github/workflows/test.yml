@@ -1,0 +1,51 @@
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  linux:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      image: debian:12
+      options: --privileged --init  # the tests make network namespaces
+    steps:
+      - run: apt-get update && apt-get install -y ca-certificates git make procps python3
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # the tests run earlier releases
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$PWD"
+      - run: bash .ci/run
+
+  node:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-latest, windows-latest]
+        python: ["3.11", "3.14"]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python packaging/bootstrap.py
+      - name: Use the node
+        env:
+          VENV_PYTHON: .venv/${{ runner.os == 'Windows' && 'Scripts' || 'bin' }}/python
+        run: |
+          grep -oE '^(pytest|paho-mqtt)==[^ ]+' requirements.lock | xargs "$VENV_PYTHON" -m pip install
+          "$VENV_PYTHON" -P -m pytest --noconftest -c tests/platforms/use.ini tests/platforms/on_this_system.py
