@@ -17,6 +17,7 @@ from dep2p.storage.sqlite.integrity import (
     damage_of_log,
     damage_of_pages,
     is_damage,
+    is_disk_full,
     refuse_lone_log,
     staged_backup_of,
 )
@@ -230,7 +231,7 @@ UNWRITABLE: Final = (sqlite3.DataError, sqlite3.InterfaceError, sqlite3.Programm
 def explain(path: Path, error: Exception, *, is_commit: bool = False) -> StoreError:
     """Return an error of SQLite in words, with the next step. ``is_commit``: it came from a write."""
     name = str(getattr(error, "sqlite_errorname", ""))
-    if name.startswith("SQLITE_FULL") or "disk is full" in str(error):
+    if is_disk_full(error):
         return full(path)
     if name.startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
         return StoreLockedError(

@@ -1,6 +1,7 @@
 """What the queue store and the outbox do alike to notice a damaged SQLite file, and to copy a sound one."""
 
 import contextlib
+import errno
 import shutil
 import sqlite3
 import tempfile
@@ -25,6 +26,13 @@ def is_damage(error: Exception) -> bool:
     """Whether an error of SQLite means that the file is damaged."""
     name = str(getattr(error, "sqlite_errorname", ""))
     return isinstance(error, UnicodeDecodeError) or name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB"))
+
+
+def is_disk_full(error: Exception) -> bool:
+    """Whether an error of SQLite or of the system means that there is no room."""
+    if isinstance(error, OSError):
+        return error.errno in (errno.ENOSPC, errno.EDQUOT)
+    return str(getattr(error, "sqlite_errorname", "")).startswith("SQLITE_FULL") or "disk is full" in str(error)
 
 
 def refuse_lone_log(path: Path) -> None:

@@ -1,27 +1,36 @@
-"""Space that the queues' file owns in advance, so that all but publishing works on a disk with no byte free.
+"""Space that a store's file owns in advance, so that all but publishing works on a disk with no byte free.
 
 The store never gives this space back to the file system, where another program would take it. Reasons:
 docs/design/queue-stores.md.
 """
 
+import contextlib
 import os
 import sqlite3
 import sys
+from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from dep2p.base.system.files import open_descriptor, where_supported, write_at
-from dep2p.storage.sqlite.wal import empty_log, log_of
+from dep2p.errors import StoreError, StoreFullError
+from dep2p.storage.sqlite.file import UNWRITABLE
+from dep2p.storage.sqlite.wal import empty_log, log_of, spared_log
 
 RESERVE_BYTES: Final = 2_097_152
 """Bytes in the file, and as many in its log."""
 _ROW_BYTES: Final = 262_144
 
+T = TypeVar("T")
+
 
 class Reserve:
-    """The reserve of one open file. Its methods raise ``OSError`` and ``sqlite3.Error``."""
+    """The reserve of one open file. ``explain`` puts an error of SQLite into the store's words."""
 
-    def __init__(self, path: Path, db: sqlite3.Connection, size_bytes: int) -> None:
+    def __init__(
+        self, path: Path, db: sqlite3.Connection, size_bytes: int, explain: Callable[[Exception], StoreError]
+    ) -> None:
+        self._explain = explain
         self._path = path
         self._db = db
         self._size_bytes = size_bytes
@@ -32,15 +41,61 @@ class Reserve:
         self._file = open_descriptor(path, os.O_RDWR)
 
     def close(self) -> None:
-        """Call it after the connection is closed: closing any descriptor of a file ends the process's locks on it."""
-        os.close(self._file)
+        """Close the connection, and keep the blocks of its log for the next start. Idempotent."""
+        if self._file < 0:
+            return
+        spared = spared_log(self._path, self.page_bytes, self._size_bytes)
+        with spared if self._size_bytes else contextlib.nullcontext(), contextlib.suppress(sqlite3.Error):
+            self._db.close()
+        os.close(self._file)  # not earlier: closing any descriptor of a file ends the process's locks on it
+        self._file = -1
+
+    def fill(self) -> None:
+        """Make it whole, as it must be before the store takes messages. Raises StoreError."""
+        while not self.is_whole:
+            self.is_whole = not self.with_room(lambda: self._change(self._grow), may_spend=False)
+
+    def with_room(self, commit: Callable[[], T], *, may_spend: bool) -> T:
+        """Run a transaction that calls `cover`. On a full disk, restart the log, and then spend the reserve in parts.
+
+        Raises StoreError.
+        """
+        with contextlib.suppress(StoreFullError), self._explained():
+            return commit()
+        while True:
+            try:
+                with self._explained():
+                    self._db.execute("pragma wal_checkpoint").fetchall()
+                    return commit()
+            except StoreFullError:
+                with self._explained():
+                    if not may_spend or not self._change(self._spend):
+                        raise
+
+    @contextlib.contextmanager
+    def _explained(self) -> Generator[None, None, None]:
+        try:
+            yield
+        except BaseException as error:
+            self.uncover()
+            if isinstance(error, OSError | sqlite3.Error) and not isinstance(error, UNWRITABLE):
+                raise self._explain(error) from error
+            raise
+
+    def _change(self, change: Callable[[], bool]) -> bool:
+        with self._db:
+            self._db.execute("begin immediate")
+            self._db.execute("create table if not exists reserve(id integer primary key, data blob not null)")
+            has_changed = change()
+            self.cover()
+        return has_changed
 
     @property
     def rows(self) -> int:
         """The parts of it that the file holds."""
         return int(self._db.execute("select count(*) from reserve").fetchone()[0])
 
-    def grow(self) -> bool:
+    def _grow(self) -> bool:
         """Add a missing part, in the caller's transaction; return whether one was missing."""
         with log_of(self._path).open("r+b", buffering=0) as log:
             if not log.read(1):  # after a crash, zeros without a header would look like a damaged log
@@ -53,7 +108,7 @@ class Reserve:
         self._db.executemany("insert into reserve(data) values(zeroblob(?))", [(_ROW_BYTES,)] * count)
         return missing > 0
 
-    def spend(self) -> bool:
+    def _spend(self) -> bool:
         """Free the pages of one part, in the caller's transaction; return whether one was left."""
         self.is_whole = not self._size_bytes
         return self._db.execute("delete from reserve where id = (select max(id) from reserve)").rowcount > 0

@@ -4,7 +4,6 @@ Why one connection: docs/design/queue-stores.md.
 """
 
 import contextlib
-import errno
 import logging
 import sqlite3
 from collections import Counter
@@ -35,7 +34,7 @@ from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.queue_store import DAMAGED_META, GAPS_CHANNEL, no_wait
 from dep2p.storage.sequence_check import check_numbers
 from dep2p.storage.sqlite.deletion import DeletionWatch
-from dep2p.storage.sqlite.file import damaged, explain, full, open_backup, open_file
+from dep2p.storage.sqlite.file import damaged, explain, open_backup, open_file
 from dep2p.storage.sqlite.integrity import copy_in_steps
 from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
 from dep2p.storage.sqlite.segments import (
@@ -53,7 +52,7 @@ from dep2p.storage.sqlite.segments import (
     without,
 )
 from dep2p.storage.sqlite.tally import Tally
-from dep2p.storage.sqlite.wal import log_of, spared_log
+from dep2p.storage.sqlite.wal import log_of
 
 T = TypeVar("T")
 Sync = Literal["always", "interval", "never"]
@@ -136,7 +135,7 @@ class SqliteStore:
             self._know_partitions(self._db)
             if loss := self._tally.loss(self._db):
                 self.on_loss(loss)
-            self._reserve = Reserve(self.path, self._db, self._reserve_bytes)
+            self._reserve = Reserve(self.path, self._db, self._reserve_bytes, lambda error: explain(self.path, error))
         except BaseException as error:
             self._db.close()
             self._db = None
@@ -183,9 +182,6 @@ class SqliteStore:
         db, self._db, self._channels = self._db, None, None
         if db is not None:
             self._tally.end(db)
-            spared = spared_log(self.path, self._reserve.page_bytes, self._reserve_bytes)
-            with spared if self._reserve_bytes else contextlib.nullcontext(), contextlib.suppress(sqlite3.Error):
-                db.close()
             self._reserve.close()
             self._deletion.close()
 
@@ -400,9 +396,8 @@ class SqliteStore:
         last = check_numbers(batch.appends, self._last)
         has_messages = bool(batch.appends or batch.value_keys)
         self._deletion.check(has_messages=bool(batch.appends))
-        reserve = self._reserve
-        while has_messages and not reserve.is_whole:
-            reserve.is_whole = not self._step_with_room(lambda _db: reserve.grow(), may_spend=False)
+        if has_messages:
+            self._reserve.fill()
         trims = self._step_with_room(lambda db: self._write(db, batch, last), may_spend=not has_messages)
         if _is_counted(batch):
             self._tally.committed()
@@ -481,18 +476,7 @@ class SqliteStore:
             raise explain(self.path, error) from error
 
     def _step_with_room(self, write: Callable[[sqlite3.Connection], T], *, may_spend: bool) -> T:
-        """Commit a step. On a full disk, restart the log, and then release the reserve piece by piece."""
-        with contextlib.suppress(StoreFullError):
-            return self._step(write, keep=True)
-        while True:
-            try:
-                self._open_db.execute("pragma wal_checkpoint").fetchall()
-                return self._step(write, keep=True)
-            except sqlite3.Error as error:
-                raise explain(self.path, error) from error
-            except StoreFullError:
-                if not may_spend or not self._step(lambda _db: self._reserve.spend(), keep=True):
-                    raise
+        return self._reserve.with_room(lambda: self._step(write, keep=True), may_spend=may_spend)
 
     def _step(self, write: Callable[[sqlite3.Connection], T], *, keep: bool) -> T:
         db = self._open_db
@@ -509,12 +493,8 @@ class SqliteStore:
                 with contextlib.suppress(sqlite3.Error):
                     db.execute("rollback")
                 raise
-        except sqlite3.Error as error:
+        except (sqlite3.Error, OSError) as error:
             raise explain(self.path, error, is_commit=keep) from error
-        except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise full(self.path) from error
-            raise StoreError(f"the queues' file {self.path}: {error}") from error
         return result
 
     def _fsync(self) -> None:
