@@ -14,7 +14,7 @@ from tests.services import servers
 pytestmark = pytest.mark.real
 
 _ROOT = Path(__file__).parents[2]
-_IN_FRONT = r"""
+IN_FRONT = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -24,17 +24,22 @@ _IN_FRONT = r"""
 #include <sys/types.h>
 #include <unistd.h>
 
+#ifndef STORE
+#define STORE "queues.sqlite"
+#endif
+
 static int is(const char *what, int fd) {
     char path[4096], link[64];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     ssize_t size = readlink(link, path, sizeof path - 1);
     path[size < 0 ? 0 : size] = 0;
-    if (!strstr(path, "queues.sqlite")) return 0;
+    if (!strstr(path, STORE)) return 0;
     snprintf(path, sizeof path, "%s/%s", getenv("DISK_TROUBLE"), what);
     return access(path, F_OK) == 0;
 }
 #define SYNC(name) \
     int name(int fd) { \
+        while (is("frozen", fd)) usleep(10000); \
         if (is("fsync", fd)) { errno = EIO; return -1; } \
         return ((int (*)(int))dlsym(RTLD_NEXT, #name))(fd); \
     }
@@ -55,7 +60,7 @@ def test_a_disk_that_is_full_or_ill_loses_nothing_acknowledged_and_gives_no_id_t
     if compiler is None:
         servers.missing("no C compiler: apt-get install gcc libc6-dev")
     source, library = tmp_path / "front.c", tmp_path / "front.so"
-    source.write_text(_IN_FRONT)
+    source.write_text(IN_FRONT)
     subprocess.run([compiler, "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True, capture_output=True)
     trouble = tmp_path / "trouble"
     trouble.mkdir()
