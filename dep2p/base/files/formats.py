@@ -71,6 +71,9 @@ STORE_SCHEMES: Final = ("postgresql", "postgres", "mysql", "mariadb", "redis", "
 """The schemes of the addresses of these servers."""
 
 DELIVERY: Final = StoredFormat("delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 7}, "0.3.0")
+MQTT_SESSIONS: Final = StoredFormat("the records in mqtt/REALM.sqlite", {"0.4.0": 0}, "0.4.0")
+RETAINED_VALUES: Final = StoredFormat("retained values", {"0.4.0": 0}, "0.4.0")
+NAME_OWNERS: Final = StoredFormat("the owners of queue names and durable names", {"0.4.0": 0}, "0.4.0")
 APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.1.0": 0, "0.3.0": 1}, "0.2.0")
 
 PEERS: Final = StoredFormat("peers.sqlite", {"0.1.0": 1}, "0.1.0")
@@ -81,6 +84,7 @@ REALM: Final = StoredFormat("a realm's secret file", {"0.1.0": 1, "0.2.0": 2}, "
 MEMBERS: Final = StoredFormat("a realm's member records", {"0.1.0": 1, "0.2.0": 2}, "0.2.0")
 ADDRESS_BOOK: Final = StoredFormat("a realm's address book", {"0.3.0": 1}, "0.3.0")
 LEDGER: Final = StoredFormat("a realm's ledger", {"0.2.0": 2}, "0.2.0")
+LEDGER_JOINS: Final = StoredFormat("a ledger's appended joins", {"0.4.0": 0}, "0.4.0")
 TOKENS: Final = StoredFormat("tokens.json", {"0.2.0": 0}, "0.2.0")
 BLOCKED: Final = StoredFormat("blocked.json", {"0.2.0": 0}, "0.2.0")
 LOSSES: Final = StoredFormat("losses.json", {"0.3.0": 0}, "0.3.0")
@@ -91,6 +95,7 @@ TRACES: Final = StoredFormat("trace files", {"0.1.0": 1}, "0.1.0")
 TRACE_POSITIONS: Final = StoredFormat("a collector's positions.json", {"0.3.0": 1}, "0.3.0")
 TRACE_HOURS: Final = StoredFormat("a collector's hours.json and readers", {"0.4.0": 1}, "0.4.0")
 TRACE_TABLE: Final = StoredFormat("a pipeline's table and checkpoint", {"0.2.0": 0, "0.4.0": 1}, "0.4.0")
+SPARK_OFFSETS: Final = StoredFormat("the offsets in a Spark checkpoint", {"0.4.0": 1}, "0.4.0")
 
 FORMATS: Final[tuple[StoredFormat, ...]] = tuple(
     each for each in tuple(globals().values()) if isinstance(each, StoredFormat)
