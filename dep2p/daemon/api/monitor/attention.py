@@ -7,7 +7,7 @@ from typing import Final
 
 from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, MemberRow, NodeFigures, TableName
 from dep2p.api.control.replies import StoreCheckSummary
-from dep2p.daemon.api.store_faults import StoreFault
+from dep2p.daemon.api.monitor.store_faults import StoreFault
 from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.hosts import HostedQueue
 

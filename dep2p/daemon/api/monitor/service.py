@@ -36,8 +36,8 @@ from dep2p.daemon.api.hub_health import certificate_findings, relay_findings, re
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.drops import drop_findings, read_drops
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory, matching_rows, page_start, sorted_rows
+from dep2p.daemon.api.monitor.store_faults import store_faults
 from dep2p.daemon.api.monitor.tables import TABLES, TableReading
-from dep2p.daemon.api.store_faults import store_faults
 from dep2p.daemon.vitals import free_bytes
 from dep2p.errors import Dep2pError
 

@@ -25,13 +25,13 @@ from dep2p.base.concurrency.imports import import_in_thread
 from dep2p.config.values import nearest
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_call
+from dep2p.daemon.api.monitor.store_faults import store_faults
 from dep2p.daemon.api.resources.feeds import EVENT_KINDS
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.route_rights import OBSERVE, AnyName, every_token, owner_only
 from dep2p.daemon.api.route_types import REALM_QUERY, RouteTypes, feed_of, returns, takes
 from dep2p.daemon.api.routes.peers import limited_peers
 from dep2p.daemon.api.routing import ApiRoute
-from dep2p.daemon.api.store_faults import store_faults
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse
 from dep2p.daemon.problems import json_response
 from dep2p.node.queue_store import load_queue_modules
