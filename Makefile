@@ -11,7 +11,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-node wine services run test test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
+.PHONY: help setup setup-node wine services run test test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -62,6 +62,11 @@ demo-mqtt: setup  ## a hub, two sites, MQTT devices and a Python worker; ends by
 
 demo-spark: spark  ## the traces and readings of three daemons in Spark, with a live report and SQL; ends by itself
 	$(PY) packaging/demo_spark.py
+
+SEED ?= 0
+SEEDS ?= 200
+simulate: setup  ## whole daemons under faults in virtual time, for SEEDS seeds (200) from SEED (0)
+	$(PY) -m tests.simulation --seed $(SEED) --seeds $(SEEDS)
 
 fuzz: setup  ## each fuzz target for FUZZ_S seconds (60); keeps new inputs and findings, prints executions and coverage
 	@rm -f .fuzz-report

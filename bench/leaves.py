@@ -16,12 +16,13 @@ from typing import Final
 
 import trio
 
-from bench.harness.virtual_time import VirtualClocks, simulated
+from bench.harness.virtual_time import run_in_folder
 from dep2p import Identity, InviteTerms, Limits, PeerId, Realm
 from dep2p.protocols.realm.ledger.terms import USES_MAX
 from dep2p.protocols.rights.roles import Role
 from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.testing import MemoryNetwork
+from dep2p.testing.virtual_time import VirtualClocks
 
 _STORM: Final = 500
 """Leaves that start in the same instant."""
@@ -50,7 +51,7 @@ class _LeafFleet:
 
     async def _start(self, realm: Realm, identity: Identity | None = None) -> Membership:
         host = self._network.host(identity)
-        options = MembershipOptions(wall_clock_s=self._clocks.wall_s)
+        options = MembershipOptions(wall_clock_s=self._clocks.time)
         member = Membership(realm, host, host.identity, self._limits, options)
         await self._nursery.start(member.run)
         return member
@@ -98,7 +99,7 @@ class _LeafFleet:
         epoch = admin.governance.ledger().epoch
         # The day passes in jumps, so this has its key and renewals. What recurs more often is in the idle minute.
         for _ in range(_STEPS_PER_DAY):
-            self._clocks.monotonic.jump(86_400 / _STEPS_PER_DAY)
+            self._clocks.loop.jump(86_400 / _STEPS_PER_DAY)
             await trio.sleep(_SETTLE_S)
         await self._measure("day", admin)
         assert admin.governance.ledger().epoch != epoch, "the day has brought no key"
@@ -117,8 +118,7 @@ def leaf_costs(size: int) -> dict[str, float]:
             costs.update(await _LeafFleet(size, nursery, clocks).run())
             nursery.cancel_scope.cancel()
 
-    with simulated(size, clocks):
-        trio.run(run, clock=clocks.monotonic)
+    run_in_folder(lambda _root: run(), size, clocks)
     if size > _STORM:
         gc.unfreeze()  # this also thaws what the caller has frozen
     return costs

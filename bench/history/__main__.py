@@ -4,13 +4,13 @@ import argparse
 import gc
 import logging
 import sys
-import time
 import traceback
 from collections import Counter
 
 from bench.history.checker import check
 from bench.history.program import LEASE_S
 from bench.history.virtual import run_seed
+from dep2p.base.seams import time
 
 
 def main(arguments: list[str]) -> int:

@@ -6,7 +6,6 @@ daemon was killed.
 """
 
 import contextlib
-import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -19,6 +18,7 @@ import trio
 
 from bench.harness.processes import WorkerError
 from dep2p import Dep2pError, HistoryGap, Identity, Realm, TopicMessage
+from dep2p.base.seams import time
 from dep2p.client import Client
 from dep2p.gossipsub.patterns import matches
 

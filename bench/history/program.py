@@ -4,7 +4,6 @@ import contextlib
 import os
 import sqlite3
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -15,6 +14,7 @@ import trio
 
 from bench.history.checker import Event, Flow
 from dep2p import Dep2pError
+from dep2p.base.seams import entropy, time
 from dep2p.client import Client, ClientQueues, Notification, create_outbox, publish_in
 from dep2p.config.node_record import OUTBOX, QUEUES
 from dep2p.protocols.queues.options import QueueOptions
@@ -108,7 +108,7 @@ class Program:
 
     async def _send_all(self, flow: Flow, key: str) -> None:
         while not (self._root / STOP_FILE).exists():
-            body = os.urandom(16).hex().encode()
+            body = entropy.token_hex(16).encode()
             self._saw("tried", flow.name, key, body)
             if _is_reliable(flow):
                 await self._client.send(self._peers[flow.reader], flow.name, body, reliable=True)

@@ -3,7 +3,6 @@
 import contextlib
 import shutil
 import sqlite3
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -16,6 +15,7 @@ from bench.harness.processes import WorkerError
 from bench.history.checker import Event, Fault, History, Place, ReportedLoss
 from bench.history.program import APP_DATABASE, FLOWS, LEASE_S, NODES, STOP_FILE, app_database, create_queues, reader_of
 from dep2p import Identity, InviteTerms, Realm
+from dep2p.base.seams import time
 from dep2p.client import Client
 from dep2p.config.node_record import OUTBOX, QUEUES
 from dep2p.daemon.backup.directory import state_files

@@ -1,8 +1,4 @@
-"""The driver in virtual time: whole nodes with their control API and their files, on the network in memory.
-
-Threads, clocks and randomness are replaced for the length of a run, so that a seed gives the same faults each time.
-The times of single messages can still differ between two runs.
-"""
+"""The driver in virtual time: whole nodes with their control API and their files, on the network in memory."""
 
 import contextlib
 import itertools
@@ -13,7 +9,7 @@ from typing import TypeVar
 
 import trio
 
-from bench.harness.virtual_time import VirtualClocks, machine, on_machine, simulated
+from bench.harness.virtual_time import run_in_folder
 from bench.history.checker import Event, History
 from bench.history.program import LEASE_S, Program
 from bench.history.scenario import Scenario
@@ -27,6 +23,7 @@ from dep2p.embedded.links import TaskLink
 from dep2p.embedded.node_task import NodeTask
 from dep2p.embedded.pipe import Pipe
 from dep2p.testing import MemoryHost, MemoryNetwork
+from dep2p.testing.virtual_time import VirtualClocks, machine, on_machine
 
 T = TypeVar("T")
 
@@ -206,8 +203,7 @@ def simulate(seed: int, body: Callable[[VirtualDriver], Awaitable[T]]) -> T:
             nursery.cancel_scope.cancel()
         return results[0]
 
-    with simulated(seed, clocks) as root:
-        return trio.run(run, root, clock=clocks.monotonic)
+    return run_in_folder(run, seed, clocks)
 
 
 def run_seed(seed: int, faults: int, *, lease_s: float = LEASE_S) -> History:

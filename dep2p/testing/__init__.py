@@ -29,6 +29,7 @@ if TYPE_CHECKING:  # the list of public names; run `make generate` after a chang
     from dep2p.testing.simulator.simulator import Simulation as Simulation
     from dep2p.testing.simulator.simulator import simulate as simulate
     from dep2p.testing.simulator.topology import Latency as Latency
+    from dep2p.testing.virtual_time import run_seeded as run_seeded
 
 
 if not TYPE_CHECKING:

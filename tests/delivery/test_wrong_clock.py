@@ -3,9 +3,10 @@
 import pytest
 import trio
 
-from bench.harness.virtual_time import VirtualClocks, simulated
+from bench.harness.virtual_time import run_in_folder
 from dep2p import Realm
 from dep2p.testing import MemoryNetwork
+from dep2p.testing.virtual_time import VirtualClocks
 from tests.delivery.test_restore import Machine, accept
 
 
@@ -25,5 +26,4 @@ def test_a_message_survives_a_restart_soon_after_the_correction(wrong_by_s):
             await trio.sleep(10)
         return bob.got
 
-    with simulated(0, clocks) as root:
-        assert trio.run(received, root, clock=clocks.monotonic) == [b"new"]
+    assert run_in_folder(received, 0, clocks) == [b"new"]

@@ -68,11 +68,13 @@ async def import_in_thread(module: str) -> None:
 
     Raises OSError when the process has no free descriptor. A later call tries again.
     """
-    import trio  # commands that use the function above need none
+    from dep2p.base.seams import threads  # it loads trio, which commands that use the function above do not need
 
-    if module not in sys.modules or _loading[module]:  # a module is in sys.modules before it has finished loading
+    if threads.inline is not None:  # without a pause, so that the first seeded run of a process is like the others
+        importlib.import_module(module)
+    elif module not in sys.modules or _loading[module]:  # a module is in sys.modules before it has finished loading
         _loading[module] += 1
         try:
-            await trio.to_thread.run_sync(importlib.import_module, module)
+            await threads.run_sync(importlib.import_module, module)
         finally:
             _loading[module] -= 1

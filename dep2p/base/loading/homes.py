@@ -182,5 +182,6 @@ HOMES: Final = {
         "dep2p.testing.simulator.faults": "Churn Partition",
         "dep2p.testing.simulator.simulator": "Report Scenario Simulation simulate",
         "dep2p.testing.simulator.topology": "Latency",
+        "dep2p.testing.virtual_time": "run_seeded",
     },
 }  # fmt: skip

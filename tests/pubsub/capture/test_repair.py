@@ -7,7 +7,6 @@ from random import Random
 import pytest
 import trio
 
-from bench.history.check_copies import in_virtual_time
 from bench.history.fleet import start_with_key
 from bench.history.virtual import simulate
 from dep2p import DeliveryFailedError, Identity, InviteTerms, Limits, Node, NotCapturedError, Realm
@@ -17,6 +16,7 @@ from dep2p.pubsub.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.realm.membership import MembershipOptions
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
+from tests.simulation.copies.__main__ import in_virtual_time
 
 
 @pytest.fixture

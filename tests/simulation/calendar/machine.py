@@ -6,8 +6,6 @@ from typing import Final
 
 import trio
 
-from bench.calendar.network import MachineHost, OfficeNetwork
-from bench.harness.virtual_time import on_machine
 from dep2p.api.control.monitor import MonitorQuery
 from dep2p.config.loader import Config, NodeConfig
 from dep2p.daemon.api.context import open_control
@@ -16,6 +14,8 @@ from dep2p.daemon.realm_files import RealmFiles
 from dep2p.identity import Identity
 from dep2p.node.node import Node
 from dep2p.realm.credentials import Realm
+from dep2p.testing.virtual_time import on_machine
+from tests.simulation.hosts import MachineHost, OfficeNetwork
 
 Disk = dict[Path, bytes]
 """The files of a data directory."""
@@ -127,8 +127,7 @@ class Machine:
     def reaches(self, other: "Machine") -> bool:
         """Whether this node admits the other, or would if it dialed it as its hubs advise."""
         membership, peer = self.node.membership(), other.identity.peer_id
-        has_hubs = hasattr(membership, "topology")  # --commit may run a release without them
-        is_reported = has_hubs and membership.topology.is_reachable(peer) and membership.role_of(peer) is not None
+        is_reported = membership.topology.is_reachable(peer) and membership.role_of(peer) is not None
         return self.admits(other) or is_reported
 
     def is_attached_to(self, hub: "Machine") -> bool:

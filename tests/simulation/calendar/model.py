@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Final
 
-from bench.calendar.plan import ADMINS, DAY_S, FOUNDER
+from tests.simulation.calendar.plan import ADMINS, DAY_S, FOUNDER
 
 CERTIFICATE_S: Final = 12 * DAY_S
 """A certificate lasts 14 days. It can be a day old when an admin has nothing to renew, and a clock can be off."""

@@ -1,31 +1,27 @@
 """Machines on the network in memory. They find each other as real hosts do, with the real peer store and back-off."""
 
 import math
-import random
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from bench.harness.virtual_time import machine, on_machine
 from dep2p.base.limits import Limits
+from dep2p.base.seams import entropy
 from dep2p.errors import PeerNotFoundError
-from dep2p.host.connections import reconnect
 from dep2p.host.connections.peerstore import PeerStore
-from dep2p.host.connections.reconnect import Reconnector
+from dep2p.host.connections.reconnect import RECONNECT_MAX_S, Reconnector
 from dep2p.host.counters import Counters
 from dep2p.host.interface import NetworkChanged
 from dep2p.identity import Identity
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.timing.reconnect import ReconnectPolicy
 from dep2p.testing.memory import MemoryConnection, MemoryHost, MemoryNetwork
+from dep2p.testing.virtual_time import machine, on_machine
 from dep2p.types import PeerId
 
 _LIMITS: Final = Limits()
-_RECONNECT_MAX_S: Final[float] = getattr(reconnect, "RECONNECT_MAX_S", 60.0)
-"""The default is that of 0.2.0, which has no such name."""
 # These two are as in dep2p/host/, in modules that would load libp2p.
 _SAVE_INTERVAL_S: Final = 30.0
 _IDENTIFIED_TTL_S: Final = 86_400.0
@@ -64,11 +60,9 @@ class MachineHost(MemoryHost):
         self.addr = f"{place}/p2p/{self.peer_id}"
         self._office = network
         counters, peers_max = Counters(), _LIMITS.peers_known_max
-        self.peer_store = PeerStore(
-            self.peer_id, peers_max, counters, wall_clock_s=lambda: time.time(), path=directory / "peers.sqlite"
-        )
+        self.peer_store = PeerStore(self.peer_id, peers_max, counters, path=directory / "peers.sqlite")
         self.peer_store.load()
-        policy = ReconnectPolicy(random.SystemRandom(), max_s=_RECONNECT_MAX_S, peers_max=peers_max)
+        policy = ReconnectPolicy(entropy.rng(), max_s=RECONNECT_MAX_S, peers_max=peers_max)
         self._reconnector = Reconnector(policy, self.dial, lambda peer: bool(self.connections(peer)), counters)
         self._dials: dict[PeerId, trio.Event] = {}
         self.subscribe(self._reconnector.on_event)
@@ -93,7 +87,7 @@ class MachineHost(MemoryHost):
                 if not known:
                     await trio.lowlevel.checkpoint()
                     raise PeerNotFoundError(f"no address of {peer} is known")
-                if remote is not None and (remote.addr in known or _place(remote) in known):
+                if remote is not None and self._reaches(remote, known):
                     return await super().dial(peer, [remote.addr])
                 await self._dials.setdefault(peer, trio.Event()).wait()
                 if not self.connections(peer):
@@ -101,6 +95,9 @@ class MachineHost(MemoryHost):
                     await trio.sleep_until(began_s + min((s for s in _SYN_TIMES_S if s > waited_s), default=math.inf))
             return await super().dial(peer)
         raise PeerNotFoundError(f"{peer} does not answer: timed out")
+
+    def _reaches(self, remote: MemoryHost, known: Sequence[str]) -> bool:
+        return remote.addr in known or _place(remote) in known
 
     def wake_dial(self, peer: PeerId) -> None:
         """Let a dial that has met silence look again."""

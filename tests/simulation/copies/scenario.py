@@ -2,11 +2,10 @@
 
 One author is replaced at the end. Within a minute of healing, all copies must be equal and give the same last values.
 Each durable subscriber must have every message that a copy kept, in its author's order unless a gap was reported. It
-may get a message again only after its daemon was killed. It runs on dep2p 0.3 too, without retained values.
+may get a message again only after its daemon was killed.
 """
 
 import contextlib
-import time
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
@@ -15,7 +14,7 @@ import trio
 
 from bench.history.fleet import FaultRun, FleetDriver, Message, keep_running, message_in, start_with_key
 from dep2p import DeliveryFailedError, Identity, InviteTerms, MemberTerms, Realm, TopicMessage
-from dep2p.client import Client
+from dep2p.base.seams import time
 from dep2p.gossipsub.patterns import matches
 
 COPIES_NODES: Final = 9
@@ -27,7 +26,6 @@ _DURABLES: Final = {"archive": (3, "fleet.>"), "alarms": (4, "fleet.*.0"), "valv
 _TTL_S: Final = 5.0
 _HEALING_S: Final = 60.0
 _PATIENCE_S: Final = 120.0
-_HAS_RETAINED: Final = hasattr(Client, "retained")
 _QUIET_S: Final = 3.0
 
 
@@ -65,15 +63,13 @@ class Copies(FaultRun):
             async with trio.open_nursery() as faults:
                 for node in _AUTHORS:
                     faults.start_soon(keep_running, partial(self._publish, node), self._until_s, self.counts)
-                    if _HAS_RETAINED:
-                        faults.start_soon(keep_running, partial(self._retain, node), self._until_s, self.counts)
+                    faults.start_soon(keep_running, partial(self._retain, node), self._until_s, self.counts)
                 for fault in (self._stop_copies, self._restart_authors, self._partition):
                     faults.start_soon(fault)
             healed_s = time.monotonic()
             kept = await self._equal_copies(healed_s + _HEALING_S)
             self.counts["healing_s"] = round(time.monotonic() - healed_s)
-            if _HAS_RETAINED:
-                await self._check_retained(healed_s + _HEALING_S)
+            await self._check_retained(healed_s + _HEALING_S)
             await self._check_subscribers(kept)
         await self._check_after_replacement(kept)
 

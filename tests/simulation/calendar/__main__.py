@@ -1,23 +1,17 @@
-"""The calendar simulation: ``python -m bench.calendar --seeds 100``."""
+"""The calendar simulation: ``python -m tests.simulation.calendar --seeds 100``."""
 
 import argparse
 import gc
 import logging
-import shutil
-import subprocess
 import sys
-import tempfile
-import time
 import traceback
 from collections import Counter
-from pathlib import Path
 from typing import Final
 
-from bench.calendar.plan import ADMINS, MEMBERS_MIN, plan
-from bench.calendar.simulation import run_calendar
-from bench.harness.processes import WorkerError
-from bench.harness.virtual_time import machine
-from bench.upgrade.releases import THIS_TREE, export_commit, plain_environment, python_of
+from dep2p.base.seams import time
+from dep2p.testing.virtual_time import machine
+from tests.simulation.calendar.plan import ADMINS, MEMBERS_MIN, plan
+from tests.simulation.calendar.simulation import run_calendar
 
 _MEMBERS_MAX: Final = 64
 _EPISODES_MAX: Final = 200
@@ -26,13 +20,14 @@ _ALLOCATIONS_PER_COLLECTION: Final = 50_000
 
 def main(arguments: list[str]) -> int:
     """Run the seeds, and print each broken promise and the totals. Returns 1 if a seed has failed."""
-    parser = argparse.ArgumentParser(prog="python -m bench.calendar", description="Two years of a realm for each seed.")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.simulation.calendar", description="Two years of a realm for each seed."
+    )
     parser.add_argument("--seeds", type=int, default=20, metavar="N", help="how many seeds to run, 20 by default")
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed, 0 by default")
     parser.add_argument("--members", type=int, default=20, metavar="N", help="the size of the realm, 20 by default")
-    parser.add_argument("--leaves", type=int, metavar="N", help="how many are leaves: a third, or none with --commit")
+    parser.add_argument("--leaves", type=int, metavar="N", help="how many are leaves, a third by default")
     parser.add_argument("--episodes", type=int, default=12, metavar="N", help="waking episodes a seed, 12 by default")
-    parser.add_argument("--commit", help="run the nodes of this commit, such as 9748b4f, instead of this tree's")
     parser.add_argument("--verbose", action="store_true", help="print the calendar and the nodes' logs")
     options = parser.parse_args(arguments)
     if options.seeds < 1:
@@ -42,14 +37,9 @@ def main(arguments: list[str]) -> int:
     if not 1 <= options.episodes <= _EPISODES_MAX:
         parser.error(f"--episodes is 1 to {_EPISODES_MAX}")
     if options.leaves is None:
-        options.leaves = 0 if options.commit else options.members // 3
+        options.leaves = options.members // 3
     if not 0 <= options.leaves <= options.members - len(ADMINS):
         parser.error(f"--leaves is 0 to {options.members - len(ADMINS)}")
-    if options.commit:
-        try:
-            return _run_at(options.commit, [*arguments, "--commit=", f"--leaves={options.leaves}"])
-        except WorkerError as error:
-            parser.error(str(error))
     logging.basicConfig(level=logging.INFO if options.verbose else logging.CRITICAL, format="%(where)s %(message)s")
     logging.root.handlers[0].addFilter(_with_place)
     gc.freeze()
@@ -77,16 +67,6 @@ def main(arguments: list[str]) -> int:
                 flush=True,
             )
     return 1 if broken else 0
-
-
-def _run_at(commit: str, arguments: list[str]) -> int:
-    """Run this simulation on the package of another commit."""
-    with tempfile.TemporaryDirectory(prefix="dep2p-calendar-") as directory:
-        tree = export_commit(commit, Path(directory))
-        shutil.rmtree(tree / "bench")
-        (tree / "bench").symlink_to(THIS_TREE / "bench")
-        command = [*python_of(tree), "-m", "bench.calendar", *arguments]
-        return subprocess.run(command, env=plain_environment(), check=False).returncode
 
 
 def _with_place(record: logging.LogRecord) -> bool:

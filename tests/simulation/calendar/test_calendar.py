@@ -1,19 +1,19 @@
 """The calendar simulation: a few seeds, and proof that each of its rules can fail.
 
-`python -m bench.calendar --first SEED --seeds 1 --members 6 --episodes 6 --verbose` shows one seed in detail.
+`python -m tests.simulation.calendar --first SEED --seeds 1 --members 6 --episodes 6 --verbose` shows one seed.
 """
 
 from dataclasses import replace
 
 import pytest
 
-from bench.calendar.__main__ import main
-from bench.calendar.model import RealmModel
-from bench.calendar.network import MachineHost
-from bench.calendar.plan import DAY_S, FOUNDER, YEARS_S, Calendar, Episode, Step, plan
-from bench.calendar.simulation import run_calendar
 from dep2p.protocols.realm.ledger.signer import LedgerSigner
 from dep2p.realm.ledger.governance import Governance
+from tests.simulation.calendar.__main__ import main
+from tests.simulation.calendar.model import RealmModel
+from tests.simulation.calendar.plan import DAY_S, FOUNDER, YEARS_S, Calendar, Episode, Step, plan
+from tests.simulation.calendar.simulation import run_calendar
+from tests.simulation.hosts import MachineHost
 
 MEMBERS = 6
 

@@ -7,23 +7,23 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import combinations
+from pathlib import Path
 from typing import Final, Literal, TypeVar
-from unittest.mock import patch
 
 import trio
 
-from bench.calendar.machine import Disk, Machine
-from bench.calendar.model import CERTIFICATE_S, RealmModel
-from bench.calendar.network import OfficeNetwork
-from bench.calendar.plan import ADMINS, DAY_S, FOUNDER, IN_1970, Calendar, Episode, Step
-from bench.harness.virtual_time import VirtualClocks, on_machine, simulated
+from bench.harness.virtual_time import run_in_folder
 from dep2p.errors import GovernanceError
 from dep2p.host.interface import Connection
 from dep2p.identity import Identity
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.roles import Role
 from dep2p.realm.credentials import Realm
-from dep2p.testing.memory import MemoryConnection
+from dep2p.testing.virtual_time import VirtualClocks, on_machine
+from tests.simulation.calendar.machine import Disk, Machine
+from tests.simulation.calendar.model import CERTIFICATE_S, RealmModel
+from tests.simulation.calendar.plan import ADMINS, DAY_S, FOUNDER, IN_1970, Calendar, Episode, Step
+from tests.simulation.hosts import OfficeNetwork
 
 MEET_S: Final = 60.0
 _GRACE_S: Final = 20.0
@@ -70,17 +70,13 @@ def run_calendar(calendar: Calendar, seed: int) -> Outcome:
 def _with_machines(count: int, seed: int, work: Callable[[list[Machine], VirtualClocks], Awaitable[_T]]) -> _T:
     clocks, results = VirtualClocks(), list[_T]()
 
-    async def run() -> None:
+    async def run(root: Path) -> None:
         async with trio.open_nursery() as nursery:
             network = OfficeNetwork()
             results.append(await work([Machine(number, root, network, nursery) for number in range(count)], clocks))
             nursery.cancel_scope.cancel()
 
-    with (
-        simulated(seed, clocks) as root,
-        patch.object(MemoryConnection, "_ids", itertools.count(1)),
-    ):
-        trio.run(run, clock=clocks.monotonic)
+    run_in_folder(run, seed, clocks)
     return results[0]
 
 
@@ -164,7 +160,7 @@ class _Simulation:
 
     async def _begin(self, episode: Episode) -> None:
         if episode.counts_sleep:
-            self._clocks.monotonic.jump(episode.gap_s)
+            self._clocks.loop.jump(episode.gap_s)
         else:
             self._clocks.asleep_s += episode.gap_s
         _logger.info("episode %d, after %.1f days", self._episode, episode.gap_s / DAY_S)

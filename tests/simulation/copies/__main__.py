@@ -1,4 +1,4 @@
-"""The check of `bench.history.copies`: ``python -m bench.history.check_copies --seeds 1000``, or ``--minutes 10``."""
+"""The check of copies: ``python -m tests.simulation.copies --seeds 1000``, or ``--minutes 10``."""
 
 import argparse
 import contextlib
@@ -15,10 +15,10 @@ from typing import Final
 
 import trio
 
-from bench.history.copies import Copies, CopiesDriver
 from bench.history.fleet_daemons import LabDriver
 from bench.history.virtual import simulate
 from bench.network.lab import Lab, why_not
+from tests.simulation.copies.scenario import Copies, CopiesDriver
 
 _STUCK_S: Final = 1_800.0
 
@@ -49,7 +49,7 @@ async def _with_daemons(seed: int, seconds: float) -> Copies:
 
 def main(arguments: list[str]) -> int:
     """Print each broken promise and the totals. Returns 1 if a seed has failed."""
-    parser = argparse.ArgumentParser(prog="python -m bench.history.check_copies", description="Copies under faults.")
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.copies", description="Copies under faults.")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="how many seeds to run, 1 by default")
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first seed, 0 by default")
     parser.add_argument("--minutes", type=float, metavar="N", help="run real daemons for so long; needs root")

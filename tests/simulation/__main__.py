@@ -1,0 +1,105 @@
+"""Runs whole daemons from a seed, and checks the delivery contract. Exits with 1 on an unexpected breach."""
+
+import argparse
+import gc
+import hashlib
+import logging
+import sys
+import tempfile
+import time
+import traceback
+from collections import defaultdict
+from pathlib import Path
+
+import trio
+
+from dep2p.base.seams import time as node_time
+from dep2p.testing.virtual_time import machine
+from tests.simulation.contract import Breach, breaches_of
+from tests.simulation.expected import is_expected
+from tests.simulation.plan import plan_of
+from tests.simulation.real import real_plan_of, run_on_daemons
+from tests.simulation.shrink import shrink
+from tests.simulation.virtual import simulate
+
+
+def main(arguments):
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
+    parser.add_argument("--seed", type=int, default=0, metavar="N", help="the seed, or the first of several")
+    parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds, and sum up the breaches by kind")
+    parser.add_argument("--strict", action="store_true", help="fail on the known breaches of expected.py too")
+    parser.add_argument("--kind", default="", metavar="TEXT", help="report only the breaches whose kind has this text")
+    parser.add_argument("--shrink", type=int, default=60, metavar="RUNS", help="the runs to spend on shrinking (60)")
+    parser.add_argument("--verbose", action="store_true", help="print the events and logs, after shrinking")
+    parser.add_argument("--real", action="store_true", help="run one seed on real daemons, with fewer kinds of faults")
+    options = parser.parse_args(arguments)
+    if options.seeds is not None and (options.seeds < 1 or options.real or options.verbose):
+        parser.error("--seeds must be at least 1, and cannot be combined with --real or --verbose")
+    return _run_many(options) if options.seeds else _run_one(options)
+
+
+def _judged(history, options):
+    """Return each breach, and whether it fails the run."""
+    found = (each for each in breaches_of(history) if options.kind in each.kind)
+    return {each: options.strict or not is_expected(each, history.plan) for each in found}
+
+
+def _report(history, options):
+    print(history.plan)
+    judged = _judged(history, options)
+    for breach, fails in judged.items():
+        print(f"{'BREACH' if fails else 'expected'} {breach.kind}: {breach.text}", flush=True)
+    return [each.kind for each, fails in judged.items() if fails]
+
+
+def _run_one(options):
+    if options.real:
+        with tempfile.TemporaryDirectory(prefix="dep2p-simulation-") as root:
+            history = trio.run(run_on_daemons, real_plan_of(options.seed), Path(root), options.verbose and print)
+    else:
+        history = simulate(plan_of(options.seed))
+    plan, kinds = history.plan, _report(history, options)
+    if kinds and options.shrink > 0 and not options.real:
+        plan = shrink(plan, lambda each: kinds[0] in dict(breaches_of(simulate(each))), options.shrink)
+        print("\nShrunk to:")
+        _report(simulate(plan), options)
+    if options.verbose and not options.real:
+        logging.basicConfig(level=logging.INFO, format="%(where)s log: %(message)s", stream=sys.stdout, force=True)
+        logging.root.handlers[0].addFilter(_with_place)
+        simulate(plan, print)
+    print(history.digest())
+    return 1 if kinds else 0
+
+
+def _with_place(record):
+    record.where = f"{node_time.monotonic():10.4f} {machine.get()}"
+    return True
+
+
+def _run_many(options):
+    seeds_of, failed, total = defaultdict(list), 0, hashlib.sha256()
+    for seed in range(options.seed, options.seed + options.seeds):
+        try:
+            history = simulate(plan_of(seed))
+            digest, judged = history.digest(), _judged(history, options)
+        except Exception as error:  # the other seeds still run
+            traceback.print_exc()
+            digest, judged = "crashed", {Breach("crash of the simulation", repr(error)): True}
+        total.update(digest.encode())
+        failed += any(judged.values())
+        print(f"seed {seed}: {digest}", flush=True)
+        for breach, fails in judged.items():
+            seeds_of["BREACH" if fails else "expected", breach.kind].append(seed)
+            if fails:
+                print(f"  {breach.kind}: {breach.text}")
+    for (verdict, kind), seeds in sorted(seeds_of.items()):
+        print(f"{verdict:8} {len(seeds):4} x {kind}; seeds {' '.join(map(str, seeds[:8]))}")
+    print(f"{failed} of {options.seeds} seeds failed; {time.process_time() / options.seeds:.1f} CPU seconds a seed")
+    print(total.hexdigest()[:32])
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.ERROR, handlers=[logging.NullHandler()])
+    gc.freeze()
+    sys.exit(main(sys.argv[1:]))

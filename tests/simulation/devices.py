@@ -1,0 +1,142 @@
+"""Senders and readers that speak MQTT 5, without the server's codec. Their packet ids survive a crash."""
+
+import math
+
+import trio
+
+from tests.daemon.mqtt.world import RawClient, connect_packet, packet, string
+from tests.simulation.history import body_of
+from tests.simulation.programs import WINDOW, User
+
+CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(2, 10)
+_NEVER_EXPIRES = b"\x11\xff\xff\xff\xff"
+_RECEIVE_MAXIMUM = b"\x21" + WINDOW.to_bytes(2)
+_RETAINED_QOS_1_WILL = 0x28
+_DUP, _FAILURE = 0x08, 0x80
+
+
+class MqttUser(User):
+    """A subclass has ``_begin``, which follows CONNACK, and ``_take`` for each later packet."""
+
+    password = None
+
+    @property
+    def _qos(self):
+        return {"mqtt0": 0, "mqtt2": 2}.get(self.actor.kind, 1)
+
+    async def _connect(self):
+        actor = self.actor
+        options = {"password": self.password}
+        if actor.kind != "shared":  # a worker's session ends with its connection, so that others get its jobs
+            options |= {"clean": False, "properties": _NEVER_EXPIRES + _RECEIVE_MAXIMUM}
+        if actor.kind == "mqtt-device":
+            options["will"] = self._topic.replace(".", "/"), body_of((actor.name, 0), 0)
+            options["will_flags"] = _RETAINED_QOS_1_WILL
+        async with await self._world.mqtt_stream(actor.machine) as stream, trio.open_nursery() as nursery:
+            self._raw = raw = RawClient(stream, 5)
+            packets, unsent = trio.open_memory_channel(math.inf)
+            self._write = packets.send_nowait
+            await raw.send(connect_packet(actor.name, **options))
+            if (answer := await raw.read(CONNACK, wait_s=30)) is None or answer[1][1]:
+                raise ConnectionRefusedError(f"CONNACK: {answer}")
+            nursery.start_soon(self._write_all, unsent)
+            self._begin(nursery, has_session=answer[1][0])
+            while got := await raw.read(wait_s=math.inf):
+                await self._take(*got)
+            nursery.cancel_scope.cancel()
+
+    async def _write_all(self, unsent):
+        async for data in unsent:
+            await self._raw.send(data)
+
+
+class MqttSender(MqttUser):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self._in_flight = {}
+        """For each packet id, its message and the packet to repeat."""
+        self._has_room = trio.Event()
+
+    def _begin(self, nursery, has_session):
+        for packet_id, (message, data) in list(self._in_flight.items()):
+            if not has_session:
+                self._finish(packet_id)
+            elif data[0] >> 4 == PUBLISH:
+                self.note("resent", message)
+                self._write(bytes([data[0] | _DUP]) + data[1:])
+            else:
+                self._write(data)
+        if self.actor.kind == "mqtt-device":  # it replaces its will with QoS 0, as Tasmota does
+            self._publish(0, qos=0)
+        self.is_ready.set()
+        nursery.start_soon(self._send_all)
+
+    async def _send_all(self):
+        async for size in self._sizes:
+            self._publish(size, self._qos)
+            self.unfinished -= not self._qos
+            while len(self._in_flight) >= WINDOW:
+                self._has_room = trio.Event()
+                await self._has_room.wait()
+
+    def _publish(self, size, qos):
+        message, body = self._next(size)
+        topic = self._topic.replace(".", "/")
+        data = self._raw.publish_packet(topic, body, qos, retain=self.actor.is_retained, packet_id=message[1])
+        if qos:
+            self._in_flight[message[1].to_bytes(2)] = message, data
+        self._write(data)
+
+    def _finish(self, packet_id):
+        del self._in_flight[packet_id]
+        self.unfinished -= 1
+        self._has_room.set()
+
+    async def _take(self, first, body):
+        kind, packet_id, reason = first >> 4, body[:2], int.from_bytes(body[2:3])
+        if kind not in (PUBACK, PUBREC, PUBCOMP):
+            return
+        message = self._in_flight[packet_id][0]
+        if kind != PUBCOMP:
+            self.note("accepted" if reason < _FAILURE else "refused", message, reason or "")
+        if kind == PUBREC and reason < _FAILURE:
+            self._in_flight[packet_id] = message, (release := packet(PUBREL << 4 | 2, packet_id))
+            self._write(release)
+        else:
+            self._finish(packet_id)
+
+
+class MqttReader(MqttUser):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self._unreleased = set()
+        self._is_subscribed = False
+
+    def _begin(self, _nursery, has_session):
+        if has_session and self._is_subscribed:
+            self.note("resumed")
+            return
+        self._is_subscribed = False
+        self._unreleased.clear()
+        own = f"data/{self.actor.channel}/+"
+        text = {"shared": f"$share/{self.actor.channel}/{own}", "mqtt-spy": "#"}.get(self.actor.kind, own)
+        self._write(packet(SUBSCRIBE << 4 | 2, b"\0\1\0" + string(text) + bytes([self._qos])))
+
+    async def _take(self, first, body):
+        kind = first >> 4
+        if kind == SUBACK:
+            if body[-1] >= _FAILURE:
+                raise ConnectionRefusedError(f"SUBACK: {body}")
+            self._is_subscribed = True
+            self._subscribed()
+        elif kind == PUBREL:
+            self._unreleased.discard(body[:2])
+            self._write(packet(PUBCOMP << 4, body[:2]))
+        elif kind == PUBLISH:
+            got = self._raw.parse(first, body)
+            if got.qos < 2 or got.packet_id not in self._unreleased:
+                await self._handle(got.payload)
+            if got.qos == 2:
+                self._unreleased.add(got.packet_id)
+            if got.qos:
+                self._write(packet((PUBACK if got.qos == 1 else PUBREC) << 4, got.packet_id))

@@ -1,0 +1,207 @@
+"""What a seed chooses: machines, senders, readers, and timed steps. Pure."""
+
+from random import Random
+
+from msgspec import Struct
+
+HOUR_S, DAY_S = 3_600.0, 86_400.0
+DEFAULT_TTL_S = 300.0
+SMALL_OUTBOX_ITEMS = 40
+SMALL_BACKLOG_BYTES = 2_000_000
+TOPOLOGIES = ("equals", "leaves", "nat", "chain", "lan")
+CHANNELS = {
+    "topic": (
+        ("publish", "publish", "publish", "mqtt0", "mqtt1", "mqtt1", "mqtt2", "mqtt2"),
+        ("program", "program", "capture", "durable", "mqtt1", "mqtt2", "shared"),
+    ),
+    "direct": (("send",), ("listener",)),
+    "queue": (("put", "outbox"), ("worker",)),
+    "session": (("push",), ("session",)),
+    "value": (("retain", "mqtt-retain"), ("watcher", "mqtt-watcher")),
+    "status": (("mqtt-device",), ("watcher", "mqtt-watcher")),
+}
+"""The kinds of senders and of readers that each kind of channel can have."""
+PROCESS_FAULTS = ("stop", "kill", "power-cut", "snapshot", "freeze", "absence")
+NETWORK_FAULTS = ("partition", "one-way", "thin-link", "uplink")
+ACTOR_FAULTS = ("crash", "stuck")
+FAULTS = (*PROCESS_FAULTS, *NETWORK_FAULTS, *ACTOR_FAULTS, "full-disk", "clock", "removal")
+
+
+class Actor(Struct, frozen=True):
+    """A program or an MQTT client that sends or reads on one channel."""
+
+    name: str
+    kind: str
+    machine: int
+    channel: str
+    peer: int = 0
+    """The other machine of a direct message or a session, or the host of a queue."""
+    ttl_s: float | None = None
+    work_s: float = 0.0
+    """How long a reader takes for a message."""
+    is_concurrent: bool = False
+    """Whether a sending program starts a call before the previous one has returned."""
+
+    @property
+    def is_mqtt(self):
+        return self.kind.startswith("mqtt") or self.kind == "shared"
+
+    @property
+    def has_peer(self):
+        return self.channel.startswith(("direct", "queue", "session"))
+
+    @property
+    def is_retained(self):
+        return self.channel.startswith(("value", "status"))
+
+    def __str__(self):
+        details = f" at machine {self.peer}" * self.has_peer + ", slow" * bool(self.work_s)
+        details += ", concurrent" * self.is_concurrent
+        ttl = f", TTL {self.ttl_s:g} s" if self.ttl_s else ""
+        return f"{self.name}: {self.kind} on machine {self.machine}, for {self.channel}{details}{ttl}"
+
+
+class Step(Struct, frozen=True):
+    """A fault, or with the kind ``send`` some messages."""
+
+    at_s: float
+    kind: str
+    machine: int
+    actor: str = ""
+    lasts_s: float = 0.0
+    count: int = 1
+    amount: int = 0
+    """The bytes of a message, the bytes a second of a thin link, or the seconds of a clock step or an absence."""
+
+    def __str__(self):
+        if self.kind == "send":
+            return f"{self.at_s:7.3f} s: {self.actor} sends {self.count} x {self.amount} bytes"
+        amount = f" ({self.amount})" * bool(self.amount)
+        return f"{self.at_s:7.3f} s: {self.kind}{amount} of {self.actor or f'machine {self.machine}'}, {self.lasts_s} s"
+
+
+class Plan(Struct, frozen=True):
+    """One run. Machine 0 founds the realm, and the first ``hubs`` machines can be dialed by all."""
+
+    seed: int
+    topology: str = "equals"
+    machines: int = 2
+    hubs: int = 1
+    latency_s: float = 0.001
+    options: tuple[str, ...] = ()
+    """Any of ``governed``, ``sealed``, ``small-limits``, and ``outsider``: the last machine may read nothing."""
+    senders: tuple[Actor, ...] = ()
+    readers: tuple[Actor, ...] = ()
+    steps: tuple[Step, ...] = ()
+
+    @property
+    def actors(self):
+        return {each.name: each for each in (*self.senders, *self.readers)}
+
+    @property
+    def outsider(self):
+        return self.machines - 1 if "outsider" in self.options else None
+
+    def is_leaf(self, machine):
+        return machine >= self.hubs if self.topology == "leaves" else self.topology == "lan" and machine == 3
+
+    def is_hidden(self, machine):
+        """Whether it is behind a router, so that others need a relay to dial it."""
+        return machine >= self.hubs and self.topology in ("leaves", "nat", "chain")
+
+    def are_adjacent(self, one, other):
+        """Whether packets can pass between them without a relay. In a chain, each site reaches only its own hub."""
+        low, high = sorted((one, other))
+        if not self.is_hidden(high):
+            return True
+        return low == high % self.hubs if self.topology == "chain" else low < self.hubs
+
+    def relays(self, one, other):
+        hubs = (each for each in range(self.hubs) if each not in (one, other))
+        return [hub for hub in hubs if self.are_adjacent(one, hub) and self.are_adjacent(hub, other)]
+
+    def is_site(self, machine):
+        return any(each.is_mqtt and each.machine == machine for each in self.actors.values())
+
+    def __str__(self):
+        head = f"{self.topology}: {self.machines} machines, {self.hubs} hubs, latency {self.latency_s} s"
+        return "\n  ".join(map(str, [", ".join([head, *self.options]), *self.actors.values(), *self.steps]))
+
+
+def plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
+    """Draw a plan. Each uses only a few features and faults, so that these meet often."""
+    rng = Random(f"plan {seed}")
+    topology = rng.choice(topologies)
+    members = {"equals": rng.randint(2, 4), "chain": 4, "lan": 4}.get(topology, rng.randint(3, 4))
+    hubs = {"equals": members, "chain": 2, "lan": 1}.get(topology, rng.randint(1, members - 2 or 1))
+    odds = {"governed": 0.5, "sealed": 0.25, "small-limits": 0.15, "outsider": 0.4}
+    options = [name for name, chance in odds.items() if rng.random() < chance]
+    options = tuple(each for each in options if each != "outsider" or "governed" in options)
+    senders, readers = [], []
+    for number in range(rng.randint(1, 3)):
+        kind = rng.choice(["topic"] * 5 + ["direct", "direct", "queue", "queue", "session", "value", "value", "status"])
+        # No relay joins the two ends of a chain, so a channel has only one of them.
+        places = [0, 1, rng.choice([2, 3])] if topology == "chain" else list(range(members))
+        _add_channel(rng, kind, f"{kind}{number}", places, senders, readers)
+    if topics := [each.channel for each in senders if each.channel.startswith(("topic", "value"))]:
+        if "outsider" in options:
+            readers.append(Actor("outsider", rng.choice(["spy", "mqtt-spy"]), members, rng.choice(topics)))
+        if rng.random() < 0.15:
+            readers.append(Actor("guest", "mqtt-spy", rng.choice(readers).machine, rng.choice(topics)))
+    steps = _steps(rng, rng.sample(faults, min(len(faults), rng.randint(1, 4))), senders, readers)
+    shape = topology, members + ("outsider" in options), hubs, rng.choice([0.001, 0.02, 0.1]), options
+    steps = [each for each in steps if _is_possible(each, Plan(seed, *shape))]
+    return Plan(seed, *shape, tuple(senders), tuple(readers), tuple(sorted(steps, key=lambda each: each.at_s)))
+
+
+def _add_channel(rng, kind, channel, places, senders, readers):
+    sender_kinds, reader_kinds = CHANNELS[kind]
+    peer, other = rng.sample(places, 2)
+    for _ in range(1 if kind in ("session", "status") else rng.randint(1, 2)):
+        how = rng.choice(sender_kinds)
+        machine = rng.choice([each for each in places if each != peer or how not in ("send", "outbox")])
+        ttl_s = rng.choice([None, None, 10.0, DAY_S, 30 * DAY_S]) if how in ("publish", "send", "outbox") else None
+        is_concurrent = how in ("publish", "send", "outbox", "put") and rng.random() < 0.4
+        machine = peer if how == "push" else machine
+        senders.append(Actor(f"s{len(senders)}", how, machine, channel, peer, ttl_s, is_concurrent=is_concurrent))
+    kinds = rng.choices(reader_kinds, k=1 if kind in ("direct", "session") else rng.randint(1, 3))
+    kinds += ["capture"] * ("durable" in kinds and "capture" not in kinds) + ["shared"] * (kinds.count("shared") == 1)
+    for how in kinds:
+        machine = {"listener": peer, "session": other}.get(how, rng.choice(places))
+        if not any((each.kind, each.machine, each.channel) == (how, machine, channel) for each in readers):
+            work_s = rng.choice([0.0, 0.0, 0.0, 0.03])
+            readers.append(Actor(f"r{len(readers)}", how, machine, channel, peer, work_s=work_s))
+
+
+def _steps(rng, kinds, senders, readers):
+    def send(at_s):
+        sender = rng.choice(senders)
+        count, size = rng.choices([(1, 0), (5, 0), (60, 1_000), (1, 900_000), (1_100, 0)], [50, 25, 8, 4, 1])[0]
+        count = min(count, 5) if sender.is_retained else count
+        return Step(round(max(0.0, at_s), 3), "send", sender.machine, sender.name, count=count, amount=size)
+
+    steps = [send(rng.uniform(0, 40)) for _ in range(2 * len(senders))]
+    clients = [each for each in readers if each.kind != "capture"] + [each for each in senders if each.is_mqtt]
+    for _ in range(rng.randint(1, 5)):
+        kind, at_s, lasts_s = rng.choice(kinds), round(rng.uniform(1, 35), 3), rng.choice([1, 1, 4, 15, 40])
+        actor = rng.choice(clients if kind in ACTOR_FAULTS and clients else senders + readers)
+        amounts = {
+            "thin-link": [8_000, 27_000, 250_000],
+            "clock": [-DAY_S, -HOUR_S, -5, 5, 200, HOUR_S, DAY_S],
+            "absence": [600, 600, 2 * HOUR_S, 2 * DAY_S, 25 * DAY_S],
+        }
+        if kind in ACTOR_FAULTS:
+            steps.append(Step(at_s, kind, actor.machine, actor.name, lasts_s))
+        else:
+            machine = rng.choice([actor.machine] * 3 + [actor.peer, 0])
+            steps.append(Step(at_s, kind, machine, "", lasts_s, amount=int(rng.choice(amounts.get(kind, [0])))))
+        # Most faults matter only to a message that is in flight, or sent during them or just after.
+        moments_s = [-rng.choice([0.002, 0.01, 0.05, 0.3]) * rng.random(), lasts_s * rng.random()]
+        steps += [send(at_s + each) for each in (*moments_s, lasts_s + rng.choice([0.2, 3]) * rng.random())]
+    return steps
+
+
+def _is_possible(step, plan):
+    if step.kind == "removal":
+        return "governed" in plan.options and step.machine >= (2 if plan.topology == "equals" else plan.hubs)
+    return step.kind != "uplink" or plan.topology != "equals"

@@ -1,0 +1,193 @@
+"""Senders and readers that use `Client`. After an error they start again, as a service would."""
+
+import math
+from functools import partial
+
+import trio
+
+from dep2p import CaughtUp, Dep2pError, Lagged, SessionResetError
+from dep2p.base.concurrency.exception_groups import leaves
+from dep2p.client.models import FeedInterrupted, FeedResumed
+from tests.simulation.history import body_of, message_in
+
+REALM = "fleet"
+WINDOW = 32
+"""The messages of a burst that a sender has in flight."""
+
+
+class User:
+    """What programs and MQTT clients share. A subclass has ``_connect``, which works until its connection ends."""
+
+    def __init__(self, actor, world, history, peers):
+        self.actor, self._world, self._peers = actor, world, peers
+        self.note = partial(history.note, actor.name)
+        self.is_ready = trio.Event()
+        self.unfinished = 0
+        """The messages that it was told to send, and whose calls have not returned."""
+        self._orders, self._sizes = trio.open_memory_channel(math.inf)
+        self._number = 0
+        self._life = trio.CancelScope()
+        self._back_s = self._stuck_until_s = -math.inf
+        self._topic = f"data.{actor.channel}.{'all' if actor.is_retained else actor.name}"
+        self._pattern = f"data.{actor.channel}.*"
+
+    def send(self, count, size):
+        self.unfinished += count
+        for _ in range(count):
+            self._orders.send_nowait(size)
+
+    def crash(self, seconds):
+        self._back_s = max(self._back_s, trio.current_time() + seconds)
+        self._life.cancel()
+
+    def stick(self, seconds):
+        self._stuck_until_s = max(self._stuck_until_s, trio.current_time() + seconds)
+
+    async def run(self):
+        pause_s = 0.25
+        while True:
+            began_s, reason = trio.current_time(), ""
+            with trio.CancelScope() as self._life:
+                try:
+                    await trio.sleep_until(self._back_s)
+                    await self._connect()
+                except* (Dep2pError, OSError, trio.BrokenResourceError) as errors:
+                    reason = repr(leaves(errors)[0])
+            self.note("interrupted", detail=reason)
+            pause_s = min(2 * pause_s, 4) if trio.current_time() < began_s + 1 else 0.25
+            await trio.sleep(pause_s)
+
+    def _next(self, size):
+        """Number a message, and return it with its body. Every third retained one removes the value."""
+        self._number += 1
+        message = self.actor.name, self._number
+        is_removal = self.actor.kind.endswith("retain") and self._number % 3 == 0
+        self.note("tried", message, None if is_removal else size)
+        return message, b"" if is_removal else body_of(message, size)
+
+    def _subscribed(self):
+        self.note("subscribed")
+        self.is_ready.set()
+
+    async def _handle(self, body):
+        if self.actor.work_s or trio.current_time() < self._stuck_until_s:
+            await trio.sleep_until(max(self._stuck_until_s, trio.current_time() + self.actor.work_s))
+        self.note("got", message_in(bytes(body)))
+
+
+class SendingProgram(User):
+    async def _connect(self):
+        self._receipts, self._pushing = {}, trio.CancelScope()
+        async with self._world.client(self.actor.machine, self._life) as client, trio.open_nursery() as self._nursery:
+            if self.actor.kind == "push":
+                client.sessions.serve(self.actor.channel, self._push)
+                await client.handlers_ready()
+            else:
+                for _ in range(WINDOW if self.actor.is_concurrent else 1):
+                    self._nursery.start_soon(self._send_all, partial(self._call, client))
+            self.is_ready.set()
+            await trio.sleep_forever()
+
+    async def _push(self, session):
+        async def push(body):
+            await session.push(body)
+
+        self._pushing.cancel()  # the reader has given up its earlier session
+        with trio.CancelScope() as self._pushing:
+            await self._send_all(push, ends_at_error=True)
+
+    async def _send_all(self, call, *, ends_at_error=False):
+        async for size in self._sizes:
+            message, body = self._next(size)
+            try:
+                receipts = await call(body)
+            except Dep2pError as error:
+                self.note("refused", message, repr(error))
+                if ends_at_error:
+                    return
+            else:
+                self.note("accepted", message)
+                if receipts is not None:
+                    self._follow(message, receipts)
+            finally:
+                self.unfinished -= 1
+
+    async def _call(self, client, body):
+        """Return the receipts, if the call has any."""
+        name, peer, ttl_s = self.actor.channel, self._peers[self.actor.peer], self.actor.ttl_s
+        match self.actor.kind:
+            case "publish":
+                return (await client.publish_reliably(self._topic, body, ttl_s=ttl_s)).receipts
+            case "send":
+                return [await client.send(peer, name, body, reliable=True, ttl_s=ttl_s)]
+            case "outbox":
+                return [await client.queues.send(name, body, host=peer, ttl_s=ttl_s, key=self.actor.name)]
+            case "put":
+                await client.queues.at(peer).publish(name, body, key=self.actor.name)
+            case "retain":
+                await client.publish(self._topic, body, retain=True)
+
+    def _follow(self, message, receipts):
+        machines = [self._peers.index(each.peer) for each in receipts]
+        self.note("receipts", message, machines)
+        for number, receipt in zip(machines, receipts, strict=True):
+            if number not in self._receipts:
+                self._receipts[number], waiting = trio.open_memory_channel(math.inf)
+                self._nursery.start_soon(self._await_receipts, number, waiting)
+            self._receipts[number].send_nowait((message, receipt))
+
+    async def _await_receipts(self, number, waiting):
+        async for message, receipt in waiting:
+            try:
+                state = (await receipt.until_ended()).value
+            except Dep2pError:
+                state = "unknown"
+            self.note("receipt", message, (number, state, receipt.reason))
+
+
+class ReadingProgram(User):
+    _token = None
+
+    async def _connect(self):
+        actor = self.actor
+        async with self._world.client(actor.machine, self._life) as client:
+            match actor.kind:
+                case "session":
+                    await self._read_session(client)
+                case "worker":
+                    queues = client.queues.at(self._peers[actor.peer])
+                    await self._read(queues.consume(actor.channel, "workers", exclusive=True))
+                case "listener":
+                    await self._read(client.listen(actor.channel))
+                case "durable":
+                    await self._read(client.subscribe(self._pattern, durable=actor.name))
+                case _:
+                    await self._read(client.subscribe(self._pattern, retained=actor.is_retained))
+
+    async def _read(self, opening):
+        async with opening as items:
+            self._subscribed()
+            async for item in items:
+                if isinstance(item, FeedInterrupted):
+                    self.note("interrupted", detail=item.reason)
+                elif isinstance(item, FeedResumed):
+                    self.note("resumed")
+                elif not isinstance(item, Lagged):
+                    await self._handle(item.body)
+                    if self.actor.kind == "worker":
+                        await item.finish()
+                elif not isinstance(item, CaughtUp):
+                    self.note("gap", detail=repr(item))
+
+    async def _read_session(self, client):
+        async with client.sessions.open(self._peers[self.actor.peer], self.actor.channel, token=self._token) as session:
+            self._subscribed()
+            while True:
+                try:
+                    self._token = session.token
+                    async for push in session:
+                        self._token = session.token
+                        await self._handle(push.body)
+                    return
+                except SessionResetError as error:
+                    self.note("reset", detail=str(error))

@@ -1,0 +1,302 @@
+"""Daemons in one process and in virtual time, with real stores, control links and MQTT listeners."""
+
+import contextlib
+import gc
+import logging
+import shutil
+import sqlite3
+import traceback
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import trio
+import trio.testing
+from trio._core._run import GLOBAL_RUN_CONTEXT
+
+from bench.harness.virtual_time import run_in_folder
+from dep2p.base.concurrency.exception_groups import leaves
+from dep2p.client import Client
+from dep2p.client.reconnection.outages import DaemonWatch, reconnect_bounds
+from dep2p.client.transport import Transport
+from dep2p.config.loader import load_config
+from dep2p.daemon.api.app import ControlApp
+from dep2p.daemon.api.link.server import ControlLink
+from dep2p.daemon.controlled_node import open_controlled_node
+from dep2p.daemon.mqtt.server import MqttServer
+from dep2p.daemon.queue_settings import queue_settings
+from dep2p.daemon.recorded_start import open_recorded_node
+from dep2p.daemon.settings import gossip_params
+from dep2p.embedded.links import TaskLink
+from dep2p.protocols.rights.sealing import SealedNames
+from dep2p.testing.virtual_time import VirtualClocks, machine, on_machine
+from tests.simulation.history import History
+from tests.simulation.network import PlannedHost, PlannedNetwork
+from tests.simulation.operator import Operator
+
+_TURNS_PER_MS = 1_000
+_PAGES_MAX = 2**30
+
+
+def simulate(plan, echo=None):
+    """Run a plan, and return its history."""
+    clocks, history = VirtualClocks(), History(plan, echo)
+
+    async def main(root):
+        async with trio.open_nursery() as nursery:
+            world = VirtualWorld(history, root, nursery, clocks)
+            with world.disks.installed(), _ErrorLog(history).installed():
+                await Operator(world, history).run()
+            nursery.cancel_scope.cancel()
+
+    gc.disable()  # its finalizers start tasks, at moments that depend on earlier runs
+    try:
+        run_in_folder(main, plan.seed, clocks)
+    finally:
+        gc.collect(0)
+        gc.enable()
+    return history
+
+
+def _cause(error):
+    leaf = leaves(error)[0]
+    frames = traceback.extract_tb(leaf.__traceback__)[-3:]
+    return f"{leaf!r} in {' > '.join(each.name for each in frames)}"
+
+
+class _ErrorLog(logging.Handler):
+    """Notes each traceback that a daemon logs as an error."""
+
+    def __init__(self, history):
+        super().__init__(logging.ERROR)
+        self._history = history
+
+    def emit(self, record):
+        if record.exc_info and record.exc_info[1]:
+            self._history.note(machine.get(), "failed", detail=_cause(record.exc_info[1]))
+
+    @contextlib.contextmanager
+    def installed(self):
+        logging.getLogger("dep2p").addHandler(self)
+        try:
+            yield
+        finally:
+            logging.getLogger("dep2p").removeHandler(self)
+
+
+class _Scheduler(trio.abc.Instrument):
+    """Holds back the tasks of frozen machines, and lets time pass during a busy loop."""
+
+    def __init__(self, clock):
+        self.frozen = {}
+        self._clock, self._now_s, self._turns = clock, 0.0, 0
+
+    def task_scheduled(self, task):
+        if self.frozen and (held := self.frozen.get(task.context.get(machine))) is not None:
+            GLOBAL_RUN_CONTEXT.runner.runq.remove(task)
+            held.append(task)
+
+    def thaw(self, number):
+        GLOBAL_RUN_CONTEXT.runner.runq.extend(self.frozen.pop(number))
+
+    def before_io_wait(self, timeout):
+        self._turns += 1
+        if self._turns % _TURNS_PER_MS == 0:
+            if self._clock.current_time() == self._now_s:
+                self._clock.jump(0.001)
+            self._now_s = self._clock.current_time()
+
+
+class _Disks:
+    """On a full disk, no SQLite file of the machine can grow."""
+
+    def __init__(self):
+        self.full = []
+        self._databases = []
+
+    @contextlib.contextmanager
+    def installed(self):
+        def connect(*arguments, real=sqlite3.connect, **options):
+            self._databases.append((machine.get(), database := real(*arguments, **options)))
+            return database
+
+        def usage(_path):
+            return SimpleNamespace(free=0 if machine.get() in self.full else 10**11)
+
+        with patch("sqlite3.connect", connect), patch("shutil.disk_usage", usage):
+            yield
+
+    def apply(self, number):
+        for owner, database in self._databases:
+            if owner == number:
+                with contextlib.suppress(sqlite3.ProgrammingError):  # it is closed
+                    database.execute(f"pragma max_page_count={1 if number in self.full else _PAGES_MAX}")
+
+
+class _Daemon:
+    """One run of a daemon, started and stopped in the order of dep2p/daemon/process.py."""
+
+    def __init__(self, network, number, directory):
+        self._config = load_config(flags={"node.data_dir": str(directory)}, environ={})
+        self.host = PlannedHost(network, open_recorded_node(self._config), number, directory)
+        self.scope, self.ended = trio.CancelScope(), trio.Event()
+        self.control = None
+        self._closers = []
+
+    async def run(self, on_ready):
+        config, host = self._config, self.host
+        options = {
+            "leaf": config.node.leaf,
+            "pubsub_params": gossip_params(config.pubsub, config.limits),
+            "queues": queue_settings(config),
+            "sealed": SealedNames(
+                topics=config.sealed.topics, messages=config.sealed.messages, queues=config.sealed.queues
+            ),
+        }
+        with self.scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(host.run)
+                nursery.start_soon(host.probe_connections)
+                async with open_controlled_node(config, identity=host.identity, host=host, **options) as control:
+                    await self._serve(control, on_ready)
+                await host.peer_store.save()
+                nursery.cancel_scope.cancel()
+
+    async def _serve(self, control, on_ready):
+        async with trio.open_nursery() as self._nursery:
+            if self._config.mqtt.addresses:
+                control.mqtt = MqttServer(self._config.mqtt, control.node, control.tokens, self._config.data_dir)
+                await self._nursery.start(control.mqtt.run)
+            self._api, self.control = ControlApp(control).link_api, control
+            try:
+                on_ready()
+                await control.lifecycle.stop_requested.wait()
+                if control.mqtt is not None:
+                    await control.mqtt.stop()
+                await control.lifecycle.drain()
+            finally:
+                self.control = None
+            control.lifecycle.stop()
+            control.subscriptions.end_all()
+            self._nursery.cancel_scope.relative_deadline = 0.1
+
+    def _accept(self, serve, close):
+        self._closers.append(close)
+        with on_machine(self.host.number):
+            self._nursery.start_soon(serve)
+
+    def accept_link(self, pipe):
+        if self.control is None:
+            raise ConnectionRefusedError("the daemon is not running")
+        self._accept(partial(pipe.serve, ControlLink(self._api, None, ())), partial(_sever, pipe))
+
+    def accept_mqtt(self):
+        if self.control is None or self.control.lifecycle.stop_requested.is_set():
+            raise ConnectionRefusedError("the daemon is not running")
+        ours, theirs = trio.testing.memory_stream_pair()
+        serve = partial(self.control.mqtt.serve, theirs, "client:1", "listen", needs_token=False)
+        self._accept(serve, theirs.send_stream.close)
+        return ours
+
+    def kill(self, *, is_silent):
+        """Cut all connections first, so that nothing that its tasks do while they are cancelled has an effect."""
+        self.control = None
+        for close in self._closers:
+            close()
+        with on_machine(self.host.number):
+            (self.host.vanish if is_silent else self.host.kill)()
+        self.scope.cancel()
+
+
+def _sever(pipe):
+    pipe.flush = lambda: None
+    pipe.close()
+
+
+class VirtualWorld:
+    """The machines of a plan. `RealWorld` has the same methods, apart from those for faults that need root."""
+
+    settling_s = 10.0
+    is_virtual = True
+
+    def __init__(self, history, root, nursery, clocks):
+        self.root, self._history, self._nursery, self._clocks = root, history, nursery, clocks
+        self._scheduler = _Scheduler(clocks.loop)
+        trio.lowlevel.add_instrument(self._scheduler)
+        self.network = PlannedNetwork(history.plan, self._scheduler.frozen)
+        self.disks = _Disks()
+        self._daemons = {}
+
+    def mqtt_port(self, number):
+        return 1883
+
+    async def start_node(self, number):
+        ready = trio.Event()
+
+        async def run():
+            try:
+                await daemon.run(ready.set)
+            except Exception as error:
+                if not daemon.scope.cancel_called:
+                    self._history.note(number, "failed", detail=_cause(error))
+            finally:
+                daemon.kill(is_silent=False)
+                daemon.ended.set()
+                ready.set()
+
+        with on_machine(number):
+            daemon = self._daemons[number] = _Daemon(self.network, number, self.root / str(number))
+            self._nursery.start_soon(run)
+        await ready.wait()
+        self.disks.apply(number)
+
+    async def stop_node(self, number, *, kill, is_silent=False):
+        daemon, directory = self._daemons[number], self.root / str(number)
+        if kill:
+            copy = shutil.copytree(directory, self.root / f"{number}.killed")
+            daemon.kill(is_silent=is_silent)
+            await daemon.ended.wait()
+            shutil.rmtree(directory)
+            copy.rename(directory)
+        elif daemon.control is not None:
+            daemon.control.lifecycle.stop_requested.set()
+            await daemon.ended.wait()
+
+    @contextlib.contextmanager
+    def frozen(self, number):
+        """Pause a machine with its programs."""
+        self._scheduler.frozen[number] = []
+        try:
+            yield
+        finally:
+            self._scheduler.thaw(number)
+            self.network.changed()
+
+    def set_clock(self, number, offset_s):
+        self._clocks.offsets_s[number] = offset_s
+
+    async def skip(self, seconds, leaps):
+        """Let a long time pass cheaply. After each leap, every overdue timer fires once."""
+        for _ in range(leaps):
+            self._clocks.loop.jump(seconds / leaps)
+            await trio.sleep(1)
+
+    def client(self, number, life=None):
+        """After ``life`` is cancelled, the client sends nothing more, like a killed program."""
+
+        class Link(TaskLink):
+            def _write(self, data):
+                if life is not None and life.cancel_called:
+                    self._pipe.close()
+                super()._write(data)
+
+        def make_link(_opening, timeout_s):
+            return Link(lambda pipe: self._daemons[number].accept_link(pipe), timeout_s)
+
+        bounds = reconnect_bounds()
+        transport = Transport(None, "embedded:0", None, None, bounds, make_link)
+        transport.watch = DaemonWatch(f"machine {number}", bounds)
+        return Client.over(transport)
+
+    async def mqtt_stream(self, number):
+        return self._daemons[number].accept_mqtt()

@@ -1,0 +1,55 @@
+import random
+import re
+from pathlib import Path
+
+import pytest
+import trio
+
+import dep2p
+from dep2p.base.seams import entropy, threads, time
+from dep2p.testing import MemoryRealm, open_nodes, run_seeded
+
+
+async def arrivals():
+    async with open_nodes(4) as (reader, *senders), reader.subscribe("news") as messages:
+        await trio.sleep(2)
+        async with trio.open_nursery() as nursery:
+            for number, sender in enumerate(senders * 3):
+                nursery.start_soon(sender.publish, "news", b"%d" % number)
+        return [(await anext(messages)).body for _ in range(9)], reader.peer_id, trio.current_time()
+
+
+def test_the_seed_decides_the_order_and_the_keys():
+    first, again, other = (run_seeded(arrivals, seed=seed) for seed in (1, 1, 2))
+    assert first == again
+    assert first[0] != other[0] and first[1] != other[1]
+
+
+def test_a_retained_value_on_disk_expires_in_virtual_time(tmp_path):
+    async def counts(folder):
+        async with MemoryRealm().client(data_dir=folder) as client:
+            await client.publish("door", b"ajar", retain=True, expiry_s=100)
+            await trio.sleep(90)
+            before = await client.retained("door")
+            await trio.sleep(20)
+            return len(before), len(await client.retained("door"))
+
+    assert run_seeded(counts, tmp_path / "node") == (1, 0)
+
+
+def test_the_system_has_its_seams_back_after_a_run_that_fails():
+    async def nested():
+        run_seeded(trio.sleep, 1)
+
+    monotonic = time.monotonic
+    with pytest.raises(RuntimeError, match="already in progress"):
+        run_seeded(nested)
+    assert (type(entropy.rng()), threads.inline, time.monotonic) == (random.SystemRandom, None, monotonic)
+
+
+def test_no_shell_goes_around_a_seam_or_replaces_one():
+    """The import contracts see only whole modules, and `os` and `trio` have other uses."""
+    root = Path(dep2p.__file__).parent
+    forbidden = re.compile(r"\b(trio\.to_thread\.run_sync|os\.urandom|(entropy|threads|time)\.replace)\(")
+    found = {path.relative_to(root).as_posix() for path in root.rglob("*.py") if forbidden.search(path.read_text())}
+    assert found == {"base/seams/threads.py", "testing/virtual_time.py"}
