@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dep2p.base.seams import threads
 from dep2p.base.system.sockets import UNIX_FAMILY
 from dep2p.config.validation import split_address
 from dep2p.daemon.api.app import ControlApp
@@ -49,7 +50,7 @@ class ControlListeners:
         control, config = self._control, self._control.config
         self.servers.append(server := HttpServer(control.bounds))
         if UNIX_FAMILY is None:
-            listener, file = await trio.to_thread.run_sync(open_port_file, config.socket_path)
+            listener, file = await threads.run_sync(open_port_file, config.socket_path)
             guard = PortGuard(file, partial(server.handle, ControlApp(control)))
             self.tasks.append(partial(trio.serve_listeners, guard, [listener]))
         else:
@@ -63,7 +64,7 @@ class ControlListeners:
                 partial(HttpServer(_PROBE_BOUNDS).serve, self._probe, [open_probes(config.control.probes)])
             )
         if config.control.tls:
-            await trio.to_thread.run_sync(self._open_remote)
+            await threads.run_sync(self._open_remote)
 
     def _open_remote(self) -> None:
         from dep2p.config.contexts import certificate_fingerprint
@@ -95,4 +96,4 @@ class ControlListeners:
     async def reload(self) -> None:
         """Read the owner's token again. Raises :class:`Problem` D3005, and then keeps the old one."""
         for each in self._guarded:
-            each.token = await trio.to_thread.run_sync(read_token, self._control.config.token_file)
+            each.token = await threads.run_sync(read_token, self._control.config.token_file)

@@ -114,7 +114,7 @@ class TokenTable:
         """Read the file again, and end the calls of tokens that have gone or changed. Raises like the constructor."""
         terms = attrgetter("name", "rights", "expires_at_s", "member")
         async with self._changing:
-            found = await trio.to_thread.run_sync(self._read)
+            found = await threads.run_sync(self._read)
             for digest, token in self._by_hash.items():
                 if digest in found and terms(found[digest]) == terms(token):
                     found[digest] = token
