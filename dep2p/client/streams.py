@@ -18,7 +18,7 @@ from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import checks_arguments
 from dep2p.base.encoding.json_values import received_headers
 from dep2p.client.transport import Body, Transport
-from dep2p.errors import Dep2pError, StreamClosedError
+from dep2p.errors import Dep2pError, StreamClosedError, as_stream_error
 from dep2p.types import Headers, PeerId, RealmId
 
 _PENDING_BYTES_MAX: Final = 1_048_576
@@ -208,7 +208,7 @@ class ClientStream:
         self._items.extend(self._splitter.feed(piece))
         if self._splitter.aborted and not self._splitter.is_inside_item and self._items:
             self._ended = True
-            raise error_from_problem(msgspec.json.decode(self._items.pop(), type=dict[str, object]))
+            raise as_stream_error(error_from_problem(msgspec.json.decode(self._items.pop(), type=dict[str, object])))
 
     # Closing
 
@@ -243,4 +243,4 @@ def _end_of_stream(error: Dep2pError) -> Dep2pError:
     """Return a stream's error, with the same class however the daemon went away."""
     if isinstance(error, DaemonUnreachableError) or code_of(error) == "D6002":
         return StreamClosedError(f"the stream was lost when the daemon stopped: {error}")
-    return error
+    return as_stream_error(error)

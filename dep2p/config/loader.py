@@ -133,6 +133,8 @@ class ControlConfig:
     probes: str = ""
     """Serve /healthz and /readyz on this HOST:PORT over plain HTTP, without a token; "" disables it. An answer has a
     status and no body, and the port serves nothing else."""
+    cancel_abandoned_requests: bool = True
+    """Cancel a program's request handler when its caller gives up. With false, it runs until the request's timeout."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

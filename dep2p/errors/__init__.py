@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from enum import IntEnum
 from functools import cached_property
-from typing import ClassVar, Final, Self
+from typing import ClassVar, Final, Self, TypeVar
 
 from dep2p.errors.outside_text import printable
 from dep2p.errors.pickling import reduce_error
@@ -12,6 +12,7 @@ from dep2p.errors.pickling import reduce_error
 # A handler's own code travels at the start of the error's text, which nodes and programs of every release pass on.
 _APP_CODE: Final = r"[A-Za-z0-9_.-]{1,64}"
 _CODED: Final = rf"\[code=({_APP_CODE})\] ?"
+_ErrorT = TypeVar("_ErrorT", bound="Dep2pError")
 
 
 class ErrorCode(IntEnum):
@@ -210,6 +211,15 @@ class PeerNotFoundError(Dep2pError):
 
 class StreamClosedError(Dep2pError):
     """The stream or connection ended before the call was done."""
+
+
+class _StreamHandlerError(HandlerError, StreamClosedError):
+    """A stream has ended because its handler failed. Programs catch it under either name."""
+
+
+def as_stream_error(error: _ErrorT) -> _ErrorT | HandlerError:
+    """Return the error with which a stream ends."""
+    return _StreamHandlerError(*error.args) if type(error) is HandlerError else error
 
 
 class ProtocolNotSupportedError(Dep2pError):

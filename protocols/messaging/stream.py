@@ -18,6 +18,7 @@ from dep2p.errors import (
     ProtocolError,
     RequestTimeoutError,
     WireError,
+    as_stream_error,
     error_from_wire,
 )
 from dep2p.protocols.timing.stall import StallTimer
@@ -318,7 +319,9 @@ class StreamMachine:
         code, text = decode_error(body)
         self.state = "aborted"
         self._deadline = self._stall = None
-        return Aborted(error_from_wire(code, text, header_uint(headers, HeaderKey.RETRY_AFTER_MS) or 0))
+        return Aborted(
+            as_stream_error(error_from_wire(code, text, header_uint(headers, HeaderKey.RETRY_AFTER_MS) or 0))
+        )
 
     # Time
 

@@ -18,7 +18,7 @@ from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.render import byte_count, duration
 from dep2p.cli.framework.resolve import resolve_peer
-from dep2p.errors import NoHandlerError, StreamClosedError
+from dep2p.errors import HandlerError, NoHandlerError, StreamClosedError
 from dep2p.errors.codes import EXIT_OK, EXIT_REFUSED, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable
 from dep2p.types import PeerId
@@ -172,6 +172,8 @@ async def _attempt(
             "D5003",
             tries=(f"start this on the peer: {receiving}",),
         ) from None
+    except HandlerError:  # it is a StreamClosedError too, but sending again would not help
+        raise
     except (StreamClosedError, TimeoutError) as error:
         what = "made no progress" if isinstance(error, TimeoutError) else "ended before it was confirmed"
         raise CliError(

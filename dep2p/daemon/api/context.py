@@ -141,7 +141,7 @@ async def open_control(
                 subscriptions,
                 events,
                 NotifyFeed(node, subscriptions, bounds),
-                PendingReplies(node, subscriptions, bounds),
+                PendingReplies(node, subscriptions, bounds, cancels=config.control.cancel_abandoned_requests),
                 streams,
                 topics,
                 ReceiptTable(),

@@ -1,0 +1,60 @@
+"""What one side of a request or a stream sees when the other gives up."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from dep2p import HandlerError, Node, Realm, StreamClosedError
+from dep2p.client import Client
+from dep2p.daemon.api import context
+from dep2p.testing import MemoryNetwork
+
+
+@asynccontextmanager
+async def client_and_node():
+    network, realm = MemoryNetwork(), Realm.generate("team")
+    one, other = network.host(), network.host()
+    async with (
+        Node.open(realm, host=one, identity=one.identity) as node,
+        Client.embedded(realm, host=other, identity=other.identity, bootstrap=node.listen_addrs()) as client,
+    ):
+        await trio.sleep(3)
+        yield client, node
+
+
+async def test_a_failed_stream_is_caught_under_both_names(autojump_clock):
+    async with client_and_node() as (client, node):
+
+        @client.on_stream("statement")
+        async def statement(stream):
+            raise HandlerError("no such account", app_code="missing")
+
+        await client.handlers_ready()
+        for opener in (client, node):
+            with pytest.raises(StreamClosedError) as caught:
+                async with opener.stream(await client.peer_id(), "statement") as stream:
+                    await stream.receive()
+            assert isinstance(caught.value, HandlerError)
+            assert caught.value.app_code == "missing"
+
+
+@pytest.mark.parametrize(("cancels", "expected"), [(True, ["debit"]), (False, ["debit", "credit"])])
+async def test_a_setting_lets_an_abandoned_handler_run_until_its_timeout(
+    autojump_clock, monkeypatch, cancels, expected
+):
+    make, steps = context.PendingReplies, []
+    monkeypatch.setattr(context, "PendingReplies", lambda *given, **_: make(*given, cancels=cancels))
+    async with client_and_node() as (client, node):
+
+        @client.on_request("transfer")
+        async def transfer(request):
+            for step in ("debit", "credit", "too late"):
+                steps.append(step)
+                await trio.sleep(3)
+
+        await client.handlers_ready()
+        with trio.move_on_after(1):
+            await node.request(await client.peer_id(), "transfer", b"", timeout_s=5)
+        await trio.sleep(10)
+    assert steps == expected
