@@ -12,11 +12,12 @@ from typing import Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack,
 
 from dep2p.api.mqtt_hint import warn_of_mqtt_filter
 from dep2p.api.realms import RealmChoice
-from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT
+from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, retrying
 from dep2p.base.aliases.hooks import drop_unknown_options, given_body, reads_old_keywords
 from dep2p.base.arguments import (
     check_decorated,
     check_handler,
+    check_number,
     check_options,
     check_text,
     checked_by_subclasses,
@@ -514,7 +515,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         return self._decorator("stream", name, partial(self._on_stream, Serving(name, realm, concurrency, 0.0)))
 
     @unchecked
-    def on_message(
+    def on_message(  # noqa: PLR0913
         self,
         topic: str,
         *,
@@ -524,13 +525,15 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         group: str | None = None,
         realm: RealmChoice = None,
         public: bool = False,
+        retry_delay_s: float | None = None,
         **history: Unpack[HistoryOptions],
     ) -> Callable[[TakingHandler], TakingHandler]:
         """Decorator: handle the messages of a topic or a pattern, one at a time and in order. The options are those of
         :meth:`subscribe`, and the handler's annotation selects its argument as for :meth:`on_request`.
 
         A failure is logged, and sent to an author who gathers answers or has published reliably. The message is not
-        delivered again: use a queue for work that must be retried.
+        delivered again, unless a ``durable`` handler has ``retry_delay_s``: it then gets the same message after that
+        many seconds, until it returns or raises HandlerError. Later messages wait meanwhile.
 
         It subscribes in the background, and ``await client.handlers_ready()`` waits for that. An error of the
         subscription ends the block of the node or the client.
@@ -539,7 +542,15 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         check_options("on_message", history, HistoryOptions)
         catch_up = catch_up_of(history, group=group, public=public)
         at, reading = TopicChoice(topic, realm, public), ReaderOptions(buffer_items, buffer_bytes, on_full, group)
-        return self._decorator("topic", topic, partial(self._on_message, at, reading, catch_up))
+        register = partial(self._on_message, at, reading, catch_up)
+        if retry_delay_s is None:
+            return self._decorator("topic", topic, register)
+        check_number(retry_delay_s, "retry_delay_s")
+        if not 0 < retry_delay_s <= 86_400:
+            raise ValueError(f"retry_delay_s is {retry_delay_s}: give more than 0 and at most 86400 seconds")
+        if catch_up is None or not catch_up.durable:
+            raise ValueError("retry_delay_s needs a durable name, which keeps the messages that wait: add durable")
+        return self._decorator("topic", topic, lambda handler: register(retrying(handler, topic, retry_delay_s)))
 
     def _decorator(self, kind: HandlerKind, name: str, register: Callable[[Handler], object]) -> Callable[[H], H]:
         def decorate(handler: H) -> H:

@@ -13,7 +13,7 @@ from dep2p.base.arguments import checked_by_subclasses, unchecked
 from dep2p.base.encoding.bodies import Payload, T, decoder_of, encode_message
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.handler_path import report_failure
-from dep2p.errors import Dep2pError, NotInRealmError
+from dep2p.errors import Dep2pError, HandlerError, NotInRealmError
 from dep2p.errors.outside_text import one_line, sendable
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
@@ -202,6 +202,28 @@ class BaseSubscription(ABC):
 def rejection_reason(text: str) -> str:
     """Shorten the text of a handler's failure, since the node remembers those of thousands of messages."""
     return sendable(text, 256) or "the handler failed"
+
+
+def retrying(handler: Handler, topic: str, delay_s: float) -> Handler:
+    """Return a topic's handler that is called again after each failure. A HandlerError gives its message up."""
+    import anyio  # a daemon does not load it
+
+    async def handle(message: TopicMessage) -> object:
+        failures = 0
+        while True:
+            try:
+                return await handler(message)
+            except HandlerError:
+                raise
+            except Exception:
+                failures += 1
+                if failures.bit_count() == 1:  # ever more rarely
+                    logging.getLogger("dep2p.pubsub").exception(
+                        "the topic handler %r failed in attempt %d, and is retried every %g s", topic, failures, delay_s
+                    )
+            await anyio.sleep(delay_s)
+
+    return handle
 
 
 async def handle_messages(messages: BaseSubscription, handler: Handler, topic: str, logger: logging.Logger) -> None:

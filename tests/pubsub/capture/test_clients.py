@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 
-from dep2p import Identity, Realm
+from dep2p import HandlerError, Identity, Realm
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
 
@@ -80,3 +80,22 @@ async def test_a_handler_with_a_backlog_stops_between_two_messages_and_goes_on_t
             await trio.sleep(3)
     assert len(steps) > 20
     assert steps == list(range(len(steps)))
+
+
+async def test_a_handler_with_a_retry_delay_gets_its_message_until_it_returns_or_gives_it_up(autojump_clock):
+    async with capturing_client(4) as client:
+        calls = []
+
+        @client.on_message("sensors.>", durable="x", retry_delay_s=5)
+        async def handle(message):
+            calls.append(number := int(message.body))
+            if number == 1:
+                raise HandlerError("never")
+            if number == 2 and calls.count(2) < 3:
+                raise ConnectionError
+
+        await trio.sleep(30)
+        assert calls == [0, 1, 2, 2, 2, 3]
+        for options in ({"retry_delay_s": 1}, {"retry_delay_s": 0, "durable": "y"}):
+            with pytest.raises(ValueError, match="retry_delay_s"):
+                client.on_message("sensors.>", **options)
