@@ -3,8 +3,9 @@
 A *stream* is the reliable messages of one author, or its plain ones. It has the name of its mark in a position.
 """
 
-from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator
+from array import array
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, takewhile
 from typing import Final
 
@@ -72,6 +73,8 @@ class LogIndex:
         self._highest: dict[bytes, int] = {}
         self._topic_numbers: dict[str, int] = {"": 0}
         self._topics = [""]
+        self._seqs = [array("Q")]
+        """The numbers of each topic's messages. The first has those of all topics beyond the limit."""
         self._overtakers: list[Place] = []
 
     def seq_of(self, key: bytes) -> int:
@@ -93,6 +96,10 @@ class LogIndex:
         if topic not in numbers and len(numbers) <= _TOPICS_MAX:
             numbers[topic] = len(self._topics)
             self._topics.append(topic)
+            self._seqs.append(array("Q"))
+        seqs = self._seqs[numbers.get(topic, 0)]
+        if not seqs or seqs[-1] < seq:
+            seqs.append(seq)
         value = seq | numbers.get(topic, 0) << _SEQ_BITS
         if seqno >= self._highest.get(stream, 0):
             self._highest[stream] = seqno
@@ -104,6 +111,21 @@ class LogIndex:
                 # A much lower seqno that the author brings itself is of a later run with a wrong clock.
                 if (is_repaired or later - seqno < RUN_SEQNOS) and known[at : at + 1] != [found]:
                     insort(known, found)
+
+    def candidates(self, wanted: str | Callable[[str], object], after: int, most: int, count: int) -> list[int] | None:
+        """Return the next ``count`` numbers that may be of a topic, or of those that pass a test. Return None if more
+        than ``most`` follow, so that a scan of the log is cheaper."""
+        if isinstance(wanted, str):
+            numbers: Iterable[int] = [self._topic_numbers.get(wanted, 0)]
+        else:
+            numbers = (number for number, topic in enumerate(self._topics) if not number or wanted(topic))
+        found: list[int] = []
+        for seqs in map(self._seqs.__getitem__, numbers):
+            start = bisect_right(seqs, after)
+            if (most := most - len(seqs) + start) < 0:
+                return None
+            found += seqs[start : start + count]
+        return sorted(found)[:count]
 
     def _stream(self, stream: bytes, seqno: int) -> Iterator[tuple[int, int]]:
         """Yield a stream's seqnos from one on, with their values."""
@@ -150,6 +172,13 @@ class LogIndex:
                 del self._highest[stream]
         self._overtakers = [each for each in self._overtakers if not is_gone(each[0])]
         self.removals.trimmed = trimmed
+        if sum(map(len, self._seqs)) > 1.25 * len(self.keys):
+            for seqs in self._seqs:
+                del seqs[: bisect_right(seqs, trimmed)]
+        if sum(map(len, self._seqs)) > 2 * len(self.keys):  # they have left from the middle of the log
+            for seqs in filter(None, self._seqs):
+                seqs[:] = array("Q", [seq for seq in seqs if not is_gone(seq)])
+                yield len(seqs)
 
     def _note_removed(self, place: Place, topic: str) -> None:
         removals = self.removals

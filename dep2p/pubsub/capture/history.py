@@ -47,6 +47,8 @@ _PAGE_BYTES: Final = 786_432
 _ROW_BYTES: Final = 48
 _PAGES_MAX: Final = 16
 """Pages of the log that one request reads: a search of a long log is many short requests."""
+_RARE: Final = 8
+"""The index serves a subscription that wants at most one message in so many."""
 _TICK_S: Final = 1.0
 _REPLACED_S: Final = 5.0
 """A replaced value is kept this long, so that live subscribers get every message."""
@@ -186,7 +188,7 @@ class History:
             ):
                 after = await self._wait(_Waiter(request.topic, after), deadline_s)
             covered = self.copy.covered  # what repair adds during the scan is not in this page
-            messages, end = await self._scan(after)
+            messages, end = await self._search(request.topic, after)
             if self._queue.options.capture_last:
                 messages = await self._without_outdated(messages)
             page = await self._annotated(self._page(request, messages, end), request.topic, after)
@@ -234,11 +236,26 @@ class History:
         return await self._read_listed(request, seqs, end)
 
     async def _read_listed(self, request: ReadLog, seqs: list[int], end: int) -> Page:
+        return self._page(request, *await self._get(seqs, end))
+
+    async def _search(self, topic: str, after: int) -> tuple[list[QueuedMessage], int]:
+        """Do `_scan`, but skip the messages of other topics if they are most of a long backlog."""
+        index, end, is_wanted = self.copy.index, self.copy.indexed, self._filter(topic)
+        if is_wanted is not None and (backlog := min(end - after, len(index.keys))) > _PAGE_ITEMS:
+            wanted = is_wanted if has_wildcard(topic) else topic
+            seqs = index.candidates(wanted, max(after, self._log.trimmed), backlog // _RARE, _PAGE_ITEMS)
+            if seqs is not None:
+                end = seqs[-1] if len(seqs) == _PAGE_ITEMS else end
+                return await self._get([seq for seq in seqs if not self._log.is_gone(seq)], end)
+        return await self._scan(after)
+
+    async def _get(self, seqs: list[int], end: int) -> tuple[list[QueuedMessage], int]:
+        """Return the listed messages that fit into a page, and ``end`` or the number of the last that fits."""
         count = self._fitting(seqs)
         if count < len(seqs):
             seqs, end = seqs[:count], seqs[count - 1]
         rows = await self._engine.call(self._engine.store.get, self._log.id, seqs) if seqs else []
-        return self._page(request, list(map(readable, rows)), end)
+        return list(map(readable, rows)), end
 
     def _fitting(self, seqs: Sequence[int]) -> int:
         """Return how many of these messages to read for one page."""

@@ -437,3 +437,21 @@ async def test_a_gather_waits_for_a_capturing_member_only_while_a_program_there_
                 [],
                 [keeper.peer_id],
             )
+
+
+@pytest.mark.parametrize("topics_max", [3, 32_767])
+async def test_a_rare_topic_is_read_without_the_messages_of_others(autojump_clock, monkeypatch, topics_max):
+    monkeypatch.setattr("dep2p.protocols.capture.log_index._TOPICS_MAX", topics_max)
+    monkeypatch.setattr("dep2p.pubsub.capture.history._PAGE_ITEMS", 4)
+    async with fleet(1) as (node,):
+        for number, body in enumerate(numbered(0, 10)):
+            await node.publish(f"sensors.rare.{number % 5}", body)
+            for _ in range(20):
+                await node.publish("sensors.busy", b"")
+        await trio.sleep(2)
+        page, read = History._page, []
+        monkeypatch.setattr(History, "_page", lambda *given: read.extend(given[2]) or page(*given))
+        for topic, bodies in [("sensors.rare.*", numbered(0, 10)), ("sensors.rare.4", [b"4", b"9"]), ("sensors.x", [])]:
+            async with node.subscribe(topic, since_s=3_600) as messages:
+                assert await all_of(messages, 1) == bodies
+        assert len(read) <= 22
