@@ -1,4 +1,4 @@
-"""Gives subscribed clients the retained values whose live messages they have missed, as during a partition."""
+"""Gives subscribed clients the retained values and removals that they have missed, as during a partition."""
 
 from typing import Final
 
@@ -60,7 +60,7 @@ class LateValues:
         """Deliver a value to the sessions that lack it. Returns False if it must wait."""
         sessions = {each.session for each in self._changed[topic][1].targets}
         route, live = self._dispatch.table.route(topic), self._live.get(topic)
-        for value in self._joined.services.retained.current(route.name):
+        for value in self._joined.services.retained.current(route.name, with_removals=True):
             if value.sender == self._dispatch.realm.own:
                 continue
             message = mqtt_message(value.topic, value.body, value.headers, value.received_at_s)

@@ -73,6 +73,33 @@ async def authentic(keepers: Keepers, peer: PeerId, aged: Sequence[tuple[RpcMess
     return verdicts
 
 
+def is_revoked(keepers: Keepers, author: bytes, topic: str, published_ms: int) -> bool:
+    """Return whether the ledger shows that a value was set after its author had lost the right to it."""
+    members, claim = keepers.membership, (sender_of(author), RightKind.PUBLISH, topic)
+    if members.rights.allows(*claim) or not members.had_right(*claim, 0.0):  # an unknown author proves nothing
+        return False
+    return not members.had_right(*claim, published_ms / 1_000)
+
+
+class AuthorWatch:
+    """Tells whose values must be checked again, so that each change of the realm does not cost a check of all."""
+
+    def __init__(self, keepers: Keepers) -> None:
+        self._members = keepers.membership
+        self.authors: dict[bytes, object] = {}
+        """The standing of each author at the last look; None for a new one."""
+
+    def changed(self) -> set[bytes]:
+        """Return the authors with limited rights whose standing has changed since the last call."""
+        found: set[bytes] = set()
+        for author, before in self.authors.items():
+            rights = self._members.rights.of(peer := sender_of(author))
+            standing = self.authors[author] = rights, self._members.admission.knows(peer)
+            if standing != before and (rights is None or not rights.allows(RightKind.PUBLISH)):
+                found.add(author)
+        return found
+
+
 def opened(keepers: Keepers, message: RpcMessage, peer: PeerId | None, published_ms: int) -> RetainedMessage:
     """Return a value as programs get it. Raises SealedContentError."""
     topic, body, seqno = message.topic, message.data, int.from_bytes(message.seqno)

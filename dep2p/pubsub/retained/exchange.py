@@ -117,6 +117,10 @@ class ValueExchange:
                     partner = self._partner(peer)
                     partner.compare_at_s = -math.inf
                     partner.woken.set()
+            if await self._copy.drop_revoked():  # a partner may still have the values that those replaced
+                for partner in self._partners.values():
+                    partner.must_ask = True
+                    partner.woken.set()
             await changed.wait()
             await trio.sleep(_REVIEW_S)
 

@@ -18,10 +18,19 @@ from dep2p.errors import Dep2pError, ProtocolError, PublishRefusedError, SealedC
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.patterns import matcher
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, Lagged, TopicMessage
+from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, Lagged, RetainedMessage, TopicMessage
 from dep2p.protocols.capture.retained_wire import DescribeValues, ReadValues, ValueRow, ValuesDescribed, ValuesPage
 from dep2p.pubsub.capture.last_values import TOPICS_MAX, Version, life_ms, stamp_of
-from dep2p.pubsub.retained.checks import ROWS_PER_STEP, authentic, opened, parsed, stamp_max, wall_ms
+from dep2p.pubsub.retained.checks import (
+    ROWS_PER_STEP,
+    AuthorWatch,
+    authentic,
+    is_revoked,
+    opened,
+    parsed,
+    stamp_max,
+    wall_ms,
+)
 from dep2p.pubsub.retained.keepers import Keepers
 from dep2p.pubsub.subscription import Subscription, SubscriptionOwner
 from dep2p.types import PeerId, peer_id_bytes
@@ -35,6 +44,8 @@ _LEAF_AGAIN_S: Final = 600.0
 _RETRY_MAX_S: Final = 15.0
 _ROOM_POLL_MAX_S: Final = 0.25
 _REFUSED: Final = "a retained value lacks its author's signature, or the author had no right to publish it"
+_REVOKED: Final = "a retained value is withdrawn: its author had already lost the right to publish it"
+_NO_VERSION: Final = (0, 0, b"")
 _SEALED: Final = "a retained value is sealed with a key that this node lacks"
 
 _Found = tuple[Version, RpcMessage, int, PeerId]
@@ -53,15 +64,21 @@ class RetainedSubscription(Subscription):
         topic: str,
         owner: SubscriptionOwner | None,
         buffer: ReaderOptions,
+        *,
+        is_resumed: bool = False,
     ) -> None:
+        """``is_resumed``: the program may have values from an earlier subscription, so it gets all removals."""
         super().__init__(owner or _NoTopic(), buffer.items, buffer.size_bytes, buffer.on_full)
         self._keepers = keepers
         self._nursery = nursery
         self._topic = topic
         self._is_live = owner is not None
         self._is_wanted: Callable[[str], object] = matcher(topic)
-        self._versions: dict[str, tuple[Version, bool]] = {}
-        """The latest version of each topic, and whether the program has a value for it."""
+        self._versions: dict[str, tuple[Version, bool, int]] = {}
+        """The latest version of each topic, whether the program has a value for it, and its time in milliseconds."""
+        self._is_resumed = is_resumed
+        self._watch = AuthorWatch(keepers)
+        self._withdrawn: list[str] = []
         self._cursors: dict[PeerId, tuple[int, int]] = {}
         """The run of each keeper, and the last change that was read."""
         self._is_caught_up = False
@@ -83,7 +100,7 @@ class RetainedSubscription(Subscription):
         stamp = stamp_of(message.headers)
         if stamp and stamp <= stamp_max() and message.sender is not None:
             version = (stamp, message.seqno or 0, peer_id_bytes(message.sender))
-            if not self._advance(message.topic, version, bool(message.body)):
+            if not self._advance(message.topic, version, bool(message.body), wall_ms()):
                 self._owner.message_handled(message.id)
                 return
         super().put(message)
@@ -96,16 +113,17 @@ class RetainedSubscription(Subscription):
         super()._count_lagged(message)
         known = self._versions.get(message.topic)
         if known is not None and known[0][0] == stamp_of(message.headers):  # the buffer has dropped the latest value
-            self._versions[message.topic], self._cursors = ((known[0][0], 0, b""), True), {}
+            self._versions[message.topic], self._cursors = ((known[0][0], 0, b""), True, 0), {}
 
-    def _advance(self, topic: str, version: Version, has_value: bool) -> bool:
+    def _advance(self, topic: str, version: Version, has_value: bool, at_ms: int) -> bool:
         """Note a version; return whether it is later than all before."""
         known = self._versions.get(topic)
         if known is not None and known[0] >= version:
             return False
         if len(self._versions) >= TOPICS_MAX:
             self._versions = dict(islice(self._versions.items(), TOPICS_MAX // 16, None))
-        self._versions[topic] = version, has_value
+        self._versions[topic] = version, has_value, at_ms
+        self._watch.authors.setdefault(version[2])
         return True
 
     # Stored values
@@ -124,8 +142,10 @@ class RetainedSubscription(Subscription):
         again_s = _LEAF_AGAIN_S if keepers.membership.topology.is_leaf else _AGAIN_S
         while True:
             changed = keepers.changed
+            self._withdraw_revoked()
             try:
                 await self._read_all(await self._describe())
+                self._remove_withdrawn()
             except Dep2pError as error:
                 if not failures:
                     _logger.info("cannot read the retained values of %r: %s", self._topic, one_line(str(error)))
@@ -137,6 +157,25 @@ class RetainedSubscription(Subscription):
                 await changed.wait()
             failures, is_settled = 0, not changed.is_set()
             await trio.sleep(_SETTLE_S)
+
+    def _withdraw_revoked(self) -> None:
+        """Forget the versions that keepers drop, so that the values which they replaced are delivered again."""
+        authors, count = self._watch.changed(), 0
+        for topic, (version, has_value, at_ms) in self._versions.items() if authors else ():
+            if version[2] in authors and is_revoked(self._keepers, version[2], topic, at_ms):
+                self._versions[topic], self._cursors = (_NO_VERSION, has_value, 0), {}
+                self._withdrawn.append(topic)
+                count += 1
+        if count:
+            self._put_notice(HistoryGap(count, _REVOKED))
+
+    def _remove_withdrawn(self) -> None:
+        """Deliver a removal for each withdrawn value that no keeper has replaced."""
+        for topic in self._withdrawn:
+            if self._versions.get(topic) == (_NO_VERSION, True, 0):
+                self._versions[topic] = _NO_VERSION, False, 0
+                super().put(RetainedMessage(topic, b"", None, None, b"", None, received_at_s=wall_ms() / 1_000))
+        self._withdrawn.clear()
 
     async def _describe(self) -> dict[PeerId, ValuesDescribed]:
         return await self._keepers.ask_best(self._topic, DescribeValues(), ValuesDescribed)
@@ -221,11 +260,12 @@ class RetainedSubscription(Subscription):
                 await trio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _ROOM_POLL_MAX_S)
             if age_ms < life_ms(message.body, message.headers):
-                if self._advance(topic, version, True):
+                if self._advance(topic, version, True, now_ms - age_ms):
                     put(message)
             else:
                 known, message.body = self._versions.get(topic), b""
-                if self._advance(topic, version, False) and known is not None and known[1]:
+                had_value = self._is_resumed if known is None else known[1]
+                if self._advance(topic, version, False, now_ms - age_ms) and had_value:
                     put(message)
         latest.clear()
 

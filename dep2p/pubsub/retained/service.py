@@ -209,13 +209,13 @@ class RetainedValues:
         if self._kept is not None:
             await self._kept[0].flush()
 
-    def current(self, topic: str) -> list[TopicMessage]:
+    def current(self, topic: str, *, with_removals: bool = False) -> list[TopicMessage]:
         """Return the values of a topic or pattern in this node's copy."""
-        return [] if self._kept is None else self._kept[0].current(topic)
+        return [] if self._kept is None else self._kept[0].current(topic, with_removals=with_removals)
 
     @asynccontextmanager
     async def subscribe(
-        self, topic: str, buffer: ReaderOptions, *, is_live: bool
+        self, topic: str, buffer: ReaderOptions, *, is_live: bool, is_resumed: bool = False
     ) -> AsyncGenerator[Subscription, None]:
         """Read the values of a topic or pattern. Raises as a plain subscription, and PeerNotFoundError if not live."""
         from dep2p.pubsub.retained.reading import RetainedSubscription
@@ -235,7 +235,9 @@ class RetainedValues:
             else:
                 pubsub.router_trace.open_reader(stack, pubsub.router_trace.stored_reader(topic, "retained"))
                 stack.callback(pubsub.router_trace.close_reader, stack)
-            async with RetainedSubscription(self._keepers, self._running(), topic, owner, buffer) as subscription:
+            async with RetainedSubscription(
+                self._keepers, self._running(), topic, owner, buffer, is_resumed=is_resumed
+            ) as subscription:
                 yield subscription
 
     # For members

@@ -120,6 +120,11 @@ class ValueTable:
         if replaced := self._index.add(self.end, value.topic, value.version):
             self._remove(replaced)
 
+    def discard(self, topic: str) -> None:
+        """Forget a topic's value without a trace, so that an earlier one can come back."""
+        self._remove(self._index.of(topic))
+        self._index.discard(topic)
+
     def changed(self, topic: str, after: int, count: int) -> tuple[Iterator[tuple[int, KeptValue]], int]:
         """Look at ``count`` changes after a number. Return those of a topic or pattern, and where to go on."""
         if has_wildcard(topic):
@@ -161,8 +166,7 @@ class ValueTable:
             return
         for published_ms, seq in sorted((each.published_ms, seq) for seq, each in self._values.items() if each.is_dead):
             topic, self._forgotten_ms = self._values[seq].topic, published_ms
-            self._remove(seq)
-            self._index.discard(topic)
+            self.discard(topic)
             self._on_forgotten(topic)
             if not self._has_dead_above(0.9):
                 return

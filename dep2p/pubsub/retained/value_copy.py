@@ -23,7 +23,7 @@ from dep2p.protocols.capture.retained_wire import (
 )
 from dep2p.protocols.capture.wire import decode, encode
 from dep2p.pubsub.capture.envelope import message_of
-from dep2p.pubsub.retained.checks import ROWS_PER_STEP, authentic, opened, parsed, wall_ms
+from dep2p.pubsub.retained.checks import ROWS_PER_STEP, AuthorWatch, authentic, is_revoked, opened, parsed, wall_ms
 from dep2p.pubsub.retained.keepers import Keepers
 from dep2p.pubsub.retained.table import KeptValue, ValueTable
 from dep2p.types import PeerId
@@ -55,6 +55,7 @@ class ValueCopy:
         self.on_received: Callable[[str], None] = lambda _topic: None
         self._keepers = keepers
         self._engine = engine
+        self._watch = AuthorWatch(keepers)
         self._realm_id = keepers.membership.realm_id
         self._run = 1 + entropy.randbits(47)
         self._page_bytes = min(_PAGE_BYTES, limits.message_bytes_max // 2)
@@ -77,6 +78,7 @@ class ValueCopy:
             if not at % PAGE_ITEMS:
                 await trio.lowlevel.checkpoint()
             self.table.put(value, wall_ms())
+            self._watch.authors.setdefault(value.version[2])
 
     def unload(self) -> list[bytes]:
         """Return the records for `load`, should the realm be joined again."""
@@ -85,12 +87,30 @@ class ValueCopy:
     def store(self, value: KeptValue, source: PeerId) -> None:
         """Take a value, unless a later one is there. It is durable after `flush`."""
         if self.table.is_news(value, now_ms := wall_ms()):
+            before = self.table.get(value.topic)
             self.table.put(value, now_ms)
+            self._watch.authors.setdefault(value.version[2])
             self._write(value.topic, _record(value))
             self._keepers.counts["values_stored"] += 1
             self.on_stored(value, source)
-            if source != self._keepers.own:
+            if source != self._keepers.own and not (value.is_dead and (before is None or before.is_dead)):
                 self.on_received(value.topic)
+
+    async def drop_revoked(self) -> bool:
+        """Drop the values that this copy took before it knew that their authors had lost the right. Other keepers
+        refuse them, so the copies would differ for ever. Returns whether there were any."""
+        authors, has_dropped = self._watch.changed(), False
+        for at, value in enumerate(self.table.values() if authors else (), 1):
+            if not at % PAGE_ITEMS:
+                await trio.lowlevel.checkpoint()
+            topic, author = value.topic, value.version[2]
+            is_suspect = author in authors and self.table.get(topic) is value
+            if is_suspect and is_revoked(self._keepers, author, topic, value.published_ms):
+                self.table.discard(topic)
+                self._write(topic, None)
+                self._keepers.counts["values_refused_not_authentic"] += 1
+                has_dropped = True
+        return has_dropped
 
     async def flush(self) -> None:
         """Wait until all values are committed. Raises StoreError."""
@@ -118,12 +138,12 @@ class ValueCopy:
             self._engine.registry.store(f"retained/{self._realm_id}/{name}", record)
             self._engine.changed()
 
-    def current(self, topic: str) -> list[TopicMessage]:
-        """Return the values of a topic or pattern that this node can open."""
+    def current(self, topic: str, *, with_removals: bool = False) -> list[TopicMessage]:
+        """Return the values of a topic or pattern that this node can open. A removal has an empty body."""
         found: list[TopicMessage] = []
         now_ms = wall_ms()
         for _, value in self.table.changed(topic, 0, self.table.end)[0]:
-            if value.ends_ms > now_ms:
+            if value.ends_ms > now_ms or (with_removals and value.ends_ms < value.published_ms):
                 try:
                     found.append(
                         opened(self._keepers, message_of(value.envelope, value.data), None, value.published_ms)

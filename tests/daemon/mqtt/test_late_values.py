@@ -74,3 +74,19 @@ async def test_a_retained_will_reaches_a_subscription_that_its_site_did_not_know
         await device.stream.aclose()
         await unknown.subscribe("status")
         assert await unknown.payloads(wait_s=60) == await known.payloads() == [b"offline"]
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_a_removal_comes_once_with_or_without_a_partition(autojump_clock, qos):
+    network = MemoryNetwork()
+    async with open_sites(2, network=network) as sites:
+        device, watcher = await sites[0].connect(), await sites[1].subscriber("badge")
+        for is_cut_off in (False, True):
+            await device.publish("badge", b"valid", qos, retain=True)
+            assert await watcher.payloads(wait_s=60) == [b"valid"]
+            if is_cut_off:
+                isolate(network, sites[0], sites)
+            await device.publish("badge", b"", qos, retain=True)
+            await trio.sleep(200)
+            network.heal()
+            assert await watcher.payloads(wait_s=120) == [b""]
