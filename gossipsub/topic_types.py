@@ -229,6 +229,10 @@ class CatchUp(Struct, frozen=True):
     retained: bool = False
     is_live: bool = True
     """False: the subscription ends after the retained values."""
+    resume: str | None = None
+    """The last bookmark of a reader that reconnects; empty at its first connection, and None if it keeps none."""
+    starts_over: bool = False
+    """Whether that reader gets its ``last`` or ``since_s`` again, besides what it has missed."""
 
 
 RETAINED_ONLY = CatchUp(retained=True, is_live=False)

@@ -70,6 +70,7 @@ _CONFIRM_INTERVAL_S: Final = 0.2
 _LAST_CONFIRM_S: Final = 2.0
 _BACKLOG_DRAIN_S: Final = 1.0
 """How long a durable handler takes further messages once its client stops. The rest waits for its next run."""
+_VALUED_MAX: Final = 200_000
 _QUERY_HEADERS_BYTES_MAX: Final = 8_192
 _RESULT: Final = Decoder(PublishResult).decode
 
@@ -298,8 +299,8 @@ class ClientSubscription(BaseSubscription):
     Messages that arrive inside the block are buffered in the daemon: at most ``buffer_items``, and ``buffer_bytes`` of
     payload. Iterating yields each :class:`TopicMessage`, and a :class:`Lagged` where some were dropped; it ends when
     the topic is left. If the daemon becomes unreachable, the subscription waits for it and resumes; a
-    :class:`FeedInterrupted` and a :class:`FeedResumed` mark the gap, and what was published in between is lost. Iterate
-    in one task.
+    :class:`FeedInterrupted` and a :class:`FeedResumed` mark the gap. What was published in between is lost, unless the
+    subscription reads history or retained values. Iterate in one task.
 
     A reliable publish counts as handled when the loop asks for the next message, or leaves the block without an error.
     If the program ends before that, the message is redelivered to the next subscription.
@@ -325,6 +326,7 @@ class ClientSubscription(BaseSubscription):
             params |= {"last": "1"} if catch_up.last else {}
             params |= {} if catch_up.since_s is None else {"since_ms": str(round(catch_up.since_s * 1_000))}
             params |= {"durable": catch_up.durable} if catch_up.durable else {}
+            params |= {"resume": "new"} if catch_up.is_live and not catch_up.durable else {}
         name = f"messages of topic {place.topic!r}"
         # A feed that loses entries reconnects as soon as it ends, but the daemon ends one of retained values itself.
         loses = "durable" not in params and "retained_only" not in params
@@ -338,6 +340,8 @@ class ClientSubscription(BaseSubscription):
         self._ready: deque[TopicMessage] = deque()
         self._is_over = False
         self._is_durable = "durable" in params
+        self._valued: set[str] | None = set() if "retained" in params else None
+        """The topics of which the program may hold a retained value; None if that is not tracked."""
         self._is_in_hand = False
         """Whether the program has a message, and has not asked for the next one."""
         self._confirm_at_s = -math.inf
@@ -394,7 +398,7 @@ class ClientSubscription(BaseSubscription):
         if self._is_durable:
             self._is_in_hand = False
             await self._keep_place()
-        while not self._ready:
+        while not (self._ready if self._valued is None else self._has_news(self._valued)):
             if self._reader is not None and self._reader.is_asked:
                 await self._reader.confirm(0)
             item = await anext(self._items)
@@ -412,6 +416,18 @@ class ClientSubscription(BaseSubscription):
                     self._reader.received += len(item)
         self._is_in_hand = True
         return self._ready.popleft()
+
+    def _has_news(self, valued: set[str]) -> bool:
+        """Skip the removals of values that the program never had, which come after a reconnect. Return whether a
+        message is left."""
+        ready = self._ready
+        while ready and not ready[0].body and ready[0].is_retained and ready[0].topic not in valued:
+            ready.popleft()
+        if ready:
+            (valued.add if ready[0].body else valued.discard)(ready[0].topic)
+            if len(valued) > _VALUED_MAX:
+                self._valued = None
+        return bool(ready)
 
     async def _keep_place(self) -> None:
         """Report the progress within a backlog, and end a handler between two messages when its client stops."""

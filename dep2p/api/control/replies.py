@@ -594,6 +594,12 @@ class CaughtUpLine(Reply, frozen=True, kw_only=True):
     caught_up: bool
 
 
+class ResumeLine(Reply, frozen=True, kw_only=True):
+    """GET /v1/topics/{topic}/messages with ``resume``: the value of that parameter for the next connection."""
+
+    resume: str
+
+
 class TopicsNotJoinedLine(Reply, frozen=True, kw_only=True):
     """GET /v1/topics/{pattern}/messages: further topics match, and the node is in as many as it may be for patterns."""
 

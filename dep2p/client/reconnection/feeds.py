@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from dep2p.api.control.errors import DaemonUnreachableError
+from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.client.models import FeedInterrupted, FeedResumed
 from dep2p.client.reconnection.outages import DaemonWatch, Outages, repeated
 from dep2p.client.reconnection.recovery import RecoveryTask
@@ -105,8 +105,22 @@ class Feed:
         """Open it for the first time. Raises what the call raises."""
         call, connection = self.call, AsyncExitStack()
         opening = self._transport.lines(call.method, call.path, body=call.body, params=call.params)
-        self._lines = await connection.enter_async_context(opening)
-        self._connection = connection
+        try:
+            self._lines = await connection.enter_async_context(opening)
+        except ControlError as error:
+            if error.problem.get("field") != "resume" or "resume" not in call.params:
+                raise
+            # A daemon of 0.4.0 or earlier has no bookmarks.
+            call.params = {name: value for name, value in call.params.items() if name != "resume"}
+            await self.open()
+        else:
+            self._connection = connection
+
+    def _takes_bookmark(self, line: dict[str, object]) -> bool:
+        """Keep a line that says where the next connection goes on; return whether it is one."""
+        if is_bookmark := "resume" in line and "resume" in self.call.params:
+            self.call.params = {**self.call.params, "resume": str(line["resume"])}
+        return is_bookmark
 
     def watch_connection(self) -> None:
         """Notice the end of the open connection even while nobody reads."""
@@ -124,7 +138,8 @@ class Feed:
                 await self._until_recovered()
                 continue
             try:
-                return await lines.next_line()
+                if not self._takes_bookmark(line := await lines.next_line()):
+                    return line
             except (StopAsyncIteration, Dep2pError, ValueError) as error:
                 await self._lose(lines, error)
         raise StopAsyncIteration
@@ -149,7 +164,8 @@ class Feed:
         if (lines := self._lines) is not None:
             try:
                 while True:  # the connection has ended, so this never waits
-                    self._unread.append(await lines.next_line())
+                    if not self._takes_bookmark(line := await lines.next_line()):
+                        self._unread.append(line)
             except (StopAsyncIteration, Dep2pError, ValueError) as error:
                 await self._lose(lines, error)
         await self._outages.over(self.open)

@@ -1,16 +1,11 @@
-"""Topics for devices and web pages that have only HTTP: a raw body in, and Server-Sent Events out."""
+"""Publishes of devices and web pages that have only HTTP, whose body is the message itself."""
 
-from contextlib import suppress
 from typing import Final
 
-from msgspec import Struct
-
 from dep2p.api.control.calls import PublishCall
-from dep2p.api.control.encoding import LineFormat, encode_line, fields_of
-from dep2p.api.control.replies import TopicLine
 from dep2p.base.encoding.bodies import CONTENT_TYPE
 from dep2p.daemon.api.fields import checked_size, json_object, payload_of, query_fields, read_call, read_call_body
-from dep2p.daemon.api.route_types import EVENTS, ITEMS
+from dep2p.daemon.api.route_types import ITEMS
 from dep2p.daemon.asgi import HttpRequest
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.problems import Problem
@@ -61,15 +56,3 @@ def _call_in_query(request: HttpRequest) -> PublishCall:
     )
     query.finish(also=["raw"])
     return call
-
-
-def _encode_event(line: Struct | dict[str, object]) -> bytes:
-    if not isinstance(line, TopicLine):
-        return b"event: notice\ndata: %b\n" % encode_line(line)
-    fields = fields_of(line) | {"encoding": "base64"}
-    with suppress(UnicodeDecodeError):
-        fields |= {"data": line.data.decode(), "encoding": "utf-8"}
-    return b"data: %b\n" % encode_line(fields)
-
-
-TOPIC_EVENTS: Final = LineFormat(EVENTS, _encode_event)

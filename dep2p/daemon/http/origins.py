@@ -10,7 +10,7 @@ from dep2p.daemon.tokens import SECRET_PREFIX
 _TOKEN_FIELD: Final = b"access_token="
 _PREFLIGHT: Final = (
     (b"access-control-allow-methods", b"GET, POST, PUT, PATCH, DELETE"),
-    (b"access-control-allow-headers", b"authorization, content-type"),
+    (b"access-control-allow-headers", b"authorization, content-type, last-event-id"),
     (b"access-control-allow-private-network", b"true"),
     (b"access-control-max-age", b"600"),
 )

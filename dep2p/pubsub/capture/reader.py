@@ -30,6 +30,7 @@ from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CatchUp, TopicMessage
+from dep2p.protocols.capture.bookmark import Bookmark
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
 from dep2p.protocols.capture.wire import (
     WAIT_MAX_S,
@@ -41,6 +42,7 @@ from dep2p.protocols.capture.wire import (
     Place,
     ReadLog,
     Row,
+    SavedPosition,
     decode,
 )
 from dep2p.protocols.rights.right_set import RightKind
@@ -79,6 +81,8 @@ _LATE: Final = "an author's earlier messages were missing without notice, and fo
 _SKIPPED: Final = (
     "a message that another capturing member lacked may have been taken for a repeat: read it with --since"
 )
+_LOST_PLACE: Final = "no reachable capturing member has the log that this reader was reading: messages may be missing"
+_UNCAPTURED: Final = "all capturing members were down: what was published meanwhile is missing, unless it was reliable"
 _FORGED: Final = "a stored message does not have its author's signature"
 _DENIED: Final = "the author of a stored message had no right to publish it"
 _SEALED: Final = "a stored message is sealed with a key that this node lacks"
@@ -127,6 +131,10 @@ class Reader:
         self._first_ends: dict[int, int] = {}
         """The end of each log when the subscription began. Later messages are live, and none replaces another."""
         self._clock = CopyClock()
+        self._last_until = 0
+        self._unanswered: set[CaptureSource] = set()
+        """The sources that have failed since any was last opened."""
+        self._marks_each = catch_up.resume is not None and not catch_up.starts_over
         self._repairing: set[CaptureSource] = set()
         self._scope = trio.CancelScope()
 
@@ -149,14 +157,9 @@ class Reader:
         if not self._position.wants_last:  # from now on, a removal from any of these logs is a gap
             self._position.cursors = {each.log: each.start for each in opened.values()}
             self._position.runs = {each.log: each.run for each in opened.values() if each.run}
+        is_placed = await self._resume(self._catch_up.resume, opened) if self._catch_up.resume else False
         if self._name:
-            found = [each.saved for each in opened.values() if each.saved is not None]
-            for other in context.readers:
-                if other._durable is not None and other._durable_key == self._durable_key:
-                    found.append(other._durable.saved())
-                    other._fail(other._durable.taken())
-            self._durable = Durable(context.sources, self._catch_up, self._topic, context.counts, self._position, found)
-            self._position = decode(self._durable.saved().position, Position)
+            self._take_name([each.saved for each in opened.values() if each.saved is not None], is_placed)
         for each in opened.values():
             self._note_coverage(each)
 
@@ -168,8 +171,63 @@ class Reader:
             return reply is not None, is_known, is_preferred, minutes, source.peer == context.gate.rights.own
 
         self._sources.sort(key=rank, reverse=True)
+        first = opened[self._sources[0]]
+        self._last_until = self._first_ends.get(first.log, first.end)
+        self._bookmark(b"", first, self._position.since_s)
+        if is_placed and self._catch_up.resume:
+            self.subscription.bookmarks[b""] = self._catch_up.resume
         context.start_soon(self)
         context.readers[self] = None
+
+    def _take_name(self, found: list[SavedPosition], is_placed: bool) -> None:
+        """Take over the durable name. Its position counts, unless a bookmark says that the reader has had less."""
+        context, own = self._context, self._position
+        for other in context.readers:
+            if other._durable is not None and other._durable_key == self._durable_key:
+                found.append(other._durable.saved())
+                other._fail(other._durable.taken())
+        if is_placed and found and not (latest := max(found, key=lambda each: each.version)).is_deleted:
+            saved = decode(latest.position, Position)
+            if (saved.log, saved.cursors.get(own.log)) != (own.log, own.cursors[own.log]):
+                found = [replace(latest, count=0)]
+        self._durable = Durable(context.sources, self._catch_up, self._topic, context.counts, own, found)
+        self._position = decode(self._durable.saved().position, Position)
+
+    async def _resume(self, text: str, opened: dict[CaptureSource, Opened]) -> bool:
+        """Move to a bookmark. Without its log, report a gap, go by its time, and return False."""
+        position, starts_over = self._position, self._catch_up.starts_over
+        if (mark := Bookmark.parse(text)) is None:
+            self._gap(_LOST_PLACE)
+            return False
+        end = max(mark.seq, mark.live_from - 1)
+        logs = (each for each in opened.values() if each.log == mark.log)
+        own = next((each for each in logs if end <= each.run_ends.get(mark.run, 0 if mark.run else each.end)), None)
+        position.wants_last &= own is None or starts_over or bool(mark.live_from)
+        if not position.wants_last:
+            since_s = max(1.0, mark.since_ms / 1_000, mark.at_ms / 1_000 - _OVERLAP_S)
+            position.since_s = min(since_s, position.since_s) if starts_over else since_s
+            by_time, _ = await ask_all(list(opened), self._open)
+            position.cursors = {each.log: each.start for each in by_time.values()}
+        if own is None:
+            self._gap(_LOST_PLACE)
+            return False
+        position.log, position.runs[own.log] = own.log, own.run
+        position.cursors[own.log] = min(mark.seq, own.start) if starts_over else mark.seq
+        if position.wants_last:
+            self._first_ends[own.log] = end
+        else:  # repair may still add older messages behind the cursor
+            position.since_s = max(1.0, mark.since_ms / 1_000)
+        return True
+
+    def _bookmark(self, message_id: bytes, opened: Opened, at_s: float) -> None:
+        if self._catch_up.resume is not None:
+            position = self._position
+            seq, live_from = (
+                position.cursors.get(opened.log, opened.start),
+                position.wants_last * (self._last_until + 1),
+            )
+            mark = Bookmark(opened.log, opened.run, seq, live_from, int(position.since_s * 1_000), int(at_s * 1_000))
+            self.subscription.bookmarks[message_id] = mark.text()
 
     async def run(self) -> None:
         """Read until `stop`, or until the realm is left."""
@@ -243,6 +301,7 @@ class Reader:
         if denial := self._context.gate.rights.own_denial(RightKind.SUBSCRIBE, self._topic):
             self._fail(denial)
         self._holes.pop(source, None)
+        self._unanswered.add(source)
         self._is_caught_up = False
         if source not in self._failing_since:
             self._failing_since[source] = trio.current_time()
@@ -276,12 +335,14 @@ class Reader:
         is_restored = opened.kept_until is not None and after > opened.kept_until
         if is_restored:
             after = opened.kept_until or opened.start
+        self._report_downtime(opened)
         self._take(Step(log, after, run=opened.run, is_restored=is_restored))
         self._note_coverage(opened)
         first = ReadLog(
             capture=source.capture, topic=self._topic, log=log, after=0, run=opened.run, since_us=opened.since_us
         )
         end, self._first_ends = self._first_ends.get(log, opened.end), {}
+        self._last_until = end
         ahead: Page | None = None
         while True:
             await self._wait_for_room()
@@ -317,6 +378,15 @@ class Reader:
             if self._name and wait_s and page.is_end and not page.rows and self._prefer_other(source):
                 self._is_caught_up = source.capture.is_last_only
                 return
+
+    def _report_downtime(self, opened: Opened) -> None:
+        """Report a restart of a log while no other was up. Authors bring their reliable messages later, so a reader
+        that has had only those, or a durable one that has had none, is not alarmed."""
+        position = self._position
+        if position.runs.get(opened.log, opened.run) != opened.run and self._unanswered.issuperset(self._sources):
+            if any(each.endswith(b"p") for each in position.marks) or not (position.marks or self._name):
+                self._gap(_UNCAPTURED)
+        self._unanswered.clear()
 
     def _hole_pause_s(self) -> float:
         """Return the pause before the next log. It grows, because each turn reads and checks a page again."""
@@ -423,7 +493,7 @@ class Reader:
         """Give a page to the subscription. Return False at a hole that another log may fill, or at authors that
         a leaf cannot check yet."""
         pubsub, repaired = self._context.pubsub, set(page.repaired)
-        last_id, validated = b"", pubsub.validators.by_topic
+        last_id, last_s, validated = b"", 0.0, pubsub.validators.by_topic
         unread: deque[tuple[Row, RpcMessage | None]] = deque()
         start = 0
         try:
@@ -452,15 +522,22 @@ class Reader:
                 if message.topic in validated and not await self._is_valid(message):
                     self._take(step)
                     continue
-                last_id = message.id
+                last_id, last_s = message.id, message.received_at_s
                 self._take(step, last_id)
                 self.subscription.put(message)
-                if self._position.wants_last and self._durable is None and not validated and signed is not None:
+                if self._marks_each:
+                    self._bookmark(last_id, opened, last_s)
+                elif self._position.wants_last and self._durable is None and not validated and signed is not None:
                     self._deliver_run(source.peer, signed, step, unread)
             return True
         finally:
-            if last_id and self._durable is not None:
-                self.subscription.want_confirmation(last_id)
+            self._end_page(last_id, opened, last_s)
+
+    def _end_page(self, last_id: bytes, opened: Opened, at_s: float) -> None:
+        if last_id and self._durable is not None:
+            self.subscription.want_confirmation(last_id)
+        if last_id and not self._marks_each and len(self.subscription):
+            self._bookmark(last_id, opened, at_s)
 
     def _deliver_run(
         self, peer: PeerId, first: RpcMessage, step: Step, unread: deque[tuple[Row, RpcMessage | None]]

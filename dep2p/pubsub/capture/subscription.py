@@ -57,6 +57,9 @@ class HistorySubscription(Subscription):
     def __init__(self, feeder: Feeder, buffer_items: int, buffer_bytes: int, trace: RouterTrace, topic: str) -> None:
         self._router_trace = trace
         self._topic = topic
+        self.bookmarks: dict[bytes, str] = {}
+        """With `CatchUp.resume`: the place after a message, by its id, and the start under b"". The daemon pops
+        them."""
         self._feeder = feeder
         self._buffer_owner = _Owner(feeder)
         super().__init__(self._buffer_owner, buffer_items, buffer_bytes, "pause")

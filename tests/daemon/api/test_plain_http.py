@@ -77,8 +77,10 @@ def test_a_page_follows_a_topic_by_events(served, page):
     with page.stream("GET", MESSAGES) as feed:
         assert (feed.headers[ALLOWED], feed.headers["content-type"]) == (ORIGIN, "text/event-stream")
         lines = feed.iter_lines()
-        assert next(lines) == ":"
-        fields = (line for line in lines if line not in (":", ""))
+        assert feed.headers["x-accel-buffering"] == "no"
+        assert "id: 0" in lines
+        assert ":" in lines
+        fields = (line for line in lines if line not in (":", "", "id: 0"))
         for body, shown in (("°C\n\nid: 1".encode(), ("°C\n\nid: 1", "utf-8")), (b"\xff", ("/w==", "base64"))):
             served.do(served.node.pubsub().deliver, body)
             event = json.loads(next(fields).removeprefix("data: "))
@@ -86,6 +88,11 @@ def test_a_page_follows_a_topic_by_events(served, page):
         served.do(served.control.subscriptions.end_all)
         assert next(fields) == "event: notice"
         assert "D3006" in next(fields)
+
+
+def test_a_page_that_reconnects_without_history_is_told_of_a_gap(page):
+    with page.stream("GET", MESSAGES, headers={"last-event-id": "0"}) as feed:
+        assert "lagged" in next(line for line in feed.iter_lines() if line.startswith("data:"))
 
 
 def test_a_page_needs_an_allowed_origin_and_an_issued_token_with_the_right(page):

@@ -13,7 +13,8 @@ import trio
 
 from dep2p.api.control.monitor import SampledMessage, TopicSample
 from dep2p.base.seams import time
-from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
+from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry, feed_head
+from dep2p.daemon.api.server_sent_events import JSON_EVENTS
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.node_interface import NodeInterface
 from dep2p.daemon.problems import Problem, problem_of, problem_response
@@ -25,11 +26,6 @@ from dep2p.types import PeerId, RealmId
 SAMPLE_INTERVAL_S: Final = 0.5
 SAMPLE_ITEMS: Final = 10
 _SAMPLE_BYTES: Final = 1_024
-_HEADERS: Final = [
-    (b"content-type", b"text/event-stream"),
-    (b"cache-control", b"no-store"),
-    (b"x-accel-buffering", b"no"),  # nginx would hold the events back
-]
 NextEvent = Callable[[], Awaitable[msgspec.Struct]]
 
 
@@ -45,7 +41,7 @@ class ServerSentEvents:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            ending = self._subscriptions.open("monitor")  # its only line comes when the daemon stops
+            ending = self._subscriptions.open("monitor", JSON_EVENTS)  # its only line comes when the daemon stops
         except Dep2pError as error:
             await problem_response(error)(scope, receive, send)
             return
@@ -53,21 +49,21 @@ class ServerSentEvents:
         try:
             async with self._source as next_event:
                 while not last:
-                    event = msgspec.json.encode(await next_event())
+                    event = JSON_EVENTS.encode(await next_event())
                     if not has_begun:
                         has_begun = True
-                        await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
-                    await send({"type": "http.response.body", "body": b"data: %b\n\n" % event, "more_body": True})
+                        await send(feed_head(JSON_EVENTS))
+                    await send({"type": "http.response.body", "body": event, "more_body": True})
                     with trio.move_on_after(self._interval_s):
-                        last = (await ending.take()).rstrip()
+                        last = await ending.take()
         except Dep2pError as error:
             if not has_begun:
                 await problem_response(error)(scope, receive, send)
                 return
-            last = msgspec.json.encode({"error": problem_of(error)})
+            last = JSON_EVENTS.encode({"error": problem_of(error)})
         finally:
             self._subscriptions.forget(ending)
-        await send({"type": "http.response.body", "body": b"data: %b\n\n" % last, "more_body": False})
+        await send({"type": "http.response.body", "body": last, "more_body": False})
 
 
 @asynccontextmanager

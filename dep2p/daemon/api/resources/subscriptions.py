@@ -278,6 +278,7 @@ class LinesResponse:
 def feed_head(form: LineFormat = NDJSON) -> Message:
     """Return the beginning of an answer of lines."""
     headers = [(b"content-type", form.content_type.encode()), (b"cache-control", b"no-store")]
+    headers.append((b"x-accel-buffering", b"no"))  # nginx would hold the lines back
     return {"type": "http.response.start", "status": 200, "headers": headers}
 
 

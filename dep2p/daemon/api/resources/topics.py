@@ -13,10 +13,11 @@ from msgspec import UNSET, Struct, structs
 
 from dep2p.api.control.encoding import NDJSON, PACKED, LineFormat, encode_headers, encode_line
 from dep2p.api.control.link import TopicRow
-from dep2p.api.control.replies import CaughtUpLine, ConfirmLine, TopicJoined, TopicLine
+from dep2p.api.control.replies import CaughtUpLine, ConfirmLine, ResumeLine, TopicJoined, TopicLine
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.seams import entropy
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
+from dep2p.daemon.api.server_sent_events import TOPIC_EVENTS, topic_event
 from dep2p.daemon.asgi import SEND_NOW, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import NodeInterface, TopicInterface, TopicMessages
@@ -33,10 +34,14 @@ from dep2p.gossipsub.topic_types import (
     TopicMessage,
     TopicQuestion,
 )
+from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.unconfirmed import ConfirmationWanted, Unconfirmed
 from dep2p.types import RealmId
 
 _ROW_KEYS: dict[type, str] = {TopicMessage: "rows", RetainedMessage: "retained_rows"}
+_NO_PLACE = "0"
+"""The bookmark of a subscription without a log. It shows only that its reader was here before."""
+_NOT_KEPT = "what was published while this reader was away is missing: subscribe with retained, since_ms or durable"
 _MESSAGE_OBJECT_BYTES = 400
 """Memory of a buffered message besides its body and headers, about."""
 
@@ -59,6 +64,8 @@ class Reading(Struct, frozen=True):
     """Whether it reports the messages that it has handled. Otherwise a message counts as handled when it is sent."""
     catch_up: CatchUp | None = None
     feed_id: str | None = None
+    resume: str | None = None
+    """See `CatchUp.resume`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -142,7 +149,7 @@ class TopicTable:
             if (start := reading.catch_up) is not None and start.retained:
                 buffer = ReaderOptions(reading.buffer_items, reading.buffer_bytes, reading.on_full, None)
                 opening = self._node.services(reading.realm).retained.subscribe(
-                    reading.topic, buffer, is_live=start.is_live
+                    reading.topic, buffer, is_live=start.is_live, is_resumed=bool(start.resume)
                 )
             elif start is not None:
                 captures = self._node.services(reading.realm).captures
@@ -253,6 +260,7 @@ class TopicLines:
         self._send_now: Callable[[bytes], bool] | None = None
         self._started = False
         self._is_complete = False
+        self._bookmarks: dict[bytes, str] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._send_now = scope.get("extensions", {}).get(SEND_NOW)
@@ -303,6 +311,11 @@ class TopicLines:
 
     async def _send_batches(self, messages: TopicMessages, ending: LineQueue, send: Send) -> None:
         push = self._push if self._send_now is not None and self._reading.form is PACKED else None
+        if (reading := self._reading).resume is not None:
+            self._bookmarks = messages.bookmarks if isinstance(messages, HistorySubscription) else {}
+            gap = self._encoded(HistoryGap(1, _NOT_KEPT)) if reading.resume and reading.catch_up is None else b""
+            start = ResumeLine(resume=self._bookmarks.pop(b"", _NO_PLACE))
+            await ending.send_counted(send, gap + reading.form.encode(start))
         with suppress(StopAsyncIteration):
             while True:
                 await ending.send_counted(send, self._encoded(await messages.next_batch(push)))
@@ -314,12 +327,17 @@ class TopicLines:
         form = self._reading.form
         if isinstance(batch, Lagged):
             return form.encode(self._line(batch))
+        bookmarks = self._bookmarks
+        if form is TOPIC_EVENTS:
+            return b"".join([topic_event(_topic_line(each), bookmarks.pop(each.id, _NO_PLACE)) for each in batch])
         lines: list[bytes] = []
         for kind, alike in groupby(batch, type):
             if form is PACKED and kind in _ROW_KEYS:
                 lines.append(_rows_line(alike, _ROW_KEYS[kind]))
             else:
                 lines += [form.encode(self._line(message)) for message in alike]
+        if bookmarks and (passed := [bookmarks.pop(each.id) for each in batch if each.id in bookmarks]):
+            lines.append(form.encode(ResumeLine(resume=passed[-1])))
         return b"".join(lines)
 
     def _line(self, item: TopicMessage | Lagged) -> TopicLine | ConfirmLine | CaughtUpLine | dict[str, object]:

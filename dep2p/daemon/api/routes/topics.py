@@ -27,6 +27,7 @@ from dep2p.api.control.replies import (
     PublishManyReply,
     PublishReply,
     ReliablePublishReply,
+    ResumeLine,
     TopicJoined,
     TopicLine,
     TopicList,
@@ -51,7 +52,7 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
-from dep2p.daemon.api.plain_http import TOPIC_EVENTS, asks_for_raw, media_type, read_publish
+from dep2p.daemon.api.plain_http import asks_for_raw, media_type, read_publish
 from dep2p.daemon.api.resources.gathers import GatherLines
 from dep2p.daemon.api.resources.topics import Reading
 from dep2p.daemon.api.route_rights import OBSERVE, TOKEN_KEY, AnyName, InPath
@@ -68,6 +69,7 @@ from dep2p.daemon.api.route_types import (
 )
 from dep2p.daemon.api.routes.delivery import publish_reliably
 from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
+from dep2p.daemon.api.server_sent_events import TOPIC_EVENTS
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.node_interface import PubSubInterface
 from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
@@ -426,6 +428,7 @@ async def read(control: Control, request: HttpRequest) -> ASGIApp:
     confirms, feed = query.flag("confirm"), query.optional_text("feed")
     last, durable = query.flag("last"), query.optional_text("durable")
     since_s = query.integer_text("since_ms", 0, low=0, high=10**14) / 1_000 if query.has("since_ms") else None
+    resume = query.optional_text("resume")
     is_only = query.flag("retained_only")
     history = HistoryOptions(retained=query.flag("retained") or is_only, last=last, since_s=since_s, durable=durable)
     query.finish()
@@ -443,9 +446,15 @@ async def read(control: Control, request: HttpRequest) -> ASGIApp:
     if not public:
         warn_of_mqtt_filter(topic)
     form = TOPIC_EVENTS if request.headers.get("accept") == TOPIC_EVENTS.content_type else line_format(request)
-    return control.topics.read(
-        Reading(topic, realm, public, buffer, buffer_bytes, on_full, group, handle, form, confirms, catch_up, feed)
+    if form is TOPIC_EVENTS:
+        resume = request.headers.get("last-event-id", resume or "")
+    resume = "" if resume == "new" else resume
+    if catch_up is not None:
+        catch_up = replace(catch_up, resume=resume, starts_over=form is not TOPIC_EVENTS and not durable)
+    reading = Reading(
+        topic, realm, public, buffer, buffer_bytes, on_full, group, handle, form, confirms, catch_up, feed
     )
+    return control.topics.read(replace(reading, resume=resume))
 
 
 async def confirm_messages(control: Control, request: HttpRequest) -> ASGIApp:
@@ -569,9 +578,11 @@ ROUTES: list[ApiRoute] = [
                 "last": Flag,
                 "since_ms": int,
                 "durable": str,
+                "resume": str,
             },
             TopicLine,
             CaughtUpLine,
+            ResumeLine,
             TopicsNotJoinedLine,
             WithdrawnLine,
             ConfirmLine,
