@@ -216,6 +216,8 @@ class HistoryOptions(TypedDict, total=False):
     else with all history. A message counts as handled when the loop asks for the next one, or leaves the block without
     an error.
     """
+    retry_delay_s: float | None
+    """Only for ``on_message`` with ``durable``: seconds after which a handler that raised gets its message again."""
 
 
 class CatchUp(Struct, frozen=True):
@@ -263,7 +265,7 @@ def check_retain(retain: bool, expiry_s: float | None, *, public: bool) -> None:
 
 def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> CatchUp | None:
     """Check the options of a subscription; return None without history. Raises ``ValueError``, ``TypeError``."""
-    if unknown := options.keys() - HistoryOptions.__annotations__.keys():
+    if unknown := options.keys() - (HistoryOptions.__annotations__.keys() - {"retry_delay_s"}):
         raise TypeError(f"subscribe does not accept {', '.join(sorted(unknown))}")
     last, since_s, durable = options.get("last", False), options.get("since_s"), options.get("durable")
     if options.get("retained"):

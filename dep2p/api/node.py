@@ -515,7 +515,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         return self._decorator("stream", name, partial(self._on_stream, Serving(name, realm, concurrency, 0.0)))
 
     @unchecked
-    def on_message(  # noqa: PLR0913
+    def on_message(
         self,
         topic: str,
         *,
@@ -525,7 +525,6 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         group: str | None = None,
         realm: RealmChoice = None,
         public: bool = False,
-        retry_delay_s: float | None = None,
         **history: Unpack[HistoryOptions],
     ) -> Callable[[TakingHandler], TakingHandler]:
         """Decorator: handle the messages of a topic or a pattern, one at a time and in order. The options are those of
@@ -540,6 +539,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         """
         check_decorated(topic)
         check_options("on_message", history, HistoryOptions)
+        retry_delay_s = history.pop("retry_delay_s", None)
         catch_up = catch_up_of(history, group=group, public=public)
         at, reading = TopicChoice(topic, realm, public), ReaderOptions(buffer_items, buffer_bytes, on_full, group)
         register = partial(self._on_message, at, reading, catch_up)

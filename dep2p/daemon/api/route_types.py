@@ -6,9 +6,11 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from dep2p.daemon.api.resources.server_sent_events import JSON_EVENTS
+
 JSON: Final = "application/json"
 LINES: Final = "application/x-ndjson"
-EVENTS: Final = "text/event-stream"
+EVENTS: Final = JSON_EVENTS.content_type
 ITEMS: Final = "application/octet-stream"
 
 

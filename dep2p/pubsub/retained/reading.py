@@ -123,7 +123,7 @@ class RetainedSubscription(Subscription):
         if len(self._versions) >= TOPICS_MAX:
             self._versions = dict(islice(self._versions.items(), TOPICS_MAX // 16, None))
         self._versions[topic] = version, has_value, at_ms
-        self._watch.authors.setdefault(version[2])
+        self._watch.authors.setdefault(version[2], None)
         return True
 
     # Stored values

@@ -78,7 +78,7 @@ class ValueCopy:
             if not at % PAGE_ITEMS:
                 await trio.lowlevel.checkpoint()
             self.table.put(value, wall_ms())
-            self._watch.authors.setdefault(value.version[2])
+            self._watch.authors.setdefault(value.version[2], None)
 
     def unload(self) -> list[bytes]:
         """Return the records for `load`, should the realm be joined again."""
@@ -89,7 +89,7 @@ class ValueCopy:
         if self.table.is_news(value, now_ms := wall_ms()):
             before = self.table.get(value.topic)
             self.table.put(value, now_ms)
-            self._watch.authors.setdefault(value.version[2])
+            self._watch.authors.setdefault(value.version[2], None)
             self._write(value.topic, _record(value))
             self._keepers.counts["values_stored"] += 1
             self.on_stored(value, source)

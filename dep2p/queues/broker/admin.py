@@ -94,6 +94,9 @@ class BrokerAdmin:
 
     async def create_channel(self, request: admin.CreateChannel) -> admin.Done:
         """Make a channel."""
+        queue, ack_floors = await self._engine.loaded(self._namespace, request.queue), None
+        if request.start is not None and request.channel not in queue.channels:
+            ack_floors = await LogReader(self._engine.inspector, queue).ack_floors(request.start)
         await self._engine.create_channel(
             self._namespace,
             request.queue,
@@ -101,8 +104,12 @@ class BrokerAdmin:
             from_start=request.from_start,
             filter_text=request.filter,
             exclusive=request.exclusive,
-            start=request.start,
+            ack_floors=ack_floors,
         )
+        if ack_floors and queue.options.capture:
+            await self._engine.change(
+                self._namespace, request.queue, lambda changes: changes.begin(request.channel, request.start)
+            )
         return admin.Done()
 
     async def delete(self, request: admin.DeleteQueue) -> admin.QueueDeleted:

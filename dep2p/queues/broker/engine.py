@@ -48,7 +48,6 @@ from dep2p.queues.broker.inbox import SharedDeliveries
 from dep2p.queues.broker.inspector import QueueInspector
 from dep2p.queues.broker.interfaces import AttachedConsumer, CaptureHost, RealmReach
 from dep2p.queues.broker.local_consumer import LocalConsumer
-from dep2p.queues.broker.log_reader import LogReader
 from dep2p.queues.broker.operations.moves import MovingShards
 from dep2p.queues.broker.operations.schedules import QueueSchedules
 from dep2p.queues.broker.operations.stats import ChannelFigures
@@ -274,7 +273,7 @@ class QueueEngine:
 
         return both
 
-    async def create_channel(  # noqa: PLR0913
+    async def create_channel(
         self,
         namespace: str,
         name: str,
@@ -284,22 +283,21 @@ class QueueEngine:
         filter_text: str = "",
         exclusive: bool = False,
         ack_floors: Mapping[int, int] | None = None,
-        start: str | float | None = None,
     ) -> None:
-        """Make a channel; durable on return. A channel that is there stays as it is. It begins at the position
-        ``start``, or behind the ``ack_floors`` of the partitions.
+        """Make a channel; durable on return. A channel that is there stays as it is. With ``ack_floors`` it begins
+        behind these numbers, by partition.
 
         Raises ``ValueError`` (name, filter), QueueExistsError when it is there with another filter or strategy.
         """
-        if start is not None and channel not in (loaded := await self.loaded(namespace, name)).channels:
-            ack_floors = await LogReader(self.inspector, loaded).ack_floors(start)
 
         def plan(changes: QueueChanges) -> Callable[[], Channel]:
             queue = changes.queue
             if channel in queue.channels:
                 return partial(_channel, queue, channel, filter_text, exclusive=exclusive)
             new = queue.new_channel(channel, filter_text, exclusive=exclusive)
-            return changes.add_channel(new, ack_floors or queue.start(from_start), "start" if from_start else start)
+            return changes.add_channel(
+                new, ack_floors or queue.start(from_start), "start" if from_start or ack_floors else None
+            )
 
         await self.change(namespace, name, plan)
 

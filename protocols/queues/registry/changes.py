@@ -83,6 +83,10 @@ class QueueChanges:
 
         return apply
 
+    def begin(self, name: str, start: str | float | None) -> Callable[[], None]:
+        """Do `Queue.begin_at` for a channel that was created at a position. Raises ChannelNotFoundError."""
+        return partial(self._begin, self.queue.channel(name), start)
+
     def _begin(self, channel: Channel, start: str | float | None) -> None:
         queue = self.queue
         if start is None and not queue.channels:

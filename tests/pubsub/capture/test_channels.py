@@ -63,6 +63,7 @@ async def test_each_channel_gets_repaired_messages_from_its_own_start(autojump_c
         await trio.sleep(10)
         for name in ("first", "late", "all"):
             await queues.create_channel("readings", name, from_start=name == "all")
+        await queues.create_channel("readings", "end", start="end")
         await trio.sleep(1)
         await archive.publish("sensors.a", b"2")
         await trio.sleep(30)
@@ -70,5 +71,6 @@ async def test_each_channel_gets_repaired_messages_from_its_own_start(autojump_c
         await trio.sleep(60)
         for low, name in enumerate(("all", "first", "late")):
             assert await work(worker, name) == numbered(low, 3)
+        assert await work(worker, "end") == [b"2"]
         await queues.seek("readings", "late", "start")
         assert await work(worker, "late") == numbered(0, 3)

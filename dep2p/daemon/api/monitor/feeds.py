@@ -13,8 +13,8 @@ import trio
 
 from dep2p.api.control.monitor import SampledMessage, TopicSample
 from dep2p.base.seams import time
+from dep2p.daemon.api.resources.server_sent_events import JSON_EVENTS
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry, feed_head
-from dep2p.daemon.api.server_sent_events import JSON_EVENTS
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.node_interface import NodeInterface
 from dep2p.daemon.problems import Problem, problem_of, problem_response

@@ -16,8 +16,8 @@ from dep2p.api.control.link import TopicRow
 from dep2p.api.control.replies import CaughtUpLine, ConfirmLine, ResumeLine, TopicJoined, TopicLine
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.seams import entropy
+from dep2p.daemon.api.resources.server_sent_events import TOPIC_EVENTS, topic_event
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
-from dep2p.daemon.api.server_sent_events import TOPIC_EVENTS, topic_event
 from dep2p.daemon.asgi import SEND_NOW, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import NodeInterface, TopicInterface, TopicMessages

@@ -54,6 +54,7 @@ from dep2p.daemon.api.fields import (
 )
 from dep2p.daemon.api.plain_http import asks_for_raw, media_type, read_publish
 from dep2p.daemon.api.resources.gathers import GatherLines
+from dep2p.daemon.api.resources.server_sent_events import TOPIC_EVENTS
 from dep2p.daemon.api.resources.topics import Reading
 from dep2p.daemon.api.route_rights import OBSERVE, TOKEN_KEY, AnyName, InPath
 from dep2p.daemon.api.route_types import (
@@ -69,7 +70,6 @@ from dep2p.daemon.api.route_types import (
 )
 from dep2p.daemon.api.routes.delivery import publish_reliably
 from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
-from dep2p.daemon.api.server_sent_events import TOPIC_EVENTS
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.node_interface import PubSubInterface
 from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response

@@ -7,7 +7,6 @@ from msgspec import Struct
 
 from dep2p.api.control.encoding import LineFormat, encode_line, fields_of
 from dep2p.api.control.replies import ResumeLine, TopicLine
-from dep2p.daemon.api.route_types import EVENTS
 
 
 def event(line: Struct | dict[str, object], *, kind: str = "", event_id: str = "") -> bytes:
@@ -28,5 +27,5 @@ def topic_event(line: Struct | dict[str, object], event_id: str = "") -> bytes:
     return event(fields, event_id=event_id)
 
 
-JSON_EVENTS: Final = LineFormat(EVENTS, event)
-TOPIC_EVENTS: Final = LineFormat(EVENTS, topic_event)
+JSON_EVENTS: Final = LineFormat("text/event-stream", event)
+TOPIC_EVENTS: Final = LineFormat(JSON_EVENTS.content_type, topic_event)
