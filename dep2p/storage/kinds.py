@@ -27,4 +27,4 @@ class StoreKind(NamedTuple):
 DELIVERY_STORE: Final = StoreKind("delivery", OUTBOX, "outbox_file", "reliable messages", "/v1/outbox-backup")
 QUEUE_STORE: Final = StoreKind("queue", QUEUES, "queues_file", "queued messages", "/v1/queue-backup")
 MQTT_STORE: Final = StoreKind("MQTT", "mqtt/*.sqlite", "mqtt_file", "MQTT messages", "/v1/mqtt-backup")
-STORE_KINDS: Final = (DELIVERY_STORE, QUEUE_STORE, MQTT_STORE)
+STORE_KINDS: Final = (QUEUE_STORE, DELIVERY_STORE, MQTT_STORE)
