@@ -96,7 +96,7 @@ async def test_subscribers_answer_a_gather(ann, bob):
 
 @with_clients
 async def test_a_durable_subscriber_reads_a_captured_topic(ann, bob):
-    async with running("history", "durable=", client=ann) as printed:
+    async with running("history", "HistoryGap", client=ann) as printed:
         await until(lambda: bob.publish_reliably("sensors.hall", b"20"))
         assert await printed.receive() == ("sensors.hall", await bob.peer_id(), b"20")
 

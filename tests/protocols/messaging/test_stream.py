@@ -129,7 +129,7 @@ def test_an_error_in_the_middle_aborts_after_the_items_before_it() -> None:
     data = item_bytes(b, b"one") + b.abort(ErrorCode.HANDLER_FAILED, "boom")
     item, effect = feed(a, data)
     assert item == Item(b"one")
-    assert isinstance(effect, Aborted) and type(effect.error) is HandlerError
+    assert isinstance(effect, Aborted) and isinstance(effect.error, HandlerError)
     assert feed(a, encode_frame(FrameType.STREAM_DATA, b"late", flags=FINAL, req_id=1)) == []
 
 
