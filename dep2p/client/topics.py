@@ -345,6 +345,8 @@ class ClientSubscription(BaseSubscription):
         self._is_in_hand = False
         """Whether the program has a message, and has not asked for the next one."""
         self._confirm_at_s = -math.inf
+        self._direct_until_s = -math.inf
+        self._is_direct = False
         self._stopping: anyio.Event | None = None
         self._stop_at_s = math.inf
         self._stop_reading: Callable[[], None] = lambda: None
@@ -395,7 +397,9 @@ class ClientSubscription(BaseSubscription):
             raise StopAsyncIteration
         if self._items is None:
             raise RuntimeError("enter the subscription first: `async with topic.subscribe() as messages`")
-        if self._is_durable:
+        if self._is_direct:
+            self._is_direct = False
+        elif self._is_durable:
             self._is_in_hand = False
             await self._keep_place()
         while not (self._ready if self._valued is None else self._has_news(self._valued)):
@@ -416,6 +420,15 @@ class ClientSubscription(BaseSubscription):
                     self._reader.received += len(item)
         self._is_in_hand = True
         return self._ready.popleft()
+
+    def _prepare_direct(self) -> bool:
+        """For the blocking client: let the next `__anext__` run without an event loop, if it can."""
+        self._is_direct = (
+            not self._is_over
+            and bool(self._ready if self._valued is None else self._ready and self._ready[0].body)
+            and not (self._is_durable and time.monotonic() >= self._direct_until_s)
+        )
+        return self._is_direct
 
     def _has_news(self, valued: set[str]) -> bool:
         """Skip the removals of values that the program never had, which come after a reconnect. Return whether a
@@ -438,6 +451,7 @@ class ClientSubscription(BaseSubscription):
                 raise StopAsyncIteration
         if now >= self._confirm_at_s and self._reader is not None:
             self._confirm_at_s = now + _CONFIRM_INTERVAL_S  # first, so that a reader that polls is not starved
+            self._direct_until_s = time.monotonic() + _CONFIRM_INTERVAL_S
             await self._reader.confirm(len(self._ready))
 
 

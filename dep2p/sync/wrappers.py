@@ -196,7 +196,7 @@ def _has_message(iterator: object) -> bool:
     """Whether a subscription still has a message of its last read. Only its reader touches those, so its thread can
     take one without the loop, several times as fast."""
     source = vars(iterator)["_items"] if type(iterator) is DecodedMessages else iterator
-    return type(source) is ClientSubscription and bool(vars(source)["_ready"]) and not vars(source)["_is_over"]
+    return type(source) is ClientSubscription and source._prepare_direct()  # pyright: ignore[reportPrivateUsage]
 
 
 async def _outcome(

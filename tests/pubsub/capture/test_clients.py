@@ -1,11 +1,12 @@
 """History through the control API: an embedded client."""
 
+import time
 from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
 
-from dep2p import HandlerError, Identity, Realm
+from dep2p import HandlerError, Identity, Realm, sync
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
 
@@ -99,3 +100,20 @@ async def test_a_handler_with_a_retry_delay_gets_its_message_until_it_returns_or
         for options in ({"retry_delay_s": 1}, {"retry_delay_s": 0, "durable": "y"}):
             with pytest.raises(ValueError, match="retry_delay_s"):
                 client.on_message("sensors.>", **options)
+
+
+@pytest.mark.real
+def test_a_blocking_reader_saves_its_progress_within_a_backlog():
+    host = MemoryNetwork().host()
+    with sync.Client.embedded(Realm.generate("team"), host=host, identity=host.identity) as client:
+        queues = client.queues.of("team")
+        queues.create("readings", {"capture": "a"})
+        for number in range(500):
+            client.publish("a", b"%d" % number)
+        with client.subscribe("a", durable="x") as messages:
+            for number in range(400):
+                assert next(messages).body == b"%d" % number
+                if number > 3 and any(each.lag < 500 for each in queues.durables("readings")):
+                    return
+                time.sleep(0.05)
+        pytest.fail("the position has not moved")
