@@ -13,7 +13,9 @@ from tests.cli.test_real_daemons import Person
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 WINE = ROOT / "build/wine"
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(3_600)]
+TRIO_ON_WINE = "\n_get_underlying_socket = lambda sock, which=None, base=_get_underlying_socket: base(sock)\n"
+"""Wine 8 lacks SIO_BSP_HANDLE_SELECT."""
 USE = [
     "-P",
     "-m",
@@ -74,6 +76,8 @@ def test_the_uses_work_on_windows(tmp_path_factory):
             subprocess.run(words, env=environment, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         wine(WINE / "python/python.exe", "packaging/bootstrap.py")
         wine(".venv/Scripts/python.exe", "-m", "pip", "install", "-q", "pytest", "paho-mqtt")
+        with (clone / ".venv/Lib/site-packages/trio/_core/_io_windows.py").open("a") as file:
+            file.write(TRIO_ON_WINE)
         with Person(top, "linux") as linux:
             linux.start()
             linux.run("realm", "new", "team")

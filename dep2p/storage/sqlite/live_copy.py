@@ -1,11 +1,13 @@
 """Copies of a store in a file, made while it goes on committing."""
 
+import os
 import shutil
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
+from dep2p.base.system.files import open_descriptor
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.storage.sqlite.integrity import files_of, staged_backup_of
 
@@ -46,6 +48,6 @@ async def stage_copy(store: CopiedStore, in_steps: InSteps) -> BinaryIO:
         raise StoreError(f"cannot create {target}: {error.strerror}. Check the disk") from None
     try:
         await copy_live(store, in_steps, target)
-        return target.open("rb")
+        return os.fdopen(open_descriptor(target, os.O_RDONLY), "rb")
     finally:
         target.unlink(missing_ok=True)
