@@ -5,11 +5,11 @@ A handler without an ``await`` needs no task at all: docs/design/messaging.md.
 
 import contextvars
 import logging
+from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
 import trio
-from outcome import Value
 
 from dep2p.base.loading.loggers import RenamedLogger
 
@@ -39,6 +39,8 @@ class Workers:
 
     def __init__(self) -> None:
         self._idle: list[trio.lowlevel.Task] = []
+        self._due: deque[Work] = deque()
+        """One work for each task that was woken. trio runs those tasks in any order, so each takes the oldest."""
         self._nursery: trio.Nursery | None = None
         self._context = contextvars.Context()
         self._time: Callable[[], float] = trio.current_time
@@ -71,18 +73,19 @@ class Workers:
         raise RuntimeError("a coroutine that must not suspend has suspended")
 
     def start(self, work: Work) -> None:
-        """Run ``work`` in a task of its own for that time, with a fresh copy of the context."""
+        """Run ``work`` in a task of its own for that time, with a fresh copy of the context. Works begin in order."""
         if self._idle:
+            self._due.append(work)
             task = self._idle.pop()
             task.context = self._context.copy()
-            trio.lowlevel.reschedule(task, Value(work))
+            trio.lowlevel.reschedule(task)
         elif self._nursery is not None:
             self.spawned += 1
-            self._context.run(self._nursery.start_soon, self._serve, work)
+            self._context.run(self._nursery.start_soon, self._serve)
+            self._due.append(work)
 
-    async def _serve(self, first: Work) -> None:
-        box = [first]  # emptied when the work begins: an idle worker keeps no request in memory
-        del first
+    async def _serve(self) -> None:
+        box = [self._due.popleft()]  # emptied when the work begins: an idle worker keeps no request in memory
         while box or len(self._idle) < _IDLE_MAX:
             try:
                 with trio.CancelScope() as scope:
@@ -103,7 +106,8 @@ class Workers:
                 work = box.pop()
             else:
                 idle.append(task)
-                work = await trio.lowlevel.wait_task_rescheduled(leave)
+                await trio.lowlevel.wait_task_rescheduled(leave)
+                work = self._due.popleft()
             work.scope = scope
             try:
                 await work.run()
