@@ -17,7 +17,7 @@ from dep2p.base.seams import time as node_time
 from dep2p.testing.virtual_time import machine
 from tests.simulation.contract import Breach, breaches_of
 from tests.simulation.expected import is_expected
-from tests.simulation.plan import plan_of
+from tests.simulation.plan import plan_of, plans_having
 from tests.simulation.real import real_plan_of, run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
@@ -27,6 +27,9 @@ def main(arguments):
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="the seed, or the first of several")
     parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds, and sum up the breaches by kind")
+    parser.add_argument(
+        "--having", nargs="+", default=(), metavar="WORD", help="skip seeds that lack these, such as: nat kill,stop"
+    )
     parser.add_argument("--strict", action="store_true", help="fail on the known breaches of expected.py too")
     parser.add_argument("--kind", default="", metavar="TEXT", help="report only the breaches whose kind has this text")
     parser.add_argument("--shrink", type=int, default=60, metavar="RUNS", help="the runs to spend on shrinking (60)")
@@ -35,7 +38,10 @@ def main(arguments):
     options = parser.parse_args(arguments)
     if options.seeds is not None and (options.seeds < 1 or options.real or options.verbose):
         parser.error("--seeds must be at least 1, and cannot be combined with --real or --verbose")
-    return _run_many(options) if options.seeds else _run_one(options)
+    plans = list(plans_having(range(options.seed, options.seed + (options.seeds or 1)), options.having))
+    if not plans:
+        parser.error("no seed has these features: see their names in tests/simulation/plan.py, or raise --seeds")
+    return _run_many(plans, options) if options.seeds else _run_one(options)
 
 
 def _judged(history, options):
@@ -76,25 +82,25 @@ def _with_place(record):
     return True
 
 
-def _run_many(options):
+def _run_many(plans, options):
     seeds_of, failed, total = defaultdict(list), 0, hashlib.sha256()
-    for seed in range(options.seed, options.seed + options.seeds):
+    for plan in plans:
         try:
-            history = simulate(plan_of(seed))
+            history = simulate(plan)
             digest, judged = history.digest(), _judged(history, options)
         except Exception as error:  # the other seeds still run
             traceback.print_exc()
             digest, judged = "crashed", {Breach("crash of the simulation", repr(error)): True}
         total.update(digest.encode())
         failed += any(judged.values())
-        print(f"seed {seed}: {digest}", flush=True)
+        print(f"seed {plan.seed}: {digest}", flush=True)
         for breach, fails in judged.items():
-            seeds_of["BREACH" if fails else "expected", breach.kind].append(seed)
+            seeds_of["BREACH" if fails else "expected", breach.kind].append(plan.seed)
             if fails:
                 print(f"  {breach.kind}: {breach.text}")
     for (verdict, kind), seeds in sorted(seeds_of.items()):
         print(f"{verdict:8} {len(seeds):4} x {kind}; seeds {' '.join(map(str, seeds[:8]))}")
-    print(f"{failed} of {options.seeds} seeds failed; {time.process_time() / options.seeds:.1f} CPU seconds a seed")
+    print(f"{failed} of {len(plans)} seeds failed; {time.process_time() / len(plans):.1f} CPU seconds a seed")
     print(total.hexdigest()[:32])
     return 1 if failed else 0
 

@@ -102,6 +102,11 @@ class Plan(Struct, frozen=True):
     def outsider(self):
         return self.machines - 1 if "outsider" in self.options else None
 
+    @property
+    def features(self):
+        """Its topology and options, and the kinds of its actors and steps."""
+        return {self.topology, *self.options, *(each.kind for each in (*self.senders, *self.readers, *self.steps))}
+
     def is_leaf(self, machine):
         return machine >= self.hubs if self.topology == "leaves" else self.topology == "lan" and machine == 3
 
@@ -152,6 +157,13 @@ def plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
     shape = topology, members + ("outsider" in options), hubs, rng.choice([0.001, 0.02, 0.1]), options
     steps = [each for each in steps if _is_possible(each, Plan(seed, *shape))]
     return Plan(seed, *shape, tuple(senders), tuple(readers), tuple(sorted(steps, key=lambda each: each.at_s)))
+
+
+def plans_having(seeds, features):
+    """Yield the plans of those seeds that have all the features. ``kill,stop`` stands for either."""
+    for plan in map(plan_of, seeds):
+        if all(plan.features.intersection(each.split(",")) for each in features):
+            yield plan
 
 
 def _add_channel(rng, kind, channel, places, senders, readers):

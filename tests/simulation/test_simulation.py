@@ -1,0 +1,81 @@
+"""`python -m tests.simulation --seed N` shrinks and shows a seed that fails here."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.simulation.contract import breaches_of
+from tests.simulation.expected import is_expected
+from tests.simulation.plan import CHANNELS, FAULTS, TOPOLOGIES, Actor, Plan, Step, plan_of
+from tests.simulation.real import run_on_daemons
+from tests.simulation.shrink import shrink
+from tests.simulation.virtual import simulate
+
+SEEDS = (*range(16), 19, 28, 47, 88)
+
+
+def unexpected(history):
+    return [each for each in breaches_of(history) if not is_expected(each, history.plan)]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_seed_keeps_the_contract(seed):
+    history = simulate(plan_of(seed))
+    assert unexpected(history) == []
+    assert any(each.what == "got" for each in history.events)
+
+
+def test_the_fixed_seeds_have_every_topology_fault_sender_and_reader():
+    kinds = {kind for sides in CHANNELS.values() for side in sides for kind in side}
+    assert {*TOPOLOGIES, *FAULTS, *kinds} - {each for seed in SEEDS for each in plan_of(seed).features} == set()
+
+
+@pytest.mark.real
+def test_a_new_process_with_another_hash_seed_prints_the_same_digest():
+    command = [sys.executable, "-m", "tests.simulation", "--seed", "3"]
+    output = subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
+    assert output.split()[-1] == simulate(plan_of(3)).digest()
+
+
+@pytest.mark.parametrize(
+    ("sender", "reader", "channel"),
+    [
+        ("publish", "program", "topic"),
+        ("send", "listener", "direct"),
+        ("put", "worker", "queue"),
+        ("outbox", "worker", "queue"),
+    ],
+)
+def test_concurrent_calls_of_one_program_keep_their_order(sender, reader, channel):
+    senders, readers = (Actor("s", sender, 0, channel, 1, is_concurrent=True),), (Actor("r", reader, 1, channel, 1),)
+    steps = Step(0, "send", 0, "s"), Step(1, "send", 0, "s", count=60)
+    history = simulate(Plan(0, hubs=2, senders=senders, readers=readers, steps=steps))
+    assert [each.message[1] for each in history.events if each.what == "got"] == list(range(1, 63))
+
+
+def test_shrinking_keeps_only_the_steps_that_matter():
+    plan = plan_of(1)
+    needed = {plan.steps[1], plan.steps[-2]}
+    assert set(shrink(plan, lambda each: needed <= set(each.steps), 100).steps) == needed
+
+
+@pytest.mark.real
+@pytest.mark.timeout(400)
+async def test_real_daemons_keep_the_contract_through_a_kill(tmp_path):
+    senders = (
+        Actor("s0", "mqtt2", 0, "topic0"),
+        Actor("s1", "send", 0, "direct1", 1),
+        Actor("s2", "publish", 0, "topic2"),
+    )
+    readers = (
+        Actor("r0", "mqtt2", 1, "topic0"),
+        Actor("r1", "listener", 1, "direct1", 1),
+        Actor("r2", "capture", 1, "topic2"),
+    )
+    before, during = ([Step(at_s, "send", 0, each.name, count=20) for each in senders] for at_s in (0.0, 0.2))
+    plan = Plan(0, hubs=2, senders=senders, readers=readers, steps=(*before, Step(0.03, "kill", 1), *during))
+    history = await run_on_daemons(plan, tmp_path)
+    assert breaches_of(history) == []
+    assert len({each.message for each in history.events if each.what == "got"}) == 3 * 41
