@@ -1,6 +1,7 @@
 """Senders and readers that speak MQTT 5, without the server's codec. Their packet ids survive a crash."""
 
 import math
+from contextlib import asynccontextmanager
 
 import trio
 
@@ -12,6 +13,7 @@ CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(2, 
 _NEVER_EXPIRES = b"\x11\xff\xff\xff\xff"
 _RECEIVE_MAXIMUM = b"\x21" + WINDOW.to_bytes(2)
 _RETAINED_QOS_1_WILL = 0x28
+_UNNOTICED_S = 2.0
 _DUP, _FAILURE = 0x08, 0x80
 
 
@@ -19,6 +21,7 @@ class MqttUser(User):
     """A subclass has ``_begin``, which follows CONNACK, and ``_take`` for each later packet."""
 
     password = None
+    _streams = ()
 
     @property
     def _qos(self):
@@ -32,7 +35,7 @@ class MqttUser(User):
         if actor.kind == "mqtt-device":
             options["will"] = self._topic.replace(".", "/"), body_of((actor.name, 0), 0)
             options["will_flags"] = _RETAINED_QOS_1_WILL
-        async with await self._world.mqtt_stream(actor.machine) as stream, trio.open_nursery() as nursery:
+        async with self._connection() as stream, trio.open_nursery() as nursery:
             self._raw = raw = RawClient(stream, 5)
             packets, unsent = trio.open_memory_channel(math.inf)
             self._write = packets.send_nowait
@@ -44,6 +47,17 @@ class MqttUser(User):
             while got := await raw.read(wait_s=math.inf):
                 await self._take(*got)
             nursery.cancel_scope.cancel()
+
+    @asynccontextmanager
+    async def _connection(self):
+        """The broker does not notice a short crash, as after a drop of Wi-Fi, so the next connection takes over."""
+        self._streams = [*self._streams, await self._world.mqtt_stream(self.actor.machine)]
+        try:
+            yield self._streams[-1]
+        finally:
+            if not 0 < self._back_s - trio.current_time() < _UNNOTICED_S:
+                while self._streams:
+                    await trio.aclose_forcefully(self._streams.pop())
 
     async def _write_all(self, unsent):
         async for data in unsent:
