@@ -55,6 +55,14 @@ def test_concurrent_calls_of_one_program_keep_their_order(sender, reader, channe
     assert [each.message[1] for each in history.events if each.what == "got"] == list(range(1, 63))
 
 
+@pytest.mark.parametrize("fault", ["kill", "stop"])
+def test_an_exclusive_worker_goes_on_after_its_daemon_restarts(fault):
+    senders, readers = (Actor("s", "put", 0, "queue"),), (Actor("r", "worker", 1, "queue"),)
+    steps = Step(0, fault, 1, lasts_s=1), Step(3, "send", 0, "s")
+    history = simulate(Plan(0, hubs=2, senders=senders, readers=readers, steps=steps))
+    assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2]
+
+
 def test_shrinking_keeps_only_the_steps_that_matter():
     plan = plan_of(1)
     needed = {plan.steps[1], plan.steps[-2]}

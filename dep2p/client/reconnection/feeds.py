@@ -118,7 +118,8 @@ class Feed:
 
     def _takes_bookmark(self, line: dict[str, object]) -> bool:
         """Keep a line that says where the next connection goes on; return whether it is one."""
-        if is_bookmark := "resume" in line and "resume" in self.call.params:
+        # The first line of an exclusive queue consumer has a field of the same name.
+        if is_bookmark := "resume" in line and "consumer" not in line and "resume" in self.call.params:
             self.call.params = {**self.call.params, "resume": str(line["resume"])}
         return is_bookmark
 
