@@ -1,7 +1,8 @@
-"""Subscribers that were connected a short time ago, and are expected back. Pure."""
+"""Subscribers that have disconnected, and are expected back. Pure."""
 
+import math
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -14,6 +15,9 @@ SHUTDOWN_S: Final = 15.0
 """A subscription that ends within this time before its node disconnects is assumed to have ended with the node."""
 RETURN_S: Final = 60.0
 """The time that a node has after its return for its programs to subscribe again."""
+_LONGEST_S: Final = 30 * 86_400.0
+"""No message lives longer."""
+_CACHED_MAX: Final = 1_024
 _PEERS_MAX: Final = 4_096
 _NAMES_MAX: Final = 1_048_576
 """Subscriptions of all absent peers together. Above it, or above `_PEERS_MAX`, the longest absent peer is forgotten."""
@@ -23,16 +27,18 @@ class _Absent(Struct):
     names: dict[str, None]
     patterns: list[str]
     until: float
+    since: float = 0.0
 
 
 class AbsentSubscribers:
-    """The subscriptions that members had when they disconnected, for ``keep_s`` seconds."""
+    """The subscriptions that members had when they disconnected, for ``keep_s`` seconds or the life of a message."""
 
-    __slots__ = ("_absent", "_ended", "_keep_s", "_names")
+    __slots__ = ("_absent", "_by_topic", "_ended", "_keep_s", "_names")
 
     def __init__(self, keep_s: float) -> None:
         self._keep_s = keep_s
         self._names = 0
+        self._by_topic: dict[str, list[tuple[PeerId, _Absent]]] = {}
         self._absent: dict[PeerId, _Absent] = {}
         self._ended: dict[PeerId, OrderedDict[str, float]] = {}
         """When the latest subscriptions of each connected peer ended."""
@@ -53,6 +59,7 @@ class AbsentSubscribers:
         if (absent := self._absent.get(peer)) is not None and name in absent.names:
             del absent.names[name]
             self._names -= 1
+            self._by_topic.clear()
             absent.patterns = [each for each in absent.patterns if each != name]
             if not absent.names:
                 self._drop(peer)
@@ -72,7 +79,9 @@ class AbsentSubscribers:
             added = [name for name in names if name not in absent.names]
             absent.names |= names
             absent.patterns += filter(has_wildcard, added)
-            absent.until = now + self._keep_s
+            self.left_again(peer, now)
+            absent.since = now
+            self._by_topic.clear()
             self._names += len(added)
             while len(self._absent) > _PEERS_MAX or self._names > _NAMES_MAX:
                 self._drop(next(iter(self._absent)))
@@ -80,18 +89,39 @@ class AbsentSubscribers:
 
     def _drop(self, peer: PeerId) -> None:
         self._names -= len(self._absent.pop(peer).names)
+        self._by_topic.clear()
+
+    def left_again(self, peer: PeerId, now: float) -> None:
+        """Undo `peer_up` for a peer that has gone before its programs had time to subscribe."""
+        if (absent := self._absent.get(peer)) is not None and absent.until >= now:
+            absent.until = now + max(self._keep_s, _LONGEST_S)
 
     def peer_up(self, peer: PeerId, now: float) -> None:
         """Note that a peer is back."""
         if (absent := self._absent.get(peer)) is not None:
             absent.until = min(absent.until, now + RETURN_S)
 
-    def of(self, topic: str, now: float) -> list[PeerId]:
-        """Return the remembered subscribers of a topic, by name or pattern."""
+    def of(self, topic: str, now: float, ttl_s: float = 0.0) -> list[PeerId]:
+        """Return the remembered subscribers of a topic, by name or pattern, for a message that lives so long."""
+        if not self._absent:
+            return []
+        if (found := self._by_topic.get(topic)) is None:
+            if len(self._by_topic) >= _CACHED_MAX:
+                self._by_topic.clear()
+            found = self._by_topic[topic] = [
+                (peer, absent)
+                for peer, absent in self._absent.items()
+                if topic in absent.names or any(matches(pattern, topic) for pattern in absent.patterns)
+            ]
+        earliest = now - max(self._keep_s, ttl_s)
+        return [peer for peer, absent in found if absent.until > now and absent.since > earliest]
+
+    def everyone(self, now: float) -> list[tuple[PeerId, Collection[str], float]]:
+        """Return each peer with its subscriptions and the time at which it left."""
         for peer in [peer for peer, absent in self._absent.items() if absent.until <= now]:
             self._drop(peer)
-        return [
-            peer
-            for peer, absent in self._absent.items()
-            if topic in absent.names or any(matches(pattern, topic) for pattern in absent.patterns)
-        ]
+        return [(peer, absent.names, absent.since) for peer, absent in self._absent.items()]
+
+    def next_end_s(self) -> float:
+        """Return when the next peer is forgotten."""
+        return min((absent.until for absent in self._absent.values()), default=math.inf)

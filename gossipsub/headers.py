@@ -59,11 +59,15 @@ class OwnHeader(IntEnum):
     MQTT_CLIENT = 14
     """Text: its client id."""
     MQTT_WILL = 15
-    """True: it is a will."""
+    """True, or its id: it is a will."""
     PUBLISHED_US = 16
     """Unsigned, with CAPTURED_BY: the Unix time of publishing. The message may wait in an outbox for days."""
     MQTT_SITES = 17
-    """Bytes, with RETAIN and an MQTT_QOS above 0: the author, and the sites that get the message in an update."""
+    """Bytes, with RETAIN and an MQTT_QOS above 0: the author, and the sites to which it brings the message."""
+    LOGGED_FOR = 18
+    """Bytes, in a reliable publish that gossip carries too: the members that ignore that copy."""
+    MQTT_UPDATED = 19
+    """Bytes: the sites whose clients get the message in an update, and not from the log."""
 
 
 _ONLY_STAMP: Final = bytes([0xA1, OwnHeader.RETAIN, 0x1B])

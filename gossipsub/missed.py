@@ -18,16 +18,15 @@ _RESTART_GAP: Final = 1 << 28
 class PublishLog:
     """The topics of this node's latest publishes, as runs of consecutive numbers."""
 
-    __slots__ = ("_reliable", "_runs", "_topic", "last")
+    __slots__ = ("_runs", "_topic", "last")
 
     def __init__(self) -> None:
         self._runs: deque[tuple[int, str]] = deque(maxlen=_RUNS_MAX)
-        self._reliable: deque[tuple[int, str]] = deque(maxlen=_RUNS_MAX)
         self._topic = ""
         self.last: int = 0
 
     def add(self, seqno: int, topic: str) -> None:
-        """Note the next publish."""
+        """Note the next publish. One with an empty topic is never counted."""
         if topic != self._topic:
             self._topic = topic
             self._runs.append((seqno, topic))
@@ -41,21 +40,16 @@ class PublishLog:
             self._runs.extend(enumerate(topics, first))
         self._topic, self.last = topics[-1], first + len(topics) - 1
 
-    def exclude(self, seqno: int, topic: str) -> None:
-        """Do not count a reliable publish: it is late, and not lost."""
-        self._reliable.append((seqno, topic))
-
     def count(self, subscribed: str, low: int, high: int) -> int:
         """Count the remembered messages from ``low`` to ``high`` that a topic or pattern gets."""
         count, end, matches = 0, self.last, matcher(subscribed)
         for first, topic in reversed(self._runs):
             if end < low:
                 break
-            if first <= high and matches(topic):
+            if first <= high and topic and matches(topic):
                 count += min(end, high) - max(first, low) + 1
             end = first - 1
-        late = sum(1 for seqno, topic in self._reliable if low <= seqno <= high and matches(topic))
-        return max(0, count - late)
+        return count
 
 
 class Heard:

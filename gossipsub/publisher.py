@@ -26,6 +26,7 @@ class Publisher:
     """Turns a publish into a message and its recipients."""
 
     __slots__ = (
+        "_checked",
         "_compose",
         "_compose_with_headers",
         "_core",
@@ -55,6 +56,7 @@ class Publisher:
         self.seqnos: Seqnos = seqnos
         self._pending = PendingPublishes(core.params)
         self._rate = rate
+        self._checked: str | None = None
         self._has_options = core.params.flood_publish or core.params.emit_self or core.params.idontwant_on_publish
 
     @property
@@ -114,6 +116,33 @@ class Publisher:
             self._send(message, event.ref, targets)
         if core.params.emit_self and any(route.delivers for route in routes):
             core.out.effects.append(Deliver(message, None))
+
+    def check(self, name: str, size_bytes: int) -> None:
+        """Check a message of the log. Raises :class:`MessageTooLargeError`, and ``ValueError`` for its topic."""
+        if size_bytes > (most := self._core.params.message_bytes_max):
+            raise MessageTooLargeError(
+                f"a message has {size_bytes} bytes with its headers: at most {most} can be published"
+            )
+        if name != self._checked:
+            self._routes(name)
+            self._checked = name
+
+    def take_rate(self, now: float) -> None:
+        """Count a message of the log against the rate. Raises :class:`RateLimitedError`."""
+        if self._rate.is_limited:
+            self._rate.check(now)
+            self._rate.take()
+        self._core.count("published")
+
+    def compose_logged(self, event: Publish, now: float, *, is_gossiped: bool) -> PublishAccepted:
+        """Make a checked message of the log, which has headers. The caller sends and traces it."""
+        core, message = self._core, self._with_headers(event)
+        core.seen.add(message.id, now, message.author, message.seqno)
+        if not is_gossiped:
+            return PublishAccepted(0, message, ())
+        self._keep(message, routes := core.routes(event.topic))
+        targets = self._all_targets(routes, now) | (hubs_yet_to_answer(core, event.topic) if core.is_leaf else {})
+        return PublishAccepted(0, message, tuple(targets))
 
     def publish_at_once(
         self, name: str, data: bytes, now: float, headers: MessageHeaders = NO_HEADERS

@@ -37,6 +37,7 @@ from dep2p.gossipsub.hubs.distant import Distant
 from dep2p.gossipsub.hubs.reports import HubReports
 from dep2p.gossipsub.hubs.routing import hubs_for
 from dep2p.gossipsub.inbound import Inbound
+from dep2p.gossipsub.interest import RealmInterest
 from dep2p.gossipsub.mesh.direct_peers import Direct
 from dep2p.gossipsub.mesh.fanout import Fanout
 from dep2p.gossipsub.mesh.mesh import Mesh
@@ -280,9 +281,13 @@ class Router:
         """A number that grows with each change of what hubs report."""
         return self._core.readers_version
 
-    def absent_subscribers(self, topic: str, now: float) -> list[PeerId]:
-        """Return the peers that subscribed to a topic until they disconnected, a short time ago."""
-        return self._core.absent.of(topic, now)
+    def absent_subscribers(self, topic: str, now: float, ttl_s: float = 0.0) -> list[PeerId]:
+        """Return the peers that subscribed to a topic until they disconnected, a short time or ``ttl_s`` ago."""
+        return self._core.absent.of(topic, now, ttl_s)
+
+    def make_interest(self) -> RealmInterest:
+        """Return a view of all subscriptions."""
+        return RealmInterest(self._core)
 
     def recipients(self, topic: str) -> list[PeerId]:
         """Return the peers that a publish may go to: the mesh of each route, or all its subscribers if that is thin."""

@@ -164,9 +164,13 @@ class Limits:
 
     # Reliable delivery (per realm)
     delivery_queue_items_max: int = 1_000
-    """Reliable messages waiting for an acknowledgement; above it sending waits."""
+    """Reliable messages that wait for one reader; above it sending waits. Unless you change it, it does not hold
+    back messages that live longer than delivery_age_max_s, such as those of MQTT clients."""
     delivery_queue_bytes_max: int = 67_108_864
-    """The same limit in bytes."""
+    """The same limit in bytes. An outbox in memory holds twice as much for all readers together."""
+    delivery_disk_bytes_max: int = 2_147_483_648
+    """Size of the outbox on disk. Absent subscribers get half of it, and absent readers that must not be skipped
+    seven eighths."""
     delivery_ack_timeout_s: float = 5.0
     """Seconds after which a message is resent if its connected receiver has not answered."""
     delivery_retries: int = 3

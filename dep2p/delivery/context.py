@@ -12,12 +12,13 @@ from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.limits import Limits
 from dep2p.base.token_bucket import TokenBucket
+from dep2p.delivery.admission import LogAdmission
 from dep2p.delivery.journal import Journal
-from dep2p.delivery.quota import OutboxQuota
 from dep2p.errors import SealedContentError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.messaging.handlers import NotifyEntry
-from dep2p.protocols.delivery.wire import BATCH_BYTES_MAX, EPOCH_BYTES, IDLE_FEATURE, delivery_protocol
+from dep2p.protocols.delivery.records import RECORD_OVERHEAD_BYTES
+from dep2p.protocols.delivery.wire import BATCH_BYTES_MAX, EPOCH_BYTES, IDLE_FEATURE, LANES_FEATURE, delivery_protocol
 from dep2p.protocols.rights.sealing import SealedKind
 from dep2p.protocols.wire.compression import Zstd
 from dep2p.protocols.wire.payload import payload_bytes_max
@@ -36,6 +37,9 @@ _WAITING_LINES_PER_S: Final = 0.1
 class DeliveryGate(RealmGate, Protocol):
     """The membership, which also reports that a peer has proved to be a member."""
 
+    @property
+    def realm_id(self) -> RealmId: ...
+
     def subscribe_verified(self, on_verified: Callable[[Connection], None]) -> Callable[[], None]: ...
 
     def may_answer(self, peer: PeerId) -> bool: ...
@@ -50,11 +54,16 @@ class DeliveryContext:
     gate: DeliveryGate
     journal: Journal
     rng: Rng
+    sign: Callable[[bytes], bytes]
     notify_entries: Mapping[str, NotifyEntry]
     """The handlers of notifies by name: reliable messages use the same."""
     fairness: Fairness
     """The turns and quotas of the node."""
-    quota: OutboxQuota = field(init=False)
+    admission: LogAdmission = field(default_factory=LogAdmission)
+    resident_bytes: int = 0
+    """The size of the waiting messages that are in memory, in all lanes."""
+    notes: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    """Small values that are stored with the log. Change them by `note`."""
     zstd: Zstd = field(init=False)
     clock: WallClock = field(default_factory=WallClock)
     due: DueTimes = field(default_factory=DueTimes)
@@ -68,11 +77,16 @@ class DeliveryContext:
     """Lines of the log about messages that wait for an app: members choose the names in them."""
 
     def __post_init__(self) -> None:
-        limits = self.limits
-        self.quota = OutboxQuota(
-            limits.delivery_queue_items_max, limits.delivery_queue_bytes_max, payload_bytes_max(limits)
-        )
-        self.zstd = Zstd(limits.message_bytes_max)
+        self.zstd = Zstd(self._frame_bytes_max)
+
+    def note(self, key: str, value: bytes | None) -> None:
+        """Set one of the `notes`, and store it soon; None removes it."""
+        if self.notes.get(key) != value:
+            self.journal.note(self.realm_id, key, value)
+            if value is None:
+                del self.notes[key]
+            else:
+                self.notes[key] = value
 
     @property
     def protocol(self) -> str:
@@ -86,6 +100,10 @@ class DeliveryContext:
         self.nursery.start_soon(run_contained, task, "a task of reliable delivery")
         return True
 
+    @property
+    def _frame_bytes_max(self) -> int:
+        return max(payload_bytes_max(self.limits) + RECORD_OVERHEAD_BYTES, BATCH_BYTES_MAX)
+
     def make_link(
         self,
         stream: ByteStream,
@@ -98,7 +116,7 @@ class DeliveryContext:
             self.limits,
             self.counts,
             calls,
-            payload_bytes_max=max(payload_bytes_max(self.limits), BATCH_BYTES_MAX),
+            payload_bytes_max=self._frame_bytes_max,
             fairness=self.fairness,
         )
 
@@ -124,6 +142,10 @@ class DeliveryContext:
     def has_idle_acks(self, connection: Connection) -> bool:
         """Whether the peer sends and reads `Ack.is_idle`."""
         return connection.peer == self.gate.rights.own or IDLE_FEATURE in self.gate.features(connection)
+
+    def has_lanes(self, connection: Connection) -> bool:
+        """Whether the peer reads lanes and frames of records."""
+        return connection.peer == self.gate.rights.own or LANES_FEATURE in self.gate.features(connection)
 
     def zstd_for(self, connection: Connection) -> Zstd | None:
         """The compressor, if the peer offered to take compressed bodies."""

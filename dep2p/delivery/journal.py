@@ -2,17 +2,19 @@
 sender."""
 
 import logging
+import math
 from collections import Counter
-from collections.abc import Callable, Iterable
-from typing import BinaryIO
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import BinaryIO, Final, Protocol
 
 import trio
-from msgspec import Struct
 
 from dep2p.base.concurrency.latch import Latch
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.errors import StoreError
 from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.delivery_store import (
     DeliveryBatch,
     DeliveryStore,
@@ -27,40 +29,48 @@ from dep2p.storage.health import StoreHealth
 
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
+_LAZY_S: Final = 0.25
+"""How long a change that a crash may undo waits to share another commit."""
+
+
+class Addition(Protocol):
+    """A message on its way to the disk."""
+
+    @property
+    def rows(self) -> Sequence[OutboxRow]:
+        """One row for each reader."""
+        ...
+
+    @property
+    def notes(self) -> Mapping[tuple[str, str], bytes]:
+        """Notes that are stored if and only if the message is."""
+        ...
+
+    def windows(self) -> Mapping[tuple[str, str], SendWindowRow]:
+        """Return the present numbering of its lanes."""
+        ...
+
+    def accept(self) -> None:
+        """Act on the commit. Messages are accepted in the order in which they were added."""
+
+    def refuse(self, error: Exception) -> None:
+        """Act on a commit that failed."""
+
+    def doubt(self, error: Exception) -> None:
+        """Act on a commit that has missed its deadline. `accept` or `refuse` follows."""
+
 
 class _PendingCommit:
     """One commit, and the tasks that wait for it."""
 
     def __init__(self) -> None:
         self.batch: DeliveryBatch = DeliveryBatch()
+        """All changes but the additions."""
         self.additions: list[Addition] = []
-        """One entry for each row of ``batch.added``."""
         self.removed: list[Callable[[], None]] = []
+        self.due_s = math.inf
         self.done: Latch = Latch()
         self.error: Exception | None = None
-
-
-class Addition(Struct, eq=False):
-    """A row of the outbox that is not on disk yet."""
-
-    commit: _PendingCommit
-    """The commit that writes it; another one when its first batch failed because of other rows."""
-    accept: Callable[[], None]
-    refuse: Callable[[], None]
-    doubt: Callable[[], None]
-    error: Exception | None = None
-
-    async def wait(self) -> None:
-        """Return when the row is on disk. Raises StoreError. When the caller is cancelled, the write goes on."""
-        await self.commit.done.wait()
-        while not self.commit.done.is_set:
-            await self.commit.done.wait()
-        self.require_written()
-
-    def require_written(self) -> None:
-        """Raises StoreError when the row was refused."""
-        if self.error is not None:
-            raise type(self.error)(str(self.error))
 
 
 class _Changes:
@@ -72,31 +82,44 @@ class _Changes:
 
     @property
     def has_changes(self) -> bool:
-        return not self.pending.batch.is_empty
+        return bool(self.pending.additions) or not self.pending.batch.is_empty
+
+    def due_s(self) -> float:
+        """Return the time until which the pending changes may wait."""
+        due_s = self.pending.due_s
+        return -math.inf if self.pending.additions or due_s == math.inf else due_s
 
     def take_changes(self, *, with_publishes: bool = True) -> DeliveryBatch:
         """Return all pending changes; new messages are included only if ``with_publishes`` is true."""
         self._taken, self.pending = self.pending, _PendingCommit()
         taken = self._taken
         if not with_publishes:
-            self._put_back(range(len(taken.additions)))
-            taken.additions, taken.batch.added, taken.batch.windows = [], [], {}
-        return taken.batch
+            self.pending.additions, taken.additions = taken.additions, []
+        batch = replace(taken.batch, added=[], windows={}, copies=[], notes={**taken.batch.notes})
+        for each in taken.additions:
+            batch.added += (rows := each.rows)
+            batch.copies.append(len(rows))
+            if len(rows) > 1 or (rows and (rows[0].realm, rows[0].peer) not in batch.windows):
+                batch.windows.update(each.windows())
+            if each.notes:
+                batch.notes.update(each.notes)
+        return batch
 
     def committed(self, batch: DeliveryBatch) -> None:
         """Record that a batch is on disk."""
-        for notify in [*(addition.accept for addition in self._taken.additions), *self._taken.removed]:
+        taken, self._taken = self._taken, _PendingCommit()
+        for addition in taken.additions:
+            addition.accept()
+        for notify in taken.removed:
             notify()
-        self._taken.additions = []  # they point back at their commit: a cycle for the garbage collector
-        self._taken.done.set()
+        taken.done.set()
 
     def uncertain(self, batch: DeliveryBatch, error: Exception) -> None:
         """Release the callers of a commit that is past its deadline. If it succeeds later, its messages are sent."""
         taken = self._taken
         if not taken.done.is_set:
             for addition in taken.additions:
-                addition.error = error
-                addition.doubt()
+                addition.doubt(error)
             taken.error = error
             taken.done.set()
 
@@ -104,45 +127,32 @@ class _Changes:
         """Refuse the new messages that are in no batch yet. The other pending changes are written later."""
         refused, self.pending = self.pending, _PendingCommit()
         self.pending.batch, self.pending.removed = refused.batch, refused.removed
-        refused.batch.added = []
         for addition in refused.additions:
-            addition.error = error
-            addition.refuse()
-        refused.additions, refused.error = [], error
+            addition.refuse(error)
+        refused.error = error
         refused.done.set()
 
     def failed(self, batch: DeliveryBatch, error: Exception, *, publishes: list[int] | None = None) -> None:
         """Handle a failed batch, of which nothing was written. Refuse the additions at the positions ``publishes``;
         write the rest once more."""
-        taken = self._taken
-        refused = range(len(taken.additions)) if publishes is None else publishes
+        taken, following = self._taken, self.pending
+        refused = dict.fromkeys(range(len(taken.additions)) if publishes is None else publishes)
+        following.additions[:0] = [each for at, each in enumerate(taken.additions) if at not in refused]
         for position in refused:
-            addition = taken.additions[position]
-            addition.error = error
-            addition.refuse()
-        given_up = set(refused)
-        self._put_back([at for at in range(len(taken.additions)) if at not in given_up])
-        following = self.pending
-        following.batch.removed[:0] = batch.removed
+            taken.additions[position].refuse(error)
+        following.due_s = -math.inf
         following.removed[:0] = taken.removed
+        following.batch.removed[:0] = batch.removed
+        following.batch.cleared[:0] = batch.cleared
         following.batch.lost[:0] = batch.lost
         following.batch.forgotten[:0] = batch.forgotten
-        if isinstance(error, StoreError) and error.is_about_batch and not given_up:
+        if isinstance(error, StoreError) and error.is_about_batch and not refused:
             logger.error("cannot store the delivery state of %d senders: %s", len(batch.inboxes), error)
         else:
-            following.batch.inboxes = {**batch.inboxes, **following.batch.inboxes}
+            following.batch.inboxes = batch.inboxes | following.batch.inboxes
+            following.batch.notes = taken.batch.notes | following.batch.notes
         taken.error = error
         taken.done.set()
-
-    def _put_back(self, positions: "range | list[int]") -> None:
-        """Put additions of the batch into the next one, before others."""
-        taken, following = self._taken, self.pending
-        additions = [taken.additions[at] for at in positions]
-        for addition in additions:
-            addition.commit = following
-        following.additions[:0] = additions
-        following.batch.added[:0] = [taken.batch.added[at] for at in positions]
-        following.batch.windows = {**taken.batch.windows, **following.batch.windows}
 
 
 class _JournalCommit(GroupCommit[DeliveryBatch]):
@@ -163,6 +173,7 @@ class Journal:
         self._changes = _Changes()
         self._commits: GroupCommit[DeliveryBatch] = _JournalCommit(store, self._changes)
         self.health: StoreHealth = self._commits.health
+        self._commits.may_wait_until = self._changes.due_s
 
     @property
     def counters(self) -> Counter[str]:
@@ -177,9 +188,15 @@ class Journal:
         """Write the pending changes and close the store, also when the caller is cancelled."""
         await self._commits.aclose()
 
-    async def load(self, realm: str) -> StoredDelivery:
-        """Load the stored state of a realm. Raises StoreError."""
-        return await self._commits.open(lambda: self.store.load(realm))
+    async def load(self, realm: str, items_max: int = NUMBER_MAX, bytes_max: int = NUMBER_MAX) -> StoredDelivery:
+        """See `DeliveryStore.load`."""
+        if self._commits.is_prompt:  # the node may have left this realm a moment ago
+            await self.commit()
+        return await self._commits.open(lambda: self.store.load(realm, items_max, bytes_max))
+
+    async def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
+        """See `DeliveryStore.read`."""
+        return await self._commits.read(lambda: self.store.read(realm, lane, numbers, items_max, bytes_max))
 
     async def stage_backup(self) -> BinaryIO:
         """Return a copy of the store as an open file without a name. Raises StoreError."""
@@ -189,82 +206,76 @@ class Journal:
 
         return await stage_copy(self.store, self._commits.read_in_steps)
 
-    def add(
-        self,
-        row: OutboxRow,
-        window: SendWindowRow,
-        accept: Callable[[], None],
-        refuse: Callable[[], None],
-        doubt: Callable[[], None] = lambda: None,
-    ) -> Addition:
-        """Write a row with the next commit. ``accept`` is called when it is on disk, in the order of the calls; else
-        ``refuse``. ``doubt`` is called before either if the commit misses its deadline."""
+    def _changed(self, *, is_lazy: bool = False) -> DeliveryBatch:
+        """Ask for a commit, and return its batch."""
         pending = self._changes.pending
-        addition = Addition(pending, accept, refuse, doubt)
-        pending.batch.added.append(row)
-        pending.batch.windows[(row.realm, row.peer)] = window
-        pending.additions.append(addition)
+        due_s = trio.current_time() + _LAZY_S if is_lazy else -math.inf
+        if due_s < pending.due_s:
+            pending.due_s = due_s
+            self._commits.kick()
+        return pending.batch
+
+    def add(self, addition: Addition) -> None:
+        """Write a message with the next commit."""
+        self._changes.pending.additions.append(addition)
         self._commits.kick()
-        return addition
 
     def remove(
-        self,
-        realm: str,
-        peer: str,
-        number: int,
-        removed: Callable[[], None] | None = None,
-        *,
-        lost: LostMessage | None = None,
+        self, realm: str, lane: str, number: int, removed: Callable[[], None], *, lost: LostMessage | None = None
     ) -> None:
-        """Remove a message that has ended; ``removed`` is called when that is on disk. Before that a crash may bring it
-        back. In the same step ``lost`` is kept among the lost messages."""
-        pending = self._changes.pending
-        pending.batch.removed.append((realm, peer, number))
+        """Remove a message that has failed; ``removed`` is called when that is on disk. Before that a crash may bring
+        it back. In the same step ``lost`` is kept among the lost messages."""
+        batch = self._changed()
+        batch.removed.append((realm, lane, number))
         if lost is not None:
-            pending.batch.lost.append((realm, lost))
-        if removed is not None:
-            pending.removed.append(removed)
-        self._commits.kick()
+            batch.lost.append((realm, lost))
+        self._changes.pending.removed.append(removed)
 
-    def remove_all(self, realm: str, peer: str, numbers: Iterable[int]) -> None:
-        """Do as `remove`, for the messages of one acknowledgement."""
-        self._changes.pending.batch.removed += [(realm, peer, number) for number in numbers]
-        self._commits.kick()
+    def clear(self, realm: str, lane: str, low: int, high: int, removed: Callable[[], None]) -> None:
+        """Do `remove` for all messages from ``low`` to ``high``."""
+        self._changed().cleared.append((realm, lane, low, high))
+        self._changes.pending.removed.append(removed)
+
+    def remove_all(self, realm: str, lane: str, numbers: Iterable[int]) -> None:
+        """Remove acknowledged messages soon. If a crash brings them back, their receiver recognises them."""
+        self._changed(is_lazy=True).removed += [(realm, lane, number) for number in numbers]
 
     def forget_lost(self, realm: str, messages: Iterable[LostMessage]) -> None:
         """Keep these lost messages no more."""
-        pending = self._changes.pending
-        keys = [(realm, message.peer, message.number) for message in messages]
-        if keys:
-            pending.batch.lost = [
-                (of, each) for of, each in pending.batch.lost if (of, each.peer, each.number) not in keys
-            ]
-            pending.batch.forgotten += keys
-            self._commits.kick()
+        if self.is_durable and (keys := [(realm, message.peer, message.number) for message in messages]):
+            self._changed().forgotten += keys
 
-    async def note_epoch(self, realm: str, peer: str, window: SendWindowRow) -> bool:
-        """Write a receiver's new epoch. Returns when it is on disk; False when that failed."""
-        pending = self._changes.pending
-        # In `windows` too, or the entry of a message that waits for this commit would bring the old epoch back.
-        pending.batch.epochs[(realm, peer)] = pending.batch.windows[(realm, peer)] = window
-        self._commits.kick()
-        await pending.done.wait()
-        return pending.error is None
+    def note(self, realm: str, key: str, value: bytes | None) -> None:
+        """Store a small value soon; None removes it."""
+        if self.is_durable:
+            self._changed(is_lazy=True).notes[realm, key] = value
 
-    async def note_handled(self, realm: str, peer: str, row: InboxRow) -> bool:
+    async def note_epoch(self, realm: str, lane: str, window: SendWindowRow) -> bool:
+        """Write a lane's new epoch. Returns when it is on disk; False when that failed."""
+        self._changed().epochs[realm, lane] = window
+        return await self.commit()
+
+    async def note_handled(self, realm: str, lane: str, row: InboxRow) -> bool:
         """Write a receive window. Returns when it is on disk; False when that failed and is tried again."""
-        pending = self._changes.pending
-        self.note_soon(realm, peer, row)
-        await pending.done.wait()
-        return pending.error is None
+        self.note_soon(realm, lane, row)
+        return await self.commit()
 
-    def note_soon(self, realm: str, peer: str, row: InboxRow) -> None:
+    def note_soon(self, realm: str, lane: str, row: InboxRow, *, is_lazy: bool = False) -> None:
         """Write a receive window with the next commit, without waiting for it."""
-        self._changes.pending.batch.inboxes[(realm, peer)] = row
-        self._commits.kick()
+        self._changed(is_lazy=is_lazy).inboxes[realm, lane] = row
+
+    async def commit(self) -> bool:
+        """Write the changes that are in no commit yet; return whether that succeeded."""
+        pending = self._changes.pending
+        if self._changes.has_changes:
+            self._changed()
+            await pending.done.wait()
+        return pending.error is None
 
     async def flush(self) -> None:
         """Wait until nothing has to be written."""
         if self.is_durable:
+            if self._changes.has_changes:
+                self._changed()
             await self._commits.flush()
             await trio.lowlevel.checkpoint()

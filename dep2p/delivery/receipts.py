@@ -9,10 +9,16 @@ import trio
 from dep2p.api.receipts import BaseTopicPublish
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.gossipsub.topic_types import Lagged
+from dep2p.protocols.delivery.lanes import LANE_SPAN
 from dep2p.protocols.delivery.sender import Outgoing
 from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus, raise_unless_acknowledged
+from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.types import PeerId
 
+EXPENDABLE: Final = 1 << 8
+"""A flag of a record: see `LogEntry.is_expendable`."""
+UNSTORED: Final = 1 << 9
+"""A flag of such a record that is only in memory."""
 _STATUSES_MAX: Final = 65_536
 _LEFT: Final = WaitQueue()
 """Replaces the waiting tasks once the node has stopped and keeps the message for its next run."""
@@ -29,11 +35,24 @@ class Receipt(Outgoing, eq=False, kw_only=True):
     """Tasks that wait for its end."""
     is_spare: bool = False
     """Whether the receiver can fetch the message from another capturing member, so that a failure loses nothing."""
+    lane: int = 0
+    _on_end: Callable[[], None] | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """The bytes that it counts against the limits of the outbox."""
+        return len(self.head) + len(self.body) + OVERHEAD_BYTES
+
+    def watch(self, on_end: Callable[[], None]) -> None:
+        """Have a function called at the end. Called by the service."""
+        self._on_end = on_end
+        if self.waiting is None:  # the log reports an acknowledgement only to receipts that are waited for
+            self.waiting = WaitQueue()
 
     @property
     def id(self) -> str:
         """The message's name in `dep2p outbox ls`: the receiver's id and the message's number for it."""
-        return f"{self.peer}:{self.number}"
+        return f"{self.peer}:{self.lane * LANE_SPAN + self.number}"
 
     @property
     def has_ended(self) -> bool:
@@ -45,6 +64,9 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         if self.waiting is not None:
             self.waiting.wake_all()
             self.waiting = None
+        on_end, self._on_end = self._on_end, None
+        if on_end is not None:
+            on_end()
 
     def left(self) -> None:
         """Wake waiting tasks when the service stops and keeps the message. Called by the service."""
@@ -79,6 +101,10 @@ class TopicPublish(BaseTopicPublish[Receipt]):
     """A reliable publish: the result of pub/sub, and the receipt of each critical peer."""
 
     async def _run_until_true(self, waits: Sequence[Callable[[], Awaitable[bool]]]) -> None:
+        if len(waits) == 1:  # saves a task
+            await waits[0]()
+            return
+
         async def run(wait: Callable[[], Awaitable[bool]]) -> None:
             if await wait():
                 nursery.cancel_scope.cancel()

@@ -3,34 +3,39 @@
 import contextlib
 import logging
 from collections import deque
+from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from itertools import repeat
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, Protocol, TypeGuard
 
 import trio
 
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.handler_path import handler_failures
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.delivery.arrival import Arrival, TopicVerdict, message_of_record
 from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.signatures import SignedRecords
 from dep2p.delivery.trace_events import delivery_message_id
 from dep2p.errors import Dep2pError, HandlerError, ProtocolError, SealedContentError, StreamClosedError
 from dep2p.gossipsub.patterns import matches
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.messaging.worker_pool import restore_context
+from dep2p.protocols.delivery.lanes import lane_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
+from dep2p.protocols.delivery.records import RECORDS_MAX, decode_records
 from dep2p.protocols.delivery.wire import Ack, Hello, decode_batch, decode_hello, encode_ack, split_ack
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES, is_sealed
-from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.protocols.wire.frame import HEADERS, Frame, FrameType
 from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers
 from dep2p.protocols.wire.payload import PayloadReader, required_name
 from dep2p.realm.links.link import PAUSED_BY_INBOX
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.storage.delivery_store import InboxRow
 from dep2p.traces.schema import SCHEMA_VERSION, DeliveryEvent
-from dep2p.types import Headers, PeerId
+from dep2p.types import Headers, PeerId, peer_id_bytes
 
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
@@ -49,6 +54,7 @@ _RESULTS_S: Final = 0.25
 """How long the results of slow handlers are delayed for batching."""
 _STEP_BYTES_SHIFT: Final = 13
 """Within a handler step, a large message counts as one more message for each 8 KiB."""
+_STEP_BYTES: Final = 1 << 20
 _OVERHEAD_BYTES: Final = 64
 _NEVER: Final = float("inf")
 _WANTED_MAX: Final = 1_024
@@ -61,10 +67,6 @@ _UNREPORTED_MAX: Final = 4_096
 _LEFT: Final = "the app behind the handler has disconnected"
 """Used instead of a rejection reason: the message stays unacknowledged, and its sender resends it."""
 
-TopicVerdict = Literal["handled", "here", "absent", "rejected", "unsubscribed"]
-"""The verdict on a message for a topic: ``here`` says that a call of `ReceiveWindows.topic_handled` follows, ``absent``
-that the sender should send the message itself, ``unsubscribed`` that no app here reads the topic now."""
-
 Wanted = tuple[Literal["handler", "topic"], str]
 """The app's part that a message waits for: a handler of this name, or a subscription to this topic."""
 
@@ -72,19 +74,17 @@ Wanted = tuple[Literal["handler", "topic"], str]
 class ReceiveWindows(Protocol):
     """The receive window of each sender. It outlives the sender's links."""
 
-    def window(self, peer: PeerId, epoch: bytes) -> ReceiveWindow: ...
+    receive_topics: Callable[[list[Arrival]], Awaitable[None]]
+
+    def window(self, peer: PeerId, lane: int, epoch: bytes) -> ReceiveWindow | None: ...
 
     def is_current(self, peer: PeerId, window: ReceiveWindow) -> bool: ...
 
-    def receive_link_of(self, peer: PeerId, window: ReceiveWindow) -> "ReceiveLink | None": ...
+    def links_of(self, peer: PeerId, window: ReceiveWindow) -> "list[ReceiveLink]": ...
 
-    def note_later(self, peer: PeerId, window: ReceiveWindow) -> None: ...
 
-    def is_for_topic(self, headers: HeaderMap) -> bool: ...
-
-    async def receive_for_topic(
-        self, peer: PeerId, window: ReceiveWindow, number: int, headers: HeaderMap, body: bytes
-    ) -> tuple[TopicVerdict, str]: ...
+def _has_records(what: Frame | HeaderMap) -> TypeGuard[Frame]:
+    return isinstance(what, Frame) and what.type == _ACK_REQUESTS
 
 
 class ReceiveLink:
@@ -105,7 +105,14 @@ class ReceiveLink:
         self._inbox_bytes = 0
         self._handled: list[int] = []
         self._rejected: list[tuple[int, str]] = []
-        self._peer = self.link.peer
+        self.peer: PeerId = self.link.peer
+        self.key: str = ""
+        """The `lane_key`, once HELLO has come."""
+        self._earlier: list[ReceiveLink] = []
+        self._has_stopped = trio.Event()
+        self._waiting_for_turn = trio.CancelScope()
+        self._kept: list[int] = []
+        """Results that need not wait for the window to be stored."""
         self._wanted: dict[Wanted, None] = {}
         """The handlers and subscriptions that messages of this link wait for."""
         self._handled_count = 0
@@ -123,7 +130,7 @@ class ReceiveLink:
         self._collected = trio.Event()
         self._says_received = False
         """Whether a message has arrived that has no result yet, and whose arrival has not been reported."""
-        self._is_over = False
+        self.is_over: bool = False
         self._is_idle = False
         self._is_writing = False
         """Whether results are being written to disk, and so are not reported yet."""
@@ -140,18 +147,19 @@ class ReceiveLink:
         inbox, size, received = self._inbox, 0, self._received
         try:
             for frame in frames:
-                kind, _flags, number, payload = frame
-                if kind == _ACK_REQUESTS:
+                kind, flags, number, payload = frame
+                if kind == _ACK_REQUESTS and flags & HEADERS:
                     if self.window is None:
                         raise ProtocolError("a message arrived before HELLO")
                     headers, bodies = decode_batch(frame, self._payloads.split_headers)
                     inbox.extend(zip(range(number, number + len(bodies)), repeat(headers), bodies))
                     number += len(bodies) - 1
                     size += sum(map(len, bodies)) + len(bodies) * _OVERHEAD_BYTES
-                elif kind != _ACK_REQUEST:
+                elif kind not in (_ACK_REQUEST, _ACK_REQUESTS):
                     raise ProtocolError(f"unexpected frame type 0x{kind:02x} on a delivery link")
-                elif not number:
-                    self._on_hello(decode_hello(frame))
+                elif not number and kind == _ACK_REQUEST:
+                    if not self._on_hello(decode_hello(frame)):
+                        return
                 elif self.window is None:
                     raise ProtocolError("a message arrived before HELLO")
                 else:
@@ -168,15 +176,24 @@ class ReceiveLink:
             self._is_paused = True
         self._sleeper.wake()
 
-    def _on_hello(self, hello: Hello) -> None:
+    def _on_hello(self, hello: Hello) -> bool:
+        """Return whether the link goes on."""
         if self.window is None:
-            self.window = self._windows.window(self.link.peer, hello.epoch)
+            if (window := self._windows.window(self.peer, hello.lane, hello.epoch)) is None:
+                self.link.end(StreamClosedError("the lane has too many links"), abort=True)
+                return False
+            self._earlier = self._windows.links_of(self.peer, window)
+            self.window, self.key = window, lane_key(self.peer, hello.lane)
+            for each in self._earlier:
+                each.link.end(StreamClosedError("the sender has opened another link"), abort=True)
         self.window.on_hello(hello)
+        return True
 
     def _on_end(self, _link: SessionLink, _error: Dep2pError) -> None:
-        self._is_over = True
+        self.is_over = True
         self._counters["messages_dropped_link_ended"] += len(self._inbox)  # unacknowledged: they come again
         self._inbox.clear()
+        self._waiting_for_turn.cancel()
         self._context.due.forget(self)
         self._sleeper.wake()
         self._results.set()
@@ -191,15 +208,22 @@ class ReceiveLink:
             await self._run(is_verified)
         finally:
             unsubscribe()
-            if self.window is not None and (self._handled or self._rejected):
-                self._windows.note_later(self.link.peer, self.window)
+            if self._handled or self._rejected:
+                self._note_window()
+
+    def _note_window(self, *, is_lazy: bool = False) -> None:
+        """Write the window, without waiting for that."""
+        window = self.window
+        if self._is_durable and window is not None and self._windows.is_current(self.peer, window):
+            row = InboxRow(window.epoch, *window.dump(), window.dump_rejected())
+            self._context.journal.note_soon(self._context.realm_id, self.key, row, is_lazy=is_lazy)
 
     def _forget_headers(self) -> None:
         """Force the next message onto the slow path, which checks the sender's rights."""
         self._known = None
 
     def _denial(self) -> str | None:
-        denial = self._context.gate.rights.request_denial(self._peer, self._known_name)
+        denial = self._context.gate.rights.request_denial(self.peer, self._known_name)
         if denial is not None:
             self._counters["messages_denied"] += 1
             self._forget_headers()
@@ -207,7 +231,7 @@ class ReceiveLink:
 
     async def _run(self, is_verified: bool) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._handle_all)
+            nursery.start_soon(self._handle_in_turn)
             if self._is_durable:
                 nursery.start_soon(self._write_results)
             if is_verified:
@@ -217,13 +241,26 @@ class ReceiveLink:
             await self.link.run()
             # A running handler continues, so that its message is not handled again when the sender reconnects.
 
+    async def _handle_in_turn(self) -> None:
+        """Begin when the lane's previous link has left its last message, which later ones must not overtake."""
+        try:
+            while self.window is None and not self.is_over:
+                await self._sleep()
+            self._context.due.schedule(self)
+            with self._waiting_for_turn:
+                while self._earlier:
+                    await self._earlier.pop()._has_stopped.wait()
+            await self._handle_all()
+        finally:
+            self._has_stopped.set()
+
     async def _handle_all(self) -> None:
         inbox = self._inbox
-        limits, notifies, peer, realm = self._context.limits, self._notifies, self._peer, self._context.realm_id
+        limits, notifies, peer, realm = self._context.limits, self._notifies, self.peer, self._context.realm_id
         body_bytes_max = limits.message_bytes_max
         left = _ACK_ITEMS
         task, clean = trio.lowlevel.current_task(), copy_context()
-        while not self._is_over:
+        while not self.is_over:
             if task.context != clean:
                 await restore_context(clean)
                 continue
@@ -268,7 +305,7 @@ class ReceiveLink:
                         entry.release()
                     else:
                         entry.running -= 1
-                if reason is None and not self._is_over and self._context.trace_log is None:
+                if reason is None and not self.is_over and self._context.trace_log is None:
                     window.finish(number)
                     self._handled_count += 1
                     self._handled.append(number)
@@ -276,7 +313,7 @@ class ReceiveLink:
                     self._settle(number, reason, size, what)
             else:
                 try:
-                    await self._take(number, what, content)
+                    await (self._take_records(what) if _has_records(what) else self._take(number, what, content))
                 except ProtocolError as error:
                     self.link.violate(error, number)
                     return
@@ -313,10 +350,8 @@ class ReceiveLink:
         if self.armed_at == _NEVER:
             self._context.due.schedule(self)
 
-    async def _take(self, number: int, what: Frame | HeaderMap, body: bytes) -> None:
-        window = self.window
-        assert window is not None
-        size = len(body)
+    def _begin(self, window: ReceiveWindow, number: int, size: int, what: Frame | HeaderMap) -> bool:
+        """Return whether a message is to be handled. A repeated one gets its earlier result."""
         known = window.begin(number)
         if known != "handle":
             self._counters["messages_repeated"] += 1
@@ -325,6 +360,76 @@ class ReceiveLink:
                 self._handled.append(number)
             elif known == "rejected":
                 self._rejected.append((number, window.reason(number)))
+        return known == "handle"
+
+    async def _take_records(self, frame: Frame) -> None:
+        """Take a frame of published messages, and those that wait behind it: they share their commits."""
+        arrivals, inbox, window = list[Arrival](), self._inbox, self.window
+        assert window is not None
+        try:
+            size = self._read_records(window, frame, arrivals)
+            while (
+                len(arrivals) < 2 * RECORDS_MAX and size < _STEP_BYTES and inbox and _has_records(more := inbox[0][1])
+            ):
+                self._inbox_bytes -= len(inbox.popleft()[2]) + _OVERHEAD_BYTES
+                size += self._read_records(window, frame := more, arrivals)
+            if arrivals:
+                await self._windows.receive_topics(arrivals)
+        except ProtocolError as error:
+            self.link.violate(error, frame.req_id)
+        finally:
+            for each in arrivals if window.is_handling else ():
+                window.abandon(each.number)
+        await self._end_step()
+        self._report()
+
+    def _read_records(self, window: ReceiveWindow, frame: Frame, arrivals: list[Arrival]) -> int:
+        """Add the new messages of a frame, and return the size of all. Raises ProtocolError."""
+        numbers, batch = decode_records(frame, self._context.zstd_for(self.link.connection))
+        self._received = max(self._received, numbers[-1])
+        signed, size = SignedRecords(peer_id_bytes(self.peer), batch.records, batch.signature), 0
+        for index, record in enumerate(batch.records):
+            author, key = self.peer, signed.author
+            if record.author or record.served is not None:
+                if author != self._context.gate.rights.own:
+                    raise ProtocolError("a record has a field that a node may send only to itself")
+                key = peer_id_bytes(author := PeerId(record.author or author))
+            message, number = message_of_record(key, record), numbers[index]
+            size += len(record.data) + len(record.headers) + len(record.topic)
+            if self._begin(window, number, len(record.data), frame):
+                arrivals.append(Arrival(self, number, author, message, record, signed, index, batch.ages_s[index]))
+        return size
+
+    def settle(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:
+        """See `LaneSource`."""
+        window, number, message = self.window, arrival.number, arrival.message
+        assert window is not None
+        if verdict == "here":
+            window.wait(number)
+        elif verdict == "absent":
+            window.abandon(number)  # after the ack timeout the sender sends it again, with its data
+        elif verdict == "unsubscribed":
+            (self._live_link() or self).wait_for(number, ("topic", message.topic))
+        elif verdict == "kept" and not self.is_over and self._context.trace_log is None:
+            window.finish(number)
+            self._kept.append(number)
+        else:
+            self._settle(
+                number, reason if verdict == "rejected" else None, len(message.data), {HeaderKey.TOPIC: message.topic}
+            )
+            self._sleeper.wake()  # it reports all results of this step together
+
+    def _live_link(self) -> "ReceiveLink | None":
+        """Return this link, or the one on which the sender is back."""
+        if not self.is_over or self.window is None:
+            return self
+        return next((each for each in self._windows.links_of(self.peer, self.window) if not each.is_over), None)
+
+    async def _take(self, number: int, what: Frame | HeaderMap, body: bytes) -> None:
+        window = self.window
+        assert window is not None
+        size = len(body)
+        if not self._begin(window, number, size, what):
             return
         reason: str | None = None
         try:
@@ -332,7 +437,7 @@ class ReceiveLink:
                 headers, body = self._payloads.read(what)
             else:
                 headers = what
-                self._payloads.check_body(body)
+            self._payloads.check_body(body)
             if headers is not self._known:
                 self._look_at(headers)
             if self._known_name and (denial := self._denial()):
@@ -344,17 +449,11 @@ class ReceiveLink:
                     return
                 reason = await self._handle(number, entry, body)
             else:
-                verdict, why = await self._windows.receive_for_topic(self.link.peer, window, number, headers, body)
-                if verdict == "absent":
-                    window.abandon(number)  # after the ack timeout the sender sends it again, with its data
-                    return
-                if verdict == "here":
-                    window.wait(number)
-                    return
-                if verdict == "unsubscribed":
-                    self.wait_for(number, ("topic", str(headers[HeaderKey.TOPIC])))
-                    return
-                reason = why if verdict == "rejected" else None
+                from dep2p.delivery.single_form import single_arrival
+
+                await self._windows.receive_topics([single_arrival(self, number, headers, body)])
+                window.abandon(number)  # in case it has no verdict
+                return
         except BaseException:
             window.abandon(number)
             raise
@@ -366,8 +465,7 @@ class ReceiveLink:
             return
         window = self.window
         assert window is not None
-        # The link may have ended meanwhile, and the sender may be back on another one.
-        reporter = self if not self._is_over else self._windows.receive_link_of(self.link.peer, window)
+        reporter = self._live_link()
         if reason is None:
             window.finish(number)
             self._handled_count += 1
@@ -383,7 +481,7 @@ class ReceiveLink:
             if reporter is not None:
                 reporter.report_rejected(number, reason)
         if reporter is None:
-            self._windows.note_later(self.link.peer, window)
+            self._note_window()
 
     def _trace(self, state: str, number: int, size: int, what: Frame | HeaderMap) -> None:
         log = self._context.trace_log
@@ -391,7 +489,7 @@ class ReceiveLink:
             return
         if log.is_sampled(msg := delivery_message_id(self.window.epoch, number)):
             t = log.t_us()
-            event = DeliveryEvent(SCHEMA_VERSION, log.node, 0, t, msg, self._peer, state, None, None, number, size)
+            event = DeliveryEvent(SCHEMA_VERSION, log.node, 0, t, msg, self.peer, state, None, None, number, size)
             event.realm = self._context.realm_id
             if what is self._known and self._known_name:
                 event.name = self._known_name
@@ -402,7 +500,7 @@ class ReceiveLink:
 
     def _look_at(self, headers: HeaderMap) -> None:
         """Parse the headers; repeated headers are the same object. Raises ProtocolError."""
-        self._known_name = "" if self._windows.is_for_topic(headers) else required_name(headers)
+        self._known_name = "" if HeaderKey.TOPIC in headers else required_name(headers)
         self._known_app = app_headers(headers)
         self._known = headers
 
@@ -420,7 +518,7 @@ class ReceiveLink:
                 return denial
             realm_id = self._context.realm_id
             headers = dict(app) if app else {}
-            await entry.fn(Notification(self._peer, name, body, headers, realm_id, is_reliable=True))
+            await entry.fn(Notification(self.peer, name, body, headers, realm_id, is_reliable=True))
         except handler_failures() as error:
             return self._failed(number, name, error)
         finally:
@@ -454,7 +552,7 @@ class ReceiveLink:
         missing = "handler of notifies" if wanted[0] == "handler" else "subscription to topic"
         logger.warning(
             "a reliable message from %s is waiting at its sender: no program here has a %s %r",
-            self._peer,
+            self.peer,
             missing,
             wanted[1],
         )
@@ -491,8 +589,12 @@ class ReceiveLink:
             self._report()
 
     def _report(self) -> None:
-        self._counters["messages_handled"] += self._handled_count
+        self._counters["messages_handled"] += self._handled_count + len(self._kept)
         self._handled_count = 0
+        if self._kept:
+            kept, self._kept = self._kept, []
+            self._note_window(is_lazy=True)
+            self._put(kept, [])
         if not self._handled and not self._rejected:
             if self._says_received:
                 self._says_received = False
@@ -507,7 +609,7 @@ class ReceiveLink:
     async def _write_results(self) -> None:
         """Write results to disk before the sender gets them: it may forget a message then, and never send it again."""
         context = self._context
-        while not self._is_over:
+        while not self.is_over:
             if not self._handled and not self._rejected:
                 self._results = trio.Event()
                 await self._results.wait()
@@ -521,7 +623,7 @@ class ReceiveLink:
                 continue  # the sender has new numbers: nothing waits for these
             row = InboxRow(window.epoch, *window.dump(), window.dump_rejected())
             self._is_writing = True
-            is_written = await context.journal.note_handled(context.realm_id, self.link.peer, row)
+            is_written = await context.journal.note_handled(context.realm_id, self.key, row)
             self._is_writing = False
             if is_written:
                 self._put(handled, rejected)
@@ -565,14 +667,14 @@ class ReceiveLink:
 
     def next_deadline(self) -> float | None:
         """When to send the next report to the sender, or to check whether there is one."""
-        if self._is_over or (self._is_idle and not (self.window and self.window.has_working)):
+        if self.is_over or (self._is_idle and not (self.window and self.window.has_working)):
             return None
         return min(self._reported_s + _SIGN_OF_LIFE_S, self._looked_s + _RESULTS_S)
 
     def on_deadline(self, now: float) -> None:
         """Report the results of slow handlers, or a sign of life."""
         self._looked_s = now
-        if self._handled or self._rejected:
+        if self._handled or self._rejected or self._kept:
             self._report()
         elif self.link.out.items:
             self._reported_s = now  # the sender has not read the last report yet

@@ -1,61 +1,105 @@
-"""The sending end of reliable delivery: the messages for one receiver, and the link to it."""
+"""The sending end of reliable delivery: one lane of the log, and the link that carries it."""
 
 import logging
-from collections.abc import Iterable
-from typing import Final
+from collections import Counter
+from typing import Final, Protocol
 
 import trio
 
+from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.quota import size_of
-from dep2p.delivery.receipts import Receipt
-from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
-from dep2p.protocols.delivery.sender import SendWindow
-from dep2p.protocols.delivery.wire import decode_ack, encode_batch, encode_hello, fits_batch
+from dep2p.delivery.frames import FrameWriter
+from dep2p.delivery.receipts import UNSTORED, Receipt
+from dep2p.delivery.tail import PAGE_ITEMS, REACH, DiskTail
+from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
+from dep2p.protocols.delivery.lanes import UNASKED_LANE, lane_key
+from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
+from dep2p.protocols.delivery.states import ENDS, DeliveryState
+from dep2p.protocols.delivery.wire import Hello, decode_ack, encode_hello
+from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.timing.backoff import Backoff
-from dep2p.protocols.wire.compression import Compression
-from dep2p.protocols.wire.frame import HEADER, VERSION, Frame, FrameType
-from dep2p.protocols.wire.payload import compressed_body
+from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
-from dep2p.storage.delivery_store import SendWindowRow
+from dep2p.storage.delivery_store import OVERHEAD_BYTES, SendWindowRow
 from dep2p.types import PeerId
 
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 _ACK: Final = int(FrameType.ACK)
-_ACK_REQUEST: Final = int(FrameType.ACK_REQUEST)
 _BACKOFF: Final = Backoff(first_s=0.2, max_s=30.0)
 _NEVER: Final = float("inf")
 RESTART_S: Final = 10.0
 """A receiver that has just left is expected back for this many seconds; meanwhile it does not count as gone."""
 _BATCH_ITEMS: Final = 64
 """The most messages in one write."""
-_SMALL_BYTES: Final = 4_096
-"""A message of at least this many bytes gets a frame of its own."""
+_WINDOW_BYTES: Final = 1 << 20
+"""The memory that a lane with a link may always use."""
+_WAITING_ITEMS_MAX: Final = 16_384
+"""How many messages that wait for a program the others of their lane can pass."""
+_PASSED_OVER: Final = f"no program there accepted it, while {REACH:,} later messages were sent"
 _MOMENT_S: Final = 0.005
 """The batching delay: how long a blocked app may wait for more room, and its messages for more messages."""
 
 
-class PeerSender:
-    """All messages for one receiver, and the link that carries them; a link is open while something is unsettled."""
+def window_items(context: DeliveryContext) -> int:
+    """Return how many messages of a lane are in memory, and so may be unacknowledged."""
+    return max(2 * PAGE_ITEMS, min(REACH // 2, context.limits.delivery_queue_items_max))
 
-    def __init__(self, context: DeliveryContext, peer: PeerId, core: SendWindow[Receipt]) -> None:
+
+class LaneOwner(Protocol):
+    """The log, which reports what becomes of messages."""
+
+    policy: DeliveryPolicy
+
+    def created(self, receipt: Receipt) -> None: ...
+    def changed(self, lane: "PeerSender", receipt: Receipt) -> None: ...
+    def acknowledged(self, lane: "PeerSender", receipts: list[Receipt]) -> None: ...
+
+
+class PeerSender:
+    """One lane: its first messages in memory, the rest on disk, and a link while some are unsettled."""
+
+    def __init__(
+        self, context: DeliveryContext, owner: LaneOwner, peer: PeerId, lane: int, numbering: SendWindowRow
+    ) -> None:
         self.armed_at = _NEVER
         self.peer = peer
-        self.core = core
+        self.lane = lane
+        self.key: str = lane_key(peer, lane)
+        self.core: SendWindow[Receipt] = SendWindow(
+            numbering.epoch,
+            owner.policy,
+            self._changed,
+            next_number=numbering.next_number,
+            on_acknowledged=self._acknowledged,
+        )
+        self.tail: DiskTail = DiskTail(context, self.key, self.core, lambda receipt: owner.changed(self, receipt))
+        self.items: int = 0
+        """The messages in memory, with those that are being written."""
+        self.size_bytes: int = 0
+        self.last_topic_number: int = 0
+        """No published message in the lane has a higher number."""
+        self._owner = owner
+        self._window_items = window_items(context)
+        self._is_durable = context.journal.is_durable
+        self._is_paging = False
+        self.came: WaitQueue = WaitQueue()
+        """Woken after each page, and in the lane without a link by each message."""
+        self._used_until = 0
+        self._reach = 0
         self.link: SessionLink | None = None
         self.last_error: str = ""
         self._context = context
         self._counters = context.counts
-        self._compression: Compression | None = None
+        self._frames: FrameWriter
         self._is_kept = False
         self._link_needed = trio.Event()
         self._write_items = max(1, min(_BATCH_ITEMS, context.limits.delivery_queue_items_max // 2))
         self.unsent_for_added: int = 0
         """`added` has work to do only when at least this many messages are unsent."""
-        self.is_present: bool = False
-        """Whether the receiver has answered on the link, and has reported no message that waits for a program."""
+        self.waiting_for_programs: int = 0
+        """How many messages the receiver last reported as waiting for a program."""
         self._has_answered = False
         self._unserved: dict[str, float] = {}
         """The names and topics that no program of the linked receiver takes, each with the end of `RESTART_S`."""
@@ -70,10 +114,160 @@ class PeerSender:
 
     # The app's side
 
+    @property
+    def backlog(self) -> int:
+        """The number of all its messages."""
+        return self.items + self.tail.items
+
+    def count(self, items: int, size_bytes: int) -> None:
+        """Count messages that come into memory, or with negative numbers leave it."""
+        self.items += items
+        self.size_bytes += size_bytes
+        self._context.resident_bytes += size_bytes
+
+    def reserve(self, receipt: Receipt) -> None:
+        """Give a new message its number. `add` or `withdraw` follows."""
+        receipt.number, receipt.lane = self.core.reserve(), self.lane
+        if receipt.topic:
+            self.last_topic_number = receipt.number
+        self.count(1, receipt.size_bytes)
+
+    def withdraw(self, receipt: Receipt) -> None:
+        """Undo `reserve`."""
+        self.core.release(receipt.number)
+        self.count(-1, -receipt.size_bytes)
+        self._context.admission.admit()
+
     def add(self, receipt: Receipt) -> None:
         """Accept a message: it goes out with other waiting ones."""
-        self.core.add(receipt)
-        self.added()
+        self._owner.created(receipt)
+        if self._context.nursery is None:
+            receipt.left()
+        if not self._is_durable or (not self.tail.items and self._has_room(1, receipt.number)):
+            self.core.add(receipt)
+            self.added()
+        elif receipt.flags & UNSTORED:
+            self._counters["messages_dropped_lagging"] += 1
+            self.withdraw(receipt)
+        else:
+            self.count(-1, -receipt.size_bytes)
+            self.tail.add(receipt)
+            self._page_if_needed()
+            if self.tail.expiry_s < self.armed_at:
+                self._context.due.schedule(self)
+
+    def drop(self, number: int, reason: str) -> bool:
+        """Fail one message that is in memory, or whose receipt is; return whether it was there."""
+        if (held := self.tail.held.get(number)) is not None:
+            self.tail.end(held, DeliveryState.FAILED, reason)
+        was_there = held is not None or self.core.drop(number, reason)
+        self._go_on()
+        return was_there
+
+    def finish(self, receipt: Receipt) -> None:
+        """Acknowledge a message of the lane without a link, unless it has ended."""
+        if self.core.unsettled.pop(receipt.number, None) is not None:
+            receipt.state = DeliveryState.ACKNOWLEDGED
+            self._acknowledged([receipt])
+            self._go_on()
+
+    def drop_all(self, reason: str) -> int:
+        """Fail all messages; return how many."""
+        dropped = self.tail.clear(reason) + sum(self.core.drop(number, reason) for number in list(self.core.unsettled))
+        self._go_on()
+        return dropped
+
+    async def flush(self) -> None:
+        """Wait until the messages so far have ended, or the node stops."""
+        core, end = self.core, self.core.next_number
+        while self._context.nursery is not None:
+            first = next(iter(core.unsettled.values()), None)
+            if (core.paged_from if first is None else first.number) >= end:
+                return
+            await (self.came.wait() if first is None else first.until_ended())
+
+    def stop(self) -> None:
+        """Wake all that wait for a message, because none will complete any more."""
+        self.came.wake_all()
+        for receipt in [*self.core.unsettled.values(), *self.tail.held.values()]:
+            if self._is_durable:
+                receipt.left()
+            else:
+                self.core.drop(receipt.number, "this node has stopped, and its outbox is in memory")
+
+    def _changed(self, receipt: Receipt) -> None:
+        if receipt.state in ENDS:
+            self.count(-1, -receipt.size_bytes)
+        self._owner.changed(self, receipt)
+
+    def _acknowledged(self, receipts: list[Receipt]) -> None:
+        size = 0
+        for receipt in receipts:
+            size += len(receipt.head) + len(receipt.body)
+            if receipt.waiting is not None:
+                receipt.ended()
+        self.count(-len(receipts), -size - len(receipts) * OVERHEAD_BYTES)
+        for receipt in receipts if self._unserved else ():
+            self._unserved.pop(receipt.name, None)
+        if not self._unserved:
+            self.waiting_for_programs = 0
+        self._owner.acknowledged(self, receipts)
+
+    def _go_on(self) -> None:
+        """Act on messages that have ended."""
+        self.leave_old_epoch()
+        self._page_if_needed()
+        self._context.admission.admit()
+
+    # Paging
+
+    def _has_room(self, items: int, number: int) -> bool:
+        """Whether the window takes so many more messages, from this number on."""
+        context, unsettled = self._context, self.core.unsettled
+        if number >= self._reach:
+            self._reach = self.core.settled + REACH
+            if number > self._reach:
+                return False
+        if len(unsettled) + items > self._window_items + self.waiting_for_programs:
+            return False
+        has_own = not unsettled or (self.link is not None and self.size_bytes < _WINDOW_BYTES)
+        return has_own or context.resident_bytes <= context.limits.delivery_queue_bytes_max
+
+    def _page_if_needed(self) -> None:
+        core = self.core
+        if not self.tail.items or self._is_paging:
+            return
+        if self.lane and self._has_answered and core.paged_from > core.settled + REACH:
+            for each in [each for each in core.unsettled.values() if each.number + REACH <= core.paged_from]:
+                if each.name in self._unserved:
+                    core.drop(each.number, _PASSED_OVER)
+        if self._has_room(min(PAGE_ITEMS, self.tail.items), core.paged_from):
+            self._is_paging = self._context.start(self._page_in)
+
+    async def _page_in(self) -> None:
+        try:
+            page = await self.tail.read(_WINDOW_BYTES if self.link is not None else _WINDOW_BYTES // 16)
+        except StoreError as error:
+            self.last_error = str(error)
+            self._counters["reads_failed"] += 1
+            await trio.sleep(_BACKOFF.max_s)
+        else:
+            self.count(len(page), sum(each.size_bytes for each in page))
+            for receipt in page:
+                self.core.add_stored(receipt)
+            self.core.on_deadline(trio.current_time())  # an expired message must not be sent
+            self.added()
+        self._is_paging = False
+        self.came.wake_all()
+        self._go_on()
+
+    def removed(self, number: int) -> None:
+        """Note that the removal of a failed message is on disk."""
+        self.core.left(number)
+        if not self.core.is_leaving:
+            self._go_on()
+
+    # Sending
 
     def added(self) -> None:
         """Act on a new message in the core."""
@@ -101,7 +295,11 @@ class PeerSender:
 
     def resume(self) -> None:
         """Send the messages of an earlier run."""
-        if self.core.unsettled and not self._is_kept:
+        if self.lane == UNASKED_LANE:
+            self.core.unsent.clear()
+            self.came.wake_all()
+            self._context.due.schedule(self)
+        elif self.core.unsettled and not self._is_kept:
             self._is_kept = True
             self._context.start(self._keep_linked)
             self._context.due.schedule(self)
@@ -109,7 +307,7 @@ class PeerSender:
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits, and there is no link."""
-        return self.core.is_settled and self.link is None and not self._is_kept
+        return self.core.is_settled and self.link is None and not self._is_kept and not self.came
 
     def peer_came(self) -> None:
         """Try at once: the peer can be reached now."""
@@ -121,64 +319,45 @@ class PeerSender:
         rights = self._context.gate.rights
         removal = None if self.peer == rights.own else rights.removal(self.peer)
         if removal is not None:
-            for number in list(self.core.unsettled):
-                self.core.drop(number, removal)
-            self.leave_old_epoch()
-            self._context.quota.admit()
+            self.drop_all(removal)
             self._link_needed.set()
         return removal is not None
 
     # Absence
 
-    def _waits_for_receiver(self, name: str) -> bool:
-        return not self._has_answered or name in self._unserved
+    def is_waiting_for_program(self, name: str) -> bool:
+        """Whether the receiver has said that no program takes this name or topic now."""
+        return name in self._unserved
 
-    def has_used_share(self, name: str, size_bytes: int) -> bool:
-        """Whether a new message would wait for an absent receiver that has used up its share of the outbox."""
-        return self._waits_for_receiver(name) and self._context.quota.absent.has_used_share(self.peer, size_bytes)
+    def is_present(self, name: str) -> bool:
+        """Whether the receiver answers, and takes messages of this name or topic."""
+        return self._has_answered and name not in self._unserved
 
-    def is_gone(self, receipt: Receipt, *, is_known_down: bool) -> bool:
-        """Whether a message's receiver is absent, and is not expected within moments.
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether attempts to open a link fail."""
+        return self._is_unreachable
+
+    def is_gone(self, handler: str, *, is_known_down: bool) -> bool:
+        """Whether the receiver, or its handler of this name, is absent and not expected within moments.
 
         ``is_known_down``: the host knows that a dial in progress is likely to fail.
         """
         if not self._has_answered:
             return self._is_unreachable or (is_known_down and trio.current_time() >= self._expected_until_s)
-        # For a topic, an idle ACK may also mean that the message is in the buffer of a slow subscriber.
-        return not receipt.topic and trio.current_time() >= self._unserved.get(receipt.name, _NEVER)
-
-    def count_if_absent(self, receipts: Iterable[Receipt]) -> None:
-        """Count accepted messages that wait for their receiver against its share."""
-        quota = self._context.quota
-        for receipt in receipts:
-            if self._waits_for_receiver(receipt.name):
-                quota.absent.add(self.peer, receipt.number, size_of(receipt))
-        quota.resize()
-
-    def served(self, receipts: Iterable[Receipt]) -> None:
-        """Note that a program of the receiver has taken these messages."""
-        if names := self._unserved.keys() & {receipt.name for receipt in receipts}:
-            self._unserved = {name: until_s for name, until_s in self._unserved.items() if name not in names}
-            self._recount()
+        return trio.current_time() >= self._unserved.get(handler, _NEVER)
 
     def _note_unserved(self, received: int, now: float) -> None:
         """Handle an idle ACK: the unsettled messages up to ``received`` are waiting for a program."""
-        names = {each.name for each in self.core.unsettled.values() if each.number <= received}
-        if not names <= self._unserved.keys():
-            until_s = now + RESTART_S if self._has_results else now
-            self._unserved = {name: self._unserved.get(name, until_s) for name in names}
-            self._recount()
-        self._context.quota.admit()  # senders also check whether `RESTART_S` is over
+        names = Counter(each.name for each in self.core.unsettled.values() if each.number <= received)
+        until_s = now + RESTART_S if self._has_results else now
+        self._unserved = {name: self._unserved.get(name, until_s) for name in names}
+        self.waiting_for_programs = min(_WAITING_ITEMS_MAX, names.total())
+        self._context.admission.admit()  # senders also check whether `RESTART_S` is over
 
     def _set_answered(self, *, has_answered: bool) -> None:
-        self._has_answered, self._unserved = has_answered, {}
-        self._recount()
-        self._context.quota.admit()
-
-    def _recount(self) -> None:
-        self.is_present = self._has_answered and not self._unserved
-        self._context.quota.absent.clear(self.peer)
-        self.count_if_absent(self.core.unsettled.values())
+        self._has_answered, self._unserved, self.waiting_for_programs = has_answered, {}, 0
+        self._context.admission.admit()
 
     # The epoch
 
@@ -188,13 +367,20 @@ class PeerSender:
             self._link_needed.set()
             self.link.end(StreamClosedError("the sender begins a new epoch"))
 
+    def renew(self) -> None:
+        """Count from 1 again, under a new epoch, after the last number is settled."""
+        self.core.renew(self._context.new_epoch())
+        self._reach = self.last_topic_number = 0
+        if self.link is not None:
+            self.link.end(StreamClosedError("the sender begins a new epoch"))
+
     async def _begin_epoch(self) -> None:
         """Begin a new epoch. It is on disk before its first use, so that a crash sends no message under two epochs."""
         context, core = self._context, self.core
         core.begin_epoch(context.new_epoch())
         failures = 0
         while not await context.journal.note_epoch(
-            context.realm_id, self.peer, SendWindowRow(core.epoch, core.epoch_end)
+            context.realm_id, self.key, SendWindowRow(core.epoch, core.epoch_end)
         ):
             self.last_error = "the outbox cannot be written: see the log"
             failures += 1
@@ -220,7 +406,7 @@ class PeerSender:
                     self._counters["links_open_failed"] += 1
                     logger.debug("no delivery link to %s: %s", self.peer, error)
                 self._is_unreachable = trio.current_time() >= self._expected_until_s
-                self._context.quota.admit()
+                self._context.admission.admit()
                 if not self.core.unsettled:
                     return
                 failures += 1
@@ -237,9 +423,12 @@ class PeerSender:
         context = self._context
         limits = context.limits
         connection = await context.gate.connect(self.peer, timeout_s=limits.dial_timeout_s)
+        if self.lane and not context.has_lanes(connection):
+            raise ProtocolError(
+                f"{self.peer} has gone back to an earlier release: its messages wait until it is upgraded"
+            )
         stream = await connection.open_stream(context.protocol, timeout_s=limits.stream_open_timeout_s)
-        zstd = context.zstd_for(connection)
-        self._compression = None if zstd is None else Compression(zstd, limits.compress_bytes_min)
+        self._frames = FrameWriter(context, connection)
         link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))
         self.core.link_up(trio.current_time(), reports_idle=context.has_idle_acks(connection))
         self.link, self._is_unreachable = link, False
@@ -247,14 +436,15 @@ class PeerSender:
         link.start()
         link.pulled.wake()
         context.due.schedule(self)
-        self.leave_old_epoch()
+        self._go_on()
         await link.run()
         if link.error is not None:
             self.last_error = str(link.error)
 
     def close_if_idle(self) -> None:
-        """End the link when nothing is unsettled: the next message opens another."""
-        if self.link is not None and not self.core.unsettled:
+        """End the link if it has had no message since the last call: the next message opens another."""
+        used_until, self._used_until = self._used_until, self.core.next_number
+        if self.link is not None and not self.backlog and used_until == self._used_until:
             self.link.end(StreamClosedError("the link was idle"))
 
     def _collect(self, bytes_max: int) -> list[bytes]:
@@ -263,45 +453,28 @@ class PeerSender:
             return []
         now = trio.current_time()
         hello, messages = core.take(now, bytes_max)
-        pieces = [] if hello is None else [encode_hello(hello)]
-        for start in range(0, len(messages), _BATCH_ITEMS):
-            part = messages[start : start + _BATCH_ITEMS]
-            pieces += self._together(part) or self._one_by_one(part)
+        pieces = [] if hello is None else [encode_hello(Hello(hello.epoch, hello.settled, self.lane))]
+        if messages and messages[0].number <= self.last_topic_number:
+            pieces += self._frames.encode_mixed(self._readable(messages), now)
+        else:
+            pieces += self._frames.encode_direct(messages)
         self._counters["messages_sent"] += len(messages)
         self._note_flow(now)
         if messages and self.armed_at > now + self._context.limits.delivery_ack_timeout_s:
             self._context.due.schedule(self)
         return pieces
 
-    def _together(self, messages: list[Receipt]) -> list[bytes] | None:
-        """Encode messages as one frame if they are alike and consecutive; otherwise return None."""
-        first = messages[0]
-        bodies = [message.body for message in messages]
-        compress_min = self._context.limits.compress_bytes_min if self._compression is not None else _NEVER
-        if (
-            len({message.head for message in messages}) == 1
-            and first.is_whole
-            and max(map(len, bodies)) < min(compress_min, _SMALL_BYTES)
-            and fits_batch(first.head, bodies)
-            and [message.number for message in messages] == list(range(first.number, first.number + len(messages)))
-        ):
-            return encode_batch(first.number, first.head, bodies)
-        return None
-
-    def _one_by_one(self, messages: list[Receipt]) -> list[bytes]:
-        pieces: list[bytes] = []
-        pack = HEADER.pack
-        compression, compress_min = self._compression, self._context.limits.compress_bytes_min
-        for message in messages:
-            body = message.body_of_try()
-            flags = message.flags
-            if compression is not None and len(body) >= compress_min:
-                compressed, smaller = compressed_body(compression, body)
-                flags |= compressed
-                body = bytes(smaller)
-            head = message.head
-            pieces += (pack(VERSION, _ACK_REQUEST, flags, message.number, len(head) + len(body)), head, body)
-        return pieces
+    def _readable(self, messages: list[Receipt]) -> list[Receipt]:
+        """Fail the messages to whose topics the receiver has lost its right while they waited; return the others."""
+        lacks, topics = self._context.gate.rights.lacks, {each.topic for each in messages} - {""}
+        if not (denied := {topic for topic in topics if lacks(self.peer, RightKind.SUBSCRIBE, topic)}):
+            return messages
+        for each in messages:
+            if each.topic in denied:
+                self.core.drop(each.number, denial_text(self.peer, RightKind.SUBSCRIBE, each.topic), is_refused=True)
+        self._hold(trio.current_time() + _MOMENT_S)  # its deadline goes on, even if nothing is left to write
+        self._context.due.schedule(self)
+        return [each for each in messages if each.topic not in denied]
 
     def _on_frames(self, link: SessionLink, frames: list[Frame]) -> None:
         now = trio.current_time()
@@ -321,6 +494,7 @@ class PeerSender:
             link.pulled.wake()
         self._admit(before - len(core.unsettled), now)
         self.leave_old_epoch()
+        self._page_if_needed()
 
     def _admit(self, freed: int, now: float) -> None:
         """Record freed slots. Wake waiting tasks now if they can fill a write, otherwise after a short delay.
@@ -329,21 +503,21 @@ class PeerSender:
         batch it answers, and a batch that was split stays split.
         """
         context = self._context
-        quota = context.quota
-        if not quota.waiting or context.journal.is_durable:
-            quota.admit()
+        admission = context.admission
+        if not admission.lines or self._is_durable:
+            admission.admit()
             return
         self._freed += freed
         if self._freed < _BATCH_ITEMS and self._freed * 2 < len(self.core.unsettled):
-            if quota.admit_soon(now + _MOMENT_S):
-                context.due.schedule(quota)
+            admission.admit_soon(now + _MOMENT_S)
+            context.due.schedule(admission)
             return
         self._freed = 0
         if not self._held_until:
             self._hold(now + _MOMENT_S)
             if self._held_until < self.armed_at:
                 context.due.schedule(self)
-        quota.admit()
+        admission.admit()
 
     def _on_end(self, link: SessionLink, error: Dep2pError) -> None:
         if self.link is link:
@@ -355,7 +529,7 @@ class PeerSender:
             self.core.link_down()
             # If resent, the message would break the next link too, and block later messages until it expires.
             if link.refused_id and self.core.drop(link.refused_id, f"rejected: {error}", is_refused=True):
-                self._context.quota.admit()
+                self._go_on()
 
     # Time
 
@@ -366,9 +540,8 @@ class PeerSender:
     def next_deadline(self) -> float | None:
         """Return the earliest deadline of the messages, and of messages that are held back."""
         at = self.core.next_deadline()
-        if self._held_until and (at is None or self._held_until < at):
-            return self._held_until
-        return at
+        first = min(_NEVER if at is None else at, self._held_until or _NEVER, self.tail.expiry_s)
+        return None if first == _NEVER else first
 
     def on_deadline(self, now: float) -> None:
         """Expire old messages, and resend those without an acknowledgement."""
@@ -377,9 +550,10 @@ class PeerSender:
             self._hold(0.0)
         self._note_flow(now)
         self.core.on_deadline(now)
-        self.leave_old_epoch()
+        if now >= self.tail.expiry_s:
+            self.tail.expire(now)
+        self._go_on()
         if self.core.has_unsent and self.link is not None:
             self.link.pulled.wake()
         if self._counters["messages_retried"] != before:
             logger.info("%s has not acknowledged in time: resending", self.peer)
-        self._context.quota.admit()

@@ -5,18 +5,27 @@ That member fetches the message from them when it returns (docs/spec/capture.md)
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Final
 
+from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.service import ReliableDelivery
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
+
+_LEFT_TO_REPAIR: Final = "it is absent, and will fetch the message from another capturing member"
 
 
 class SpareCopies:
     """The unacknowledged messages that their receivers can get from another capturing member."""
 
-    def __init__(self, delivery: ReliableDelivery, can_fetch: Callable[[PeerId, str, Sequence[PeerId]], bool]) -> None:
-        self._delivery = delivery
+    def __init__(
+        self,
+        log: MessageLog,
+        can_fetch: Callable[[PeerId, str, Sequence[PeerId]], bool],
+        is_reachable: Callable[[PeerId], bool],
+    ) -> None:
+        self._log = log
+        self._is_reachable = is_reachable
         self._can_fetch = can_fetch
         self._spare: dict[PeerId, deque[Receipt]] = {}
 
@@ -29,13 +38,18 @@ class SpareCopies:
             if self._can_fetch(each.peer, each.topic, holders):
                 each.is_spare = True
                 self._spare.setdefault(each.peer, deque()).append(each)
-                self.make_room(each.peer, each.topic, 0)
+                self.make_room(each.peer, 0)
 
-    def make_room(self, peer: PeerId, topic: str, size_bytes: int) -> None:
+    def make_room(self, peer: PeerId, size_bytes: int) -> None:
         """Drop a member's spare messages if it is down, or if they would keep a new message out of the outbox."""
-        spare, delivery = self._spare.get(peer), self._delivery
+        spare, log = self._spare.get(peer), self._log
         while spare and spare[0].has_ended:
             spare.popleft()
-        if not spare or not delivery.is_reachable(peer) or delivery.has_used_share(peer, topic, size_bytes):
+        if (
+            not spare
+            or not self._is_reachable(peer)
+            or log.is_full(log.lane(peer, spare[-1].lane), "", size_bytes, 0.0)
+        ):
             for each in self._spare.pop(peer, ()):
-                delivery.drop_spare(each)
+                if not each.has_ended:
+                    log.lane(peer, each.lane).drop(each.number, _LEFT_TO_REPAIR)

@@ -7,7 +7,7 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.tracing.event_log import TraceLog
-from dep2p.types import PeerId, RealmId
+from dep2p.types import RealmId
 
 _STATES = {
     DeliveryState.CREATED: "created",
@@ -32,9 +32,9 @@ class TracedStatuses(Statuses):
         watchers: dict[Statuses, None],
         on_change: Callable[[], None],
         log: TraceLog,
-        epoch_of: Callable[[PeerId], bytes],
+        epoch_of: Callable[[Receipt], bytes],
     ) -> None:
-        """``epoch_of``: returns the numbering of the messages to a peer."""
+        """``epoch_of``: returns the numbering of a message's lane."""
         super().__init__(watchers, on_change)
         self._log = log
         self._epoch_of = epoch_of
@@ -45,7 +45,7 @@ class TracedStatuses(Statuses):
         if word is None:
             return
         log, peer, number = self._log, message.peer, message.number
-        msg = delivery_message_id(self._epoch_of(peer), number)
+        msg = delivery_message_id(self._epoch_of(message), number)
         if log.is_sampled(msg):
             topic, attempt = message.topic or None, message.tries or None
             event = schema.DeliveryEvent(V, log.node, 0, log.t_us(), msg, peer, word, topic, attempt, number)

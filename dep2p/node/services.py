@@ -12,7 +12,7 @@ from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
-from dep2p.delivery.topic_delivery import DeliveryTopics
+from dep2p.delivery.topic_sender import DeliveryTopics
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
 from dep2p.messaging.member_services import MemberServices
@@ -88,6 +88,7 @@ class RealmServices(Struct, frozen=True):
     queues: QueueServiceOnDemand
     queue_names: QueueNames
     captures: Captures
+    reliable_topics: DeliveryTopics
     retained: RetainedValues
     clocks: Clocks
     services: MemberServices
@@ -105,6 +106,7 @@ class RealmServices(Struct, frozen=True):
         yield "queues", self.queues
         yield "queue_names", self.queue_names
         yield "captures", self.captures
+        yield "reliable_topics", self.reliable_topics
         yield "retained", self.retained
         yield "clocks", self.clocks
         yield "services", self.services
@@ -198,12 +200,14 @@ class NodeServices:
         follow_removals()
         parts.membership.subscribe_rights(follow_removals)
         delivery = ReliableDelivery(
-            self._host, parts.membership, realm_id, self._limits, parts.messaging, self.journal, rng=self._rng
+            self._host, parts.membership, self._identity, self._limits, parts.messaging, self.journal, rng=self._rng
         )
-        delivery.is_reachable = parts.membership.topology.is_reachable
         parts.membership.subscribe(lambda event: delivery.member_came(event.peer) if event.kind == "up" else None)
         captures = Captures(parts.membership, parts.messaging, parts.pubsub, self.queue_store, self._limits)
-        DeliveryTopics(delivery, parts.pubsub, lambda peer: self.roster.find(peer, realm_id), captures)
+        readers = TopicReaders(parts.messaging, parts.pubsub, parts.membership)
+        topics = DeliveryTopics(
+            delivery, parts.pubsub, parts.membership, readers, captures, lambda peer: self.roster.find(peer, realm_id)
+        )
         queues = QueueServiceOnDemand(self._host, parts.membership, realm_id, self._limits, self.queue_store, self._rng)
         gathers = TopicGathers(parts.messaging, parts.pubsub, self._limits, self._host.peer_id)
         gathers.never_answering = captures.never_answering
@@ -221,6 +225,7 @@ class NodeServices:
             queues=queues,
             queue_names=QueueNames(realm_id, parts.membership, parts.messaging, delivery, self.queue_store, queues),
             captures=captures,
+            reliable_topics=topics,
             retained=RetainedValues(
                 parts.membership,
                 parts.messaging,
@@ -233,7 +238,7 @@ class NodeServices:
             services=MemberServices(parts.messaging, parts.membership, self._limits, self._host.peer_id, rng=self._rng),
             gathers=gathers,
             topic_groups=TopicGroups(self._host, parts.pubsub, parts.membership),
-            topic_readers=TopicReaders(parts.messaging, parts.pubsub, parts.membership),
+            topic_readers=readers,
             missed_messages=MissedMessages(parts.messaging, parts.pubsub, parts.membership),
             network_reports=NetworkReports(self._host, parts.messaging, parts.membership),
             traces=RealmTraces(self._host, parts.membership, self._limits, parts.trace, parts.realm_count),

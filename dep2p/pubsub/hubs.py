@@ -57,6 +57,11 @@ class PubSubHubs:
             return not waiting.cancelled_caught
         return True
 
+    async def wait_for_hub(self) -> None:
+        """Wait until a neighbour is a hub."""
+        while not self._router.hubs():
+            await self._waiting.park()
+
     async def learn_all(self, name: str) -> None:
         """Wait until all subscribers of a topic are known. Raises RequestTimeoutError."""
         if not await self.learn(name, Extent.ALL):

@@ -127,17 +127,45 @@ class Publishing:
                 result = self._route(Publish(topic, body, 0, if_no_peers, headers), origin)
                 break
             except RateLimitedError as error:
-                if not wait:
-                    self._counters["publishes_refused_rate"] += 1
-                    raise
-                self._counters["publishes_delayed_rate"] += 1
-                self._say_held_back(trio.current_time())
-                await trio.sleep(error.retry_after_ms / 1000)
+                await self._wait_for_rate(error, wait=wait)
         if self.bytes_to_yield > 0:
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
             await self.let_writers_run()
         return result
+
+    async def _wait_for_rate(self, error: RateLimitedError, *, wait: bool) -> None:
+        if not wait:
+            self._counters["publishes_refused_rate"] += 1
+            raise error
+        self._counters["publishes_delayed_rate"] += 1
+        self._say_held_back(trio.current_time())
+        await trio.sleep(error.retry_after_ms / 1000)
+
+    async def pace(self, topic: str, gossiped_bytes: int | None, *, wait: bool) -> None:
+        """Do the waits of `publish` for a message of the log."""
+        if wait and gossiped_bytes is not None and not self._fits_all(gossiped_bytes):
+            await self._wait_for_space(topic, gossiped_bytes)
+        while True:
+            try:
+                return self._router.publisher.take_rate(trio.current_time())
+            except RateLimitedError as error:
+                await self._wait_for_rate(error, wait=wait)
+
+    def take_seqno(self) -> bytes:
+        """Number a message that only the log carries."""
+        if (codec := self._links.wire.batch_codec) is not None:
+            codec.sign_waiting()  # only consecutive numbers can share a signature in gossip
+        return self._router.publisher.seqnos.next()
+
+    def compose(
+        self, topic: str, data: bytes, headers: MessageHeaders, is_gossiped: bool
+    ) -> tuple[RpcMessage, tuple[PeerId, ...], tuple[PeerId, ...]]:
+        """Make a message of the log; return it with the neighbours that gossip sends it to, and those without room."""
+        event = Publish(topic, data, 0, "ignore", headers)
+        made = self._router.publisher.compose_logged(event, trio.current_time(), is_gossiped=is_gossiped)
+        dropped = self._sender.put_message(made.peers, made.message) if made.peers else ()
+        return made.message, tuple(filterfalse(dropped.__contains__, made.peers)), dropped
 
     def try_publish(
         self, topic: str, body: bytes, on_no_peers: OnNoPeers, origin: object | None, headers: MessageHeaders

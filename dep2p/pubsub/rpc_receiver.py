@@ -20,6 +20,7 @@ from dep2p.errors import ProtocolError
 from dep2p.gossipsub.codecs.realm import LONE_STARTS
 from dep2p.gossipsub.codecs.realm_batch import BATCH_START, UNIFORM_START, claimed_messages
 from dep2p.gossipsub.effects import Effect
+from dep2p.gossipsub.interest import RealmInterest
 from dep2p.gossipsub.messages.message_cache import IsAuthentic
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.router import Router
@@ -58,6 +59,9 @@ class ReceiverOwner(Protocol):
     def malformed(self, peer: PeerId, detail: str) -> None: ...
 
     def hubs_changed(self) -> None: ...
+
+    @property
+    def interest(self) -> RealmInterest: ...
 
     def deliver_all(
         self, messages: Sequence[RpcMessage], bodies: list[bytes], peer: PeerId, now: float, is_plain: bool
@@ -143,6 +147,8 @@ class RpcReceiver:
             # The new stream has said what holds now; messages are as good as ever.
             self._counters["rpcs_of_replaced_streams"] += 1
             rpc = structs.replace(rpc, subscriptions=(), graft=(), prune=())
+        if rpc.subscriptions:
+            self._owner.interest.on_change()
         effects = self._router.receive(peer, rpc, now)
         if effects:
             self._owner.perform(effects, now)

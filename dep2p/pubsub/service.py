@@ -50,6 +50,7 @@ from dep2p.gossipsub.events import (
     Verdict,
 )
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader, message_headers, reply_wanted
+from dep2p.gossipsub.interest import RealmInterest
 from dep2p.gossipsub.missed import PublishLog
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX, RPC_OVERHEAD_BYTES, GossipParams
 from dep2p.gossipsub.patterns import PatternSet, has_wildcard, matches, pattern_tokens
@@ -75,6 +76,7 @@ from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.pubsub.access import TopicAccess, author_id
 from dep2p.pubsub.hubs import PubSubHubs
+from dep2p.pubsub.logged import LoggedTopics
 from dep2p.pubsub.network import PubSubNetwork, within_limits
 from dep2p.pubsub.peer_links import PeerTurns, PubSubLinks
 from dep2p.pubsub.publisher import Publishing
@@ -83,7 +85,7 @@ from dep2p.pubsub.rpc_sender import RpcSender
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import PatternOwner, SharedTopic, Topic, TopicRecorder, group_of
 from dep2p.pubsub.trace_sink import RouterTrace, depths_of
-from dep2p.pubsub.types import DistantReaders, GroupReaders, ReliableTopics, TopicStatus
+from dep2p.pubsub.types import DistantReaders, GroupReaders, ProgramOutcomes, ReliableTopics, TopicStatus
 from dep2p.pubsub.validation import Validation
 from dep2p.traces.schema import Depth
 from dep2p.tracing.event_log import TraceLog
@@ -96,6 +98,7 @@ _MATCHED_MAX: Final = 4_096
 """Topics whose matching patterns are cached."""
 _REST_S: Final = 300.0
 """Seconds between the heartbeats of a quiet router, which only free memory."""
+_LISTS_OF_READERS: Final = frozenset({OwnHeader.CAPTURED_BY, OwnHeader.LOGGED_FOR})
 _PUBLIC_LINE: Final = PeerId("peers of public pub/sub")
 """The one queue in which all strangers wait for a turn among the members, since their number is unlimited."""
 
@@ -113,12 +116,6 @@ def params_from(limits: Limits) -> GossipParams:
         validation_max=8_192,
         validation_per_topic_max=8_192,
     )
-
-
-def _hears(subscription: Subscription, origin: object | None) -> bool:
-    """Whether a subscription gets what the handle ``origin`` publishes. One in a group does, because the other readers
-    of the group know nothing of handles."""
-    return origin is None or subscription.origin is not origin or subscription.group is not None
 
 
 def _take_singly(states: Sequence[SharedTopic]) -> bool:
@@ -175,8 +172,6 @@ class PubSub:
         """Those of `_topics` that are patterns."""
         self._matched: dict[str, Sequence[SharedTopic]] = {}
         self._recorders: dict[TopicRecorder, str] = {}
-        self._capturing: MessageHeaders | RouterMessage | None = None
-        """During `publish_captured`: its headers, and then its message."""
         self.retaining: dict[object, list[RouterMessage]] = {}
         """By stamp, the retained publishes in progress. Each list gets the message."""
         self.check_signature: Callable[[RouterMessage], str | None] = wire.check_signature
@@ -187,14 +182,9 @@ class PubSub:
         """The Unix time at the zero of trio's clock, refreshed at each heartbeat."""
         self._holds: dict[object, None] = {}
         self._released = trio.lowlevel.ParkingLot()
-        self.on_handled: Callable[[Sequence[bytes]], None] | None = None
-        """Called with the ids of the messages of others that an app here has handled."""
-        self.on_failed: Callable[[bytes, str], None] | None = None
-        """Called instead, with the reason, if the app's handler has failed."""
-        self.on_unread: Callable[[bytes], None] | None = None
-        """Called with the id of each message of others that no app here got, or that an app left unhandled."""
-        self.on_subscribed: Callable[[str], None] | None = None
-        """Called with the topic or pattern of each new subscription of this node."""
+        self.outcomes: ProgramOutcomes | None = None
+        """None on the public network."""
+        self.interest: RealmInterest = self._router.make_interest()
         self.on_heard: Callable[[SharedTopic, bytes, int, int], None] | None = None
         """Called with the author, the first number and the count of messages that came from a neighbour."""
         self.readers: DistantReaders | None = None
@@ -218,6 +208,7 @@ class PubSub:
         self._send = self._sending.send
         self._publishing = Publishing(self, self._router, self._links, limits, params, self._sending, self._trace)
         self.published: PublishLog = self._publishing.log
+        self.logged: LoggedTopics = LoggedTopics(self, self._router, self._publishing, self._matching, self._own)
         self._validation = Validation(
             self,
             self.counters_by_name,
@@ -388,6 +379,7 @@ class PubSub:
     def hubs_changed(self) -> None:
         """Act on a report or a role, or the loss of a neighbour. Called by the receiver and the links."""
         self.hubs.changed()
+        self.interest.on_change()
         self._review_readers()
 
     def is_neighbour(self, peer: PeerId) -> bool:
@@ -479,9 +471,9 @@ class PubSub:
         """Return the known subscribers of exactly this topic or pattern."""
         return self._router.subscribers_of(name)
 
-    def absent_subscribers(self, topic: str) -> list[PeerId]:
-        """List the members that subscribed to a topic until they disconnected, a short time ago."""
-        return self._router.absent_subscribers(topic, trio.current_time())
+    def absent_subscribers(self, topic: str, ttl_s: float = 0.0) -> list[PeerId]:
+        """List the members that subscribed to a topic until they disconnected, a short time or ``ttl_s`` ago."""
+        return self._router.absent_subscribers(topic, trio.current_time(), ttl_s)
 
     async def expected_readers(self, topic: str) -> list[PeerId]:
         """List the other members that should get a message: also absent ones. Raises RequestTimeoutError."""
@@ -655,19 +647,9 @@ class PubSub:
             self._put_all(readers, messages, bodies, None, trio.current_time())
         return True
 
-    async def publish_captured(
-        self, topic: str, body: bytes, *, wait: bool, origin: object | None, headers: MessageHeaders
-    ) -> tuple[PublishResult, RouterMessage]:
-        """Publish, and also return the signed message, for capturing members. One call at a time."""
-        self._capturing = headers
-        try:
-            result = await self.publish(topic, body, wait=wait, on_no_peers="ok", origin=origin, headers=headers)
-            message: object = self._capturing
-        finally:
-            self._capturing = None
-        assert isinstance(message, RouterMessage)
-        self.complete(message)
-        return result, message
+    def outgoing(self, topic: str, body: bytes) -> bytes:
+        """Return the payload of an own publish. Raises AccessDeniedError, SealedContentError. Called by the log."""
+        return body if self._access is None else self._access.outgoing(topic, body)
 
     def checked_headers(self, headers: Mapping[str, object]) -> MessageHeaders:
         """Check and encode headers for a publish. Raises ``ValueError``, `WrongTypeError`."""
@@ -675,16 +657,12 @@ class PubSub:
             stamp = headers.own[OwnHeader.RETAIN]  # a received message's stamp must not be passed on
             return headers if type(stamp) is int and self.retaining.get(stamp) == [] else message_headers(headers)
         # A program that republishes a received message's headers must not pass on its author's list of receivers.
-        if isinstance(headers, MessageHeaders) and (
-            OwnHeader.CAPTURED_BY not in headers.own or headers is self._capturing
-        ):
+        if isinstance(headers, MessageHeaders) and _LISTS_OF_READERS.isdisjoint(headers.own):
             return headers
         return message_headers(headers, bytes_max=self._limits.headers_bytes_max)
 
     def deliver_local(self, message: RouterMessage, origin: object | None) -> int:
         """Give a publish of ``origin`` to the other subscriptions of this node; return their number."""
-        if message.headers is self._capturing:
-            self._capturing = message
         if self.retaining and (signed := self.retaining.get(message.headers.own.get(OwnHeader.RETAIN))) is not None:
             signed.append(message)
         if self.params.emit_self:  # the router delivers them itself then
@@ -694,7 +672,7 @@ class PubSub:
             state.activity.note(message, None)
             if state.subscriptions:
                 chosen = state.chosen(message.id, self.groups) if state.groups else state.subscriptions
-                readers += [one for one in chosen if _hears(one, origin)]
+                readers += [one for one in chosen if one.hears(origin)]
         if readers:
             now = trio.current_time()
             delivered = self.public_message(message, None, now)
@@ -712,7 +690,7 @@ class PubSub:
         return [recorder for recorder, name in self._recorders.items() if matches(name, topic)]
 
     def _local_readers(self, topic: str, origin: object | None) -> list[Subscription]:
-        return [one for state in self._matching(topic) for one in state.subscriptions if _hears(one, origin)]
+        return [one for state in self._matching(topic) for one in state.subscriptions if one.hears(origin)]
 
     async def _wait_for_local_readers(self, topic: str, origin: object | None) -> None:
         """Until no subscription with the policy "pause" is full. One that is full holds this network: see `hold`."""
@@ -906,6 +884,8 @@ class PubSub:
         states, is_read = self._matching(deliver.message.topic), False
         if self._links.pressed and self.hubs.is_hub and deliver.peer is not None:
             self._publishing.hold_back(deliver.peer, deliver.message.topic)
+        if not deliver.message.headers.is_plain and self.logged.is_brought(deliver.message.headers):
+            return
         for state in states:
             state.activity.note(deliver.message, deliver.peer)
             if self.on_heard is not None and deliver.peer is not None:
@@ -925,8 +905,8 @@ class PubSub:
             self.counters_by_name["messages_without_subscription"] += 1
         else:
             self.counters_by_name["messages_only_captured"] += 1
-        if self.on_unread is not None:
-            self.on_unread(deliver.message.id)
+        if self.outcomes is not None:
+            self.outcomes.unread(deliver.message.id)
 
     def _put(self, states: Sequence[SharedTopic], message: TopicMessage) -> bool:
         """Give a message to the subscriptions, and return whether any of them is chosen for it."""
@@ -965,9 +945,9 @@ class PubSub:
             self._put_all(readers, messages, bodies, peer, now)
             return
         self.counters_by_name["messages_without_subscription" if states else "messages_carried"] += len(messages)
-        if self.on_unread is not None:
+        if self.outcomes is not None:
             for message in messages:
-                self.on_unread(message.id)
+                self.outcomes.unread(message.id)
 
     def _put_all(
         self,
@@ -995,20 +975,6 @@ class PubSub:
         """Return when a message came, on trio's clock; None when the node does not remember it."""
         return self._router.seen_at_s(message_id)
 
-    def deliver_direct(
-        self, topic: str, sender: PeerId, seqno: int, message_id: bytes, body: bytes, headers: MessageHeaders
-    ) -> None:
-        """Deliver a message that its author has sent straight to us; copies of it are duplicates. Called by reliable
-        delivery."""
-        now = trio.current_time()
-        self.wake()
-        self._router.mark_seen(message_id, now, peer_id_bytes(sender), seqno.to_bytes(8))
-        self._trace.delivered_directly(message_id, topic, body, sender, now)
-        came_at_s = now + self._wall_offset_s
-        message = TopicMessage(topic, body, sender, seqno, message_id, sender, headers, came_at_s)
-        self.counters_by_name["messages_delivered_direct"] += 1
-        self._put(self._matching(topic), message)
-
     def has_subscription(self, topic: str) -> bool:
         """Whether this node has a subscription to the topic, or to a pattern that matches it."""
         return any(state.subscriptions for state in self._matching(topic))
@@ -1031,28 +997,28 @@ class PubSub:
         """Report that an app reads the topic. Called by subscriptions."""
         if self._trace.log is not None:
             self._trace.watch(topic, self._topics[topic].subscriptions)
-        if self.on_subscribed is not None:
-            self.on_subscribed(topic)
+        if self.outcomes is not None:
+            self.outcomes.subscriptions_changed(topic, has_new=True)
+
+    def subscription_closed(self, topic: str) -> None:
+        """Report that an app reads the topic no longer. Called by subscriptions."""
+        if self.outcomes is not None:
+            self.outcomes.subscriptions_changed(topic, has_new=False)
 
     def message_handled(self, *message_ids: bytes) -> None:
         """Report that an app came back for the next message. Called by subscriptions."""
-        if self.on_handled is not None:
-            self.on_handled(message_ids)
+        if self.outcomes is not None:
+            self.outcomes.handled(message_ids)
 
     def message_failed(self, message_id: bytes, reason: str) -> None:
         """Report that an app's handler has failed. Called by subscriptions."""
-        if self.on_failed is not None:
-            self.on_failed(message_id, reason)
+        if self.outcomes is not None:
+            self.outcomes.failed(message_id, reason)
 
     def message_returned(self, message_id: bytes) -> None:
         """Report that an app is gone, and has not handled a message. Called by subscriptions."""
-        if self.on_unread is not None:
-            self.on_unread(message_id)
-
-    def want_confirmation(self, topic: str, message_id: bytes) -> None:
-        """Tell the subscriptions that a publisher waits until a message is handled. Called by reliable delivery."""
-        for subscription in self._local_readers(topic, None):
-            subscription.want_confirmation(message_id)
+        if self.outcomes is not None:
+            self.outcomes.unread(message_id)
 
     def count_lagged(self, policy: OnFull) -> None:
         """Count a lag. Called by subscriptions."""

@@ -66,6 +66,10 @@ class Subscription(BaseSubscription):
     tasks may iterate: each message goes to one of them.
     """
 
+    is_program: bool = True
+    """False for the MQTT broker, which reads the log by itself."""
+    _on_dropped: Callable[[bytes], None] | None = None
+
     def __init__(
         self,
         owner: SubscriptionOwner,
@@ -188,6 +192,22 @@ class Subscription(BaseSubscription):
         """Whether publishers wait until the app has read half of the buffer (policy "pause")."""
         return self._is_pausing
 
+    def hears(self, origin: object | None) -> bool:
+        """Whether it gets what the handle ``origin`` publishes. One in a group does, because the other readers of the
+        group know nothing of handles. Called by the router's shell."""
+        return origin is None or self.origin is not origin or self.group is not None
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether one more message drops none, and leaves room for plain publishes. Called by the router's shell."""
+        return not self._messages or self._stays_half_empty(1, size_bytes)
+
+    def put_logged(self, message: TopicMessage, on_dropped: Callable[[bytes], None]) -> None:
+        """Add a message whose sender waits until it is handled. Called by the router's shell."""
+        self._on_dropped = on_dropped
+        if self._unconfirmed is not None:
+            self._unconfirmed.expect(message.id)
+        self.put(message)
+
     def put_local(self, message: TopicMessage) -> None:
         """For the router's shell: a program of this node has published to the topic, and may not have waited."""
         if self._is_pausing:
@@ -283,6 +303,8 @@ class Subscription(BaseSubscription):
             self.trace.discarded(message.id, message.topic, "buffer full")
         self.lagged_total += 1
         self._owner.count_lagged(self._on_full)
+        if self._on_dropped is not None:
+            self._on_dropped(message.id)
 
     def _resume(self) -> None:
         if self._is_pausing:

@@ -45,8 +45,11 @@ class TopicActivity:
         self.first_copies: dict[PeerId, int] = {}
         self.taps: dict[object, TopicTap | TopicRecorder] = {}
 
-    def note(self, message: RouterMessage, neighbour: PeerId | None) -> None:
-        """Count a message that a neighbour brought first, or with None one of this node."""
+    def note(self, message: RouterMessage, neighbour: PeerId | None, *, is_recorded: bool = True) -> None:
+        """Count a message that a neighbour brought first, or with None one of this node.
+
+        Without ``is_recorded`` the recorders do not get it, because the log brings it to them.
+        """
         if neighbour is None:
             self.published += 1
         else:
@@ -59,7 +62,8 @@ class TopicActivity:
                 self.first_copies[neighbour] = 1
         if self.taps:
             for tap in self.taps.values():
-                tap.append((message, neighbour))
+                if is_recorded or isinstance(tap, deque):
+                    tap.append((message, neighbour))
 
     def note_all(self, messages: Sequence[RouterMessage], neighbour: PeerId) -> None:
         """Count messages that a neighbour brought first."""
@@ -104,6 +108,7 @@ class TopicNetwork(Protocol):
     def message_returned(self, message_id: bytes) -> None: ...
 
     def subscription_opened(self, topic: str) -> None: ...
+    def subscription_closed(self, topic: str) -> None: ...
     def count_lagged(self, policy: OnFull) -> None: ...
     def join_pattern(self, pattern: str) -> "SharedTopic": ...
 
@@ -182,6 +187,7 @@ class SharedTopic:
         self.remove(subscription)
         if subscription.group is not None:
             self._pubsub.leave_group(subscription.group)
+        self._pubsub.subscription_closed(self.name)
 
     def subscription_full(self, subscription: Subscription) -> None:
         self._pubsub.hold(subscription)

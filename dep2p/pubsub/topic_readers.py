@@ -209,18 +209,27 @@ class TopicReaders:
         """Join a topic or pattern for a block, without becoming an expected reader. Raises as `PubSub.join`."""
         return self._viewers.viewing(name)
 
-    async def expected(self, topic: str) -> list[PeerId]:
+    async def expected(self, topic: str, ttl_s: float = 0.0) -> list[PeerId]:
         """Return the members that should get a message: the subscribers, and those that were until they went down."""
         await self._pubsub.hubs.learn_all(topic)
         await self._look_up(topic)
-        absent = self._pubsub.absent_subscribers(topic)
-        others = await self._expected_back(absent)
+        absent = self._pubsub.absent_subscribers(topic, ttl_s)
+        peers = self._readers(topic, await self._expected_back(absent))
+        viewers = await self._viewers.among(peers, topic)
+        return [peer for peer in peers if peer not in viewers or peer in absent]
+
+    def known(self, topic: str, ttl_s: float) -> list[PeerId]:
+        """Do `expected` without asking any member."""
+        absent = self._pubsub.absent_subscribers(topic, ttl_s)
+        return self._readers(
+            topic, absent if self._topology.is_leaf else [*filter(self._membership.is_expected_back, absent)]
+        )
+
+    def _readers(self, topic: str, others: list[PeerId]) -> list[PeerId]:
         others += [peer for name in self._routes(topic) for peer in self._announced[name] if self._has_record(peer)]
         if not self._topology.is_leaf:
             others = [peer for peer in others if self._membership.rights.of(peer) is not None]
-        peers = [peer for peer in dict.fromkeys([*self._pubsub.peers(topic), *others]) if self._may_read(peer, topic)]
-        viewers = await self._viewers.among(peers, topic)
-        return [peer for peer in peers if peer not in viewers or peer in absent]
+        return [peer for peer in dict.fromkeys([*self._pubsub.peers(topic), *others]) if self._may_read(peer, topic)]
 
     async def _expected_back(self, absent: list[PeerId]) -> list[PeerId]:
         """Leave out the members that are gone for good. A leaf expects those about which it cannot ask."""

@@ -1,6 +1,6 @@
 """The types that apps and pub/sub exchange."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Protocol
@@ -75,6 +75,15 @@ class GroupReaders(Protocol):
     def stats(self) -> dict[str, int]:
         """Return the readers of each group that this node reads in."""
         ...
+
+
+class ProgramOutcomes(Protocol):
+    """Learns what this node's subscriptions do with their messages (`dep2p.delivery.programs`)."""
+
+    def subscriptions_changed(self, name: str, *, has_new: bool) -> None: ...
+    def handled(self, message_ids: Sequence[bytes]) -> None: ...
+    def failed(self, message_id: bytes, reason: str) -> None: ...
+    def unread(self, message_id: bytes) -> None: ...
 
 
 class ReliableTopics(Protocol):

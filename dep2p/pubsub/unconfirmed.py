@@ -75,7 +75,11 @@ class Unconfirmed:
         """Note that a publisher waits for this message."""
         if message_id in reversed(self._ids):
             self.is_wanted = True
-            return
+        else:
+            self.expect(message_id)
+
+    def expect(self, message_id: bytes) -> None:
+        """Do `want` for a message that was not passed on yet."""
         if len(self.awaited) >= _AWAITED_MAX:
             del self.awaited[next(iter(self.awaited))]
         self.awaited[message_id] = None

@@ -21,7 +21,7 @@ from dep2p.errors import (
     WireError,
 )
 from dep2p.host.interface import ByteStream, Connection, Host
-from dep2p.protocols.delivery.wire import IDLE_FEATURE
+from dep2p.protocols.delivery.wire import IDLE_FEATURE, LANES_FEATURE
 from dep2p.protocols.messaging.notify import NOTIFIES_FEATURE
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
@@ -52,6 +52,7 @@ FEATURES: Final = (
     "zstd",
     NOTIFIES_FEATURE,
     IDLE_FEATURE,
+    LANES_FEATURE,
     EXTENSIONS_FEATURE,
     LEDGER_NOTICES_FEATURE,
     LEDGER_EXCERPTS_FEATURE,

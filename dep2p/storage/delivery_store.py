@@ -9,6 +9,7 @@ import itertools
 import os
 import sqlite3
 import struct
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -23,8 +24,10 @@ from dep2p.base.files.checksums import row_sum
 from dep2p.base.files.formats import DELIVERY
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.wire import EPOCH_BYTES, as_ranges
+from dep2p.protocols.delivery.wire import EPOCH_BYTES, NUMBER_MAX, as_ranges
+from dep2p.storage import shared_bodies
 from dep2p.storage.losses import OnLoss, log_loss
+from dep2p.storage.shared_bodies import SHARED, SHARED_BYTES_MIN, SharedBodies
 from dep2p.storage.sqlite.connection import connect, lock_for_writing
 from dep2p.storage.sqlite.deletion import DeletionWatch
 from dep2p.storage.sqlite.integrity import (
@@ -46,7 +49,13 @@ _RUNS_FROM: Final = 5
 """The first format in which messages share rows. Format 6 has the same tables, and adds held messages."""
 _SUMS_FROM: Final = 7
 """The first format in which rows have checksums."""
+_NOTES_FROM: Final = 8
+"""The first format with notes, shared bodies, and lanes in the column ``peer``."""
+_CHECKED_BYTES_MAX: Final = 8 << 20
+"""A larger file is checked as it is read, so that a backlog does not delay the start."""
 RELIABLE: Final = "reliable messages"
+OVERHEAD_BYTES: Final = 512
+"""The memory of a waiting message besides its head and body."""
 _PAGE_BYTES_MIN: Final = 512
 _RANGE: Final = struct.Struct(">II")
 
@@ -56,6 +65,7 @@ class OutboxRow(Struct, frozen=True, gc=False):
 
     realm: str
     peer: str
+    """The key of its lane, here and in all other rows but those of lost messages."""
     number: int
     created_us: int
     """Unix microseconds."""
@@ -104,20 +114,28 @@ class DeliveryBatch:
     """New epochs, by (realm, peer). Unlike `windows`, they are written without a message."""
     inboxes: dict[tuple[str, str], InboxRow] = field(default_factory=dict[tuple[str, str], InboxRow])
     """By (realm, peer)."""
+    cleared: list[tuple[str, str, int, int]] = field(default_factory=list[tuple[str, str, int, int]])
+    """Ranges to remove: (realm, peer, lowest number, highest number)."""
+    notes: dict[tuple[str, str], bytes | None] = field(default_factory=dict[tuple[str, str], bytes | None])
+    """Small values by (realm, key); None removes one."""
+    copies: list[int] = field(default_factory=list[int])
+    """How many rows of ``added`` belong to each message; empty if each has one."""
 
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to write: a numbering is written with a message."""
-        return not (self.added or self.removed or self.inboxes or self.lost or self.forgotten or self.epochs)
+        has_messages = self.added or self.removed or self.cleared or self.lost or self.forgotten
+        return not (has_messages or self.inboxes or self.epochs or self.notes)
 
     @property
     def groups(self) -> list[int]:
         """The groups: each message may fail without the others."""
-        return [1] * len(self.added)
+        return self.copies or [1] * len(self.added)
 
     def part(self, positions: Sequence[int]) -> "DeliveryBatch":
         """Return a batch with the messages at these positions, and nothing else."""
-        added = [self.added[position] for position in positions]
+        starts = [0, *itertools.accumulate(self.groups)]
+        added = [row for at in positions for row in self.added[starts[at] : starts[at + 1]]]
         return DeliveryBatch(
             added=added, windows={(row.realm, row.peer): self.windows[row.realm, row.peer] for row in added}
         )
@@ -128,7 +146,10 @@ class StoredDelivery:
     """The state of a realm at the last commit."""
 
     rows: list[OutboxRow] = field(default_factory=list[OutboxRow])
-    """By peer and number, rising."""
+    """The first messages of each lane, by lane and number."""
+    backlogs: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]])
+    """The count and the highest number of all messages of each lane."""
+    notes: dict[str, bytes] = field(default_factory=dict[str, bytes])
     windows: dict[str, SendWindowRow] = field(default_factory=dict[str, SendWindowRow])
     inboxes: dict[str, InboxRow] = field(default_factory=dict[str, InboxRow])
     lost: list[LostMessage] = field(default_factory=list[LostMessage])
@@ -147,8 +168,17 @@ class DeliveryStore(Protocol):
         """The place of the store, human-readable."""
         ...
 
-    def load(self, realm: str) -> StoredDelivery:
-        """Return the state of a realm. Raises StoreError."""
+    @property
+    def used_bytes(self) -> int:
+        """The space that it took on disk at the last commit."""
+        ...
+
+    def load(self, realm: str, items_max: int = ..., bytes_max: int = ...) -> StoredDelivery:
+        """Return the state of a realm, with so many messages of each lane, and bytes of all. Raises StoreError."""
+        ...
+
+    def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
+        """Return the first messages with these numbers: at least one, if there is any. Raises StoreError."""
         ...
 
     def commit(self, batch: DeliveryBatch) -> None:
@@ -169,8 +199,13 @@ class MemoryDeliveryStore:
 
     is_durable = False
     location = "memory"
+    used_bytes = 0
 
-    def load(self, realm: str) -> StoredDelivery:
+    def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
+        """Return no messages."""
+        return []
+
+    def load(self, realm: str, items_max: int = 0, bytes_max: int = 0) -> StoredDelivery:
         """Return an empty state."""
         return StoredDelivery()
 
@@ -203,6 +238,8 @@ create table if not exists inboxes(
     realm text not null, peer text not null, epoch blob not null, floor integer not null, done blob not null,
     rejected blob not null default x'',
     primary key (realm, peer)) without rowid;
+create table if not exists notes(
+    realm text not null, key text not null, value blob not null, sum integer, primary key (realm, key)) without rowid;
 """
 _LATER_COLUMNS: Final = (
     ("inboxes", "rejected", "blob not null default x''"),
@@ -222,6 +259,7 @@ _TABLES: Final = {
     "may_have_been_taken",
     "lanes": "realm, peer, epoch, next_number",
     "inboxes": "realm, peer, epoch, floor, done, rejected",
+    "notes": "realm, key, value",
 }
 """The columns of each table, all of which its column ``sum`` covers."""
 _LOST_FIELDS: Final = attrgetter(*_TABLES["lost"].split(", ")[1:-1])
@@ -230,6 +268,7 @@ _CONTENTS: Final = {
     "lost": "failed reliable messages",
     "lanes": "records of sent messages (some may be sent twice)",
     "inboxes": "records of received messages (some may be handled twice)",
+    "notes": "records of who reads which topics (absent members may miss messages)",
 }
 _ROWS_AT_ONCE: Final = (64, 16, 4, 1)
 _RUN_ITEMS: Final = 64
@@ -238,7 +277,8 @@ _RUN_BYTES: Final = 8_192
 _TOUCHED: Final = (
     f"realm = :realm and peer = :peer and number between :low - {_RUN_ITEMS} and :high and number + following >= :low"
 )
-_IN_PART: Final = f"where {_TOUCHED} and (number < :low or number + following > :high)"
+_NEEDED: Final = f"where {_TOUCHED} and (number < :low or number + following > :high or flags >= {SHARED})"
+"""The rows that a removal must read: those that it cuts, and those with references."""
 _DELETE: Final = f"delete from outbox where {_TOUCHED}"
 _FOLLOWERS: Final = msgpack.Decoder(list[tuple[int, bytes]])
 """The time and body of the messages with the next numbers. Their other fields are those of the row's first message."""
@@ -262,14 +302,34 @@ def _insert(table: str, count: int, *, has_sum: bool) -> str:
 
 
 def _read(
-    db: sqlite3.Connection, table: str, condition: str = "", values: Mapping[str, object] | None = None
-) -> tuple[list[_Row], list[_Row]]:
-    """Return the sound rows of a table with checksums, and the damaged ones."""
-    sound: list[_Row] = []
+    db: sqlite3.Connection,
+    table: str,
+    damaged: list[_Row],
+    condition: str = "",
+    values: Mapping[str, object] | None = None,
+) -> Generator[_Row, None, None]:
+    """Yield the sound rows of a table with checksums, and collect the ``damaged`` ones."""
+    with contextlib.closing(db.execute(f"select {_TABLES[table]}, sum from {table} {condition}", values or {})) as rows:
+        for row in rows:
+            if row[-1] == _sum_of(*row[:-1]):
+                yield row[:-1]
+            else:
+                damaged.append(row[:-1])
+
+
+def _damaged_rows(db: sqlite3.Connection, table: str) -> list[_Row]:
     damaged: list[_Row] = []
-    for row in db.execute(f"select {_TABLES[table]}, sum from {table} {condition}", values or {}):
-        (sound if row[-1] == _sum_of(*row[:-1]) else damaged).append(row[:-1])
-    return sound, damaged
+    for _ in _read(db, table, damaged):
+        pass
+    return damaged
+
+
+def _summed_tables(version: int) -> list[str]:
+    return [each for each in _TABLES if version >= (_NOTES_FROM if each == "notes" else _SUMS_FROM)]
+
+
+def _lost_bodies(path: Path, count: int) -> DataLoss:
+    return DataLoss(place=str(path), what=RELIABLE, cause="their checksums are wrong", count=count)
 
 
 def _loss_of(path: Path, table: str, damaged: list[_Row]) -> DataLoss:
@@ -305,9 +365,13 @@ def check_outbox(path: Path, on_loss: OnLoss) -> bool:
         version = checked_version(db, path, DELIVERY)
         if fault := damage_of_pages(db, is_thorough=True) if version > 0 else "it is empty":
             raise _damaged(path, fault)
-        for table in _TABLES if version >= _SUMS_FROM else ():
-            if damaged := _read(db, table)[1]:
+        for table in _summed_tables(version):
+            if damaged := _damaged_rows(db, table):
                 on_loss(_loss_of(path, table, damaged))
+        if version >= _NOTES_FROM:
+            bodies, rows = SharedBodies(db), _read(db, "outbox", [], f"where flags >= {SHARED}")
+            if count := sum(bodies.get(row.body) is None for row in _messages(rows)):
+                on_loss(_lost_bodies(path, count))
     return version >= _SUMS_FROM
 
 
@@ -378,6 +442,8 @@ class SqliteDeliveryStore:
         except (OSError, sqlite3.Error) as error:
             raise StoreError(f"cannot open the outbox {path}: {error}") from error
         self._db.text_factory = _text
+        self._bodies = SharedBodies(self._db)
+        self.used_bytes: int = 0
         try:
             self._prepare()
         except BaseException as error:
@@ -394,7 +460,9 @@ class SqliteDeliveryStore:
         db = self._db
         self._version = checked_version(db, self.path, DELIVERY)
         lock_for_writing(db)
-        if fault := damage_of_pages(db) or damage_of_log(self.path):
+        self._measure()
+        is_small = self.used_bytes <= _CHECKED_BYTES_MAX
+        if fault := (damage_of_pages(db) if is_small else None) or damage_of_log(self.path):
             raise _damaged(self.path, fault)
         loss = self._tally.loss(db)
         try:
@@ -404,24 +472,35 @@ class SqliteDeliveryStore:
                 raise
         if loss is not None:
             self._on_loss(loss)
-        if self._version >= _SUMS_FROM:
-            self._drop_damaged()
+        for table in _summed_tables(self._version):
+            if is_small or table != "outbox":
+                self._drop_damaged(table)
         self._tally.begin(db)
         with contextlib.suppress(OSError):
             staged_backup_of(self.path).unlink()  # of a process that was killed
 
-    def _drop_damaged(self) -> None:
+    def _measure(self) -> None:
+        pages, free, size = (
+            self._db.execute(f"pragma {each}").fetchone()[0] for each in ("page_count", "freelist_count", "page_size")
+        )
+        self.used_bytes = (pages - free) * size
+
+    def _drop_damaged(self, table: str) -> None:
         """Report and drop the damaged rows of all realms: the damage may be in the realm's id.
 
-        Their table is rebuilt, since a damaged key may be out of order, where no statement finds it.
+        The table is rebuilt, since a damaged key may be out of order, where no statement finds it.
         """
-        for table in _TABLES:
-            sound, damaged = _read(self._db, table)
-            if damaged:
-                self._on_loss(_loss_of(self.path, table, damaged))
-                with self._transaction("commit"):
-                    self._db.execute(f"delete from {table}")
-                    self._put(table, sound)
+        db = self._db
+        if damaged := _damaged_rows(db, table):
+            self._on_loss(_loss_of(self.path, table, damaged))
+            columns = f"{_TABLES[table]}, sum"
+            with self._transaction("commit"):
+                db.execute(f"create table sound({columns})")
+                rows = ((*row, _sum_of(*row)) for row in _read(db, table, []))
+                db.executemany(f"insert into sound values (?{', ?' * columns.count(',')})", rows)
+                db.execute(f"delete from {table}")
+                db.execute(f"replace into {table}({columns}) select * from sound")
+                db.execute("drop table sound")
 
     @contextlib.contextmanager
     def _transaction(self, end: Literal["commit", "rollback"]) -> Generator[None, None, None]:
@@ -448,7 +527,7 @@ class SqliteDeliveryStore:
         db.create_function("sum_of", -1, _sum_of)
         try:
             with self._transaction("commit"):
-                for statement in _SCHEMA.split(";"):
+                for statement in (*_SCHEMA.split(";"), shared_bodies.SCHEMA):
                     if statement.strip():
                         db.execute(statement)
                 for table, column, definition in _LATER_COLUMNS:
@@ -469,25 +548,69 @@ class SqliteDeliveryStore:
             return StoreLockedError(f"the outbox {self.path} is in use by another process: stop that one first")
         return _damaged(self.path, error) if is_damage(error) else StoreError(f"the outbox {self.path}: {error}")
 
-    def _rows(self, table: str, condition: str, values: Mapping[str, object]) -> tuple[list[_Row], list[_Row]]:
-        """Return the sound rows and the damaged ones, also of a file that waits for its conversion."""
+    def _rows(
+        self, table: str, damaged: list[_Row], condition: str, values: Mapping[str, object]
+    ) -> Generator[_Row, None, None]:
+        """Do `_read`, also in a file that waits for its conversion."""
         if self._version >= _SUMS_FROM:
-            return _read(self._db, table, condition, values)
-        lacks_runs = table == "outbox" and self._version < _RUNS_FROM
-        columns = f"{_MESSAGE_COLUMNS}, 0, x''" if lacks_runs else _TABLES[table]
-        return self._db.execute(f"select {columns} from {table} {condition}", values).fetchall(), []
+            yield from _read(self._db, table, damaged, condition, values)
+            return
+        source = table if table != "outbox" else self._outbox
+        yield from self._db.execute(f"select {_TABLES[table]} from {source} {condition}", values).fetchall()
+
+    @property
+    def _outbox(self) -> str:
+        return "outbox" if self._version >= _RUNS_FROM else "(select *, 0 as following, x'' as followers from outbox)"
 
     def _rows_of_realm(self, table: str, realm: str, order: str = "peer") -> list[_Row]:
-        sound, damaged = self._rows(table, f"where realm = :realm order by {order}", {"realm": realm})
+        damaged: list[_Row] = []
+        sound = list(self._rows(table, damaged, f"where realm = :realm order by {order}", {"realm": realm}))
         if damaged:
-            self._drop_damaged()
+            self._drop_damaged(table)
         return sound
 
-    def load(self, realm: str) -> StoredDelivery:
-        """Return the state of a realm."""
-        found = StoredDelivery()
+    def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
+        """Return the first messages with these numbers. Damaged ones are reported and dropped."""
+        found, damaged, bodiless = list[OutboxRow](), list[_Row](), list[int]()
+        values = {"realm": realm, "peer": lane, "low": numbers.start, "high": numbers.stop - 1}
         try:
-            found.rows += _messages(self._rows_of_realm("outbox", realm, "peer, number"))
+            with contextlib.closing(self._rows("outbox", damaged, f"where {_TOUCHED} order by number", values)) as rows:
+                for row in (each for each in _messages(rows) if each.number in numbers):
+                    if not row.flags & SHARED:
+                        found.append(row)
+                    elif (body := self._bodies.get(row.body)) is not None:
+                        found.append(structs.replace(row, flags=row.flags ^ SHARED, body=body))
+                    else:
+                        bodiless.append(row.number)
+                        continue
+                    bytes_max -= len(found[-1].body) + OVERHEAD_BYTES
+                    if len(found) >= items_max or bytes_max <= 0:
+                        break
+            if damaged:
+                self._drop_damaged("outbox")
+        except sqlite3.Error as error:
+            raise self._explain(error) from error
+        except (struct.error, DecodeError) as error:
+            raise _damaged(self.path, error) from error
+        if bodiless:
+            self._on_loss(_lost_bodies(self.path, len(bodiless)))
+            self.commit(DeliveryBatch(removed=[(realm, lane, number) for number in bodiless]))
+        return found
+
+    def load(self, realm: str, items_max: int = NUMBER_MAX, bytes_max: int = NUMBER_MAX) -> StoredDelivery:
+        """Return the state of a realm, with so many messages of each lane, and bytes of all."""
+        found = StoredDelivery()
+        totals = f"select peer, total(1 + following), max(number + following) from {self._outbox}"
+        try:
+            for lane, count, last in self._db.execute(f"{totals} where realm = ? group by peer", (realm,)).fetchall():
+                if rows := self.read(realm, lane, range(NUMBER_MAX + 1), items_max, bytes_max):
+                    found.rows += rows
+                    found.backlogs[lane] = int(count), int(last)
+                    bytes_max -= sum(len(row.body) + OVERHEAD_BYTES for row in rows)
+            for _realm, key, value in (
+                self._rows_of_realm("notes", realm, "key") if self._version >= _NOTES_FROM else ()
+            ):
+                found.notes[key] = value
             for _realm, peer, epoch, next_number in self._rows_of_realm("lanes", realm):
                 found.windows[peer] = SendWindowRow(epoch, next_number)
             for _realm, peer, epoch, floor, done, rejected in self._rows_of_realm("inboxes", realm):
@@ -522,8 +645,10 @@ class SqliteDeliveryStore:
         try:
             with self._transaction(end):
                 # Removals come first: an earlier batch accepted those messages, and their numbers may be reused.
-                self._remove(batch.removed)
-                self._put("outbox", _runs(batch.added))
+                self._remove(batch)
+                self._put("outbox", _runs(sorted(self._share_bodies(batch), key=attrgetter("realm", "peer"))))
+                if batch.notes and self._version >= _NOTES_FROM:
+                    self._write_notes(batch.notes)
                 self._write_lost(batch)
                 windows = batch.epochs | batch.windows
                 self._put("lanes", [(*key, row.epoch, row.next_number) for key, row in windows.items()])
@@ -536,6 +661,7 @@ class SqliteDeliveryStore:
                 )
                 if batch.added:
                     self._tally.count(self._db, len(batch.added))
+                self._measure()
         except (sqlite3.DataError, sqlite3.InterfaceError, sqlite3.ProgrammingError):
             raise  # an error of one row: the journal finds it, and writes the others
         except sqlite3.Error as error:
@@ -545,23 +671,50 @@ class SqliteDeliveryStore:
 
     # Many rows per statement, because Python releases and reacquires the GIL for each statement.
 
-    def _remove(self, removed: list[tuple[str, str, int]]) -> None:
-        by_window: dict[tuple[str, str], list[int]] = {}
-        for realm, peer, number in removed:
-            by_window.setdefault((realm, peer), []).append(number)
-        for (realm, peer), numbers in by_window.items():
-            for low, high in as_ranges(numbers):
-                values = {"realm": realm, "peer": peer, "low": low, "high": high}
-                sound, damaged = self._rows("outbox", _IN_PART, values)
-                if damaged:  # rewriting them would give them a valid checksum
-                    self._on_loss(_loss_of(self.path, "outbox", damaged))
-                self._db.execute(_DELETE, values)
-                self._put("outbox", _runs([row for row in _messages(sound) if not low <= row.number <= high]))
+    def _share_bodies(self, batch: DeliveryBatch) -> list[OutboxRow]:
+        """Store the bodies that several rows have, and return the rows with references to them."""
+        if max(batch.copies, default=1) <= 1:
+            return batch.added
+        readers = Counter(row.body for row in batch.added if len(row.body) >= SHARED_BYTES_MIN)
+        if not (shared := [(count, body) for body, count in readers.items() if count > 1]):
+            return batch.added
+        references = {body: each for (_, body), each in zip(shared, self._bodies.add(shared), strict=True)}
+        return [
+            structs.replace(row, flags=row.flags | SHARED, body=references[row.body]) if row.body in references else row
+            for row in batch.added
+        ]
+
+    def _remove(self, batch: DeliveryBatch) -> None:
+        by_lane: dict[tuple[str, str], list[int]] = {}
+        for realm, peer, number in batch.removed:
+            by_lane.setdefault((realm, peer), []).append(number)
+        ranges = [(*key, *each) for key, numbers in by_lane.items() for each in as_ranges(numbers)]
+        for realm, peer, low, high in (*ranges, *batch.cleared):
+            values = {"realm": realm, "peer": peer, "low": low, "high": high}
+            damaged, kept, references = list[_Row](), list[OutboxRow](), list[bytes]()
+            for row in _messages(self._rows("outbox", damaged, _NEEDED, values)):
+                if not low <= row.number <= high:
+                    kept.append(row)
+                elif row.flags & SHARED:
+                    references.append(row.body)
+            if damaged:  # rewriting them would give them a valid checksum
+                self._on_loss(_loss_of(self.path, "outbox", damaged))
+            if references:
+                self._bodies.release(references)
+            self._db.execute(_DELETE, values)
+            self._put("outbox", _runs(kept))
+
+    def _write_notes(self, notes: Mapping[tuple[str, str], bytes | None]) -> None:
+        gone = [key for key, value in notes.items() if value is None]
+        self._db.executemany("delete from notes where realm = ? and key = ?", gone)
+        self._put("notes", [(*key, value) for key, value in notes.items() if value is not None])
 
     def _write_lost(self, batch: DeliveryBatch) -> None:
         if batch.forgotten:
             self._db.executemany("delete from lost where realm=? and peer=? and number=?", batch.forgotten)
-        self._put("lost", [(realm, *_LOST_FIELDS(each), int(each.may_have_been_taken)) for realm, each in batch.lost])
+        forgotten = set(batch.forgotten)
+        kept = [(realm, each) for realm, each in batch.lost if (realm, each.peer, each.number) not in forgotten]
+        self._put("lost", [(realm, *_LOST_FIELDS(each), int(each.may_have_been_taken)) for realm, each in kept])
 
     def _put(self, table: str, added: Iterable[_Row]) -> None:
         has_sum = self._version >= _SUMS_FROM

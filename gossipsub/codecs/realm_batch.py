@@ -251,13 +251,15 @@ def check_parts(author: bytes, topic: str, signature: bytes, mac: bytes) -> None
 
 def signed_bytes(message: RpcMessage) -> bytes:
     """Encode the inner list of a message, which its signature covers."""
-    seqno, data, headers = message.seqno, message.data, message.headers.encoded
+    return signed_fields(message.author, message.seqno, message.topic, message.data, message.headers.encoded)
+
+
+def signed_fields(author: bytes, seqno: bytes, name: str, data: bytes, headers: bytes) -> bytes:
+    """Do `signed_bytes` for the fields of a message."""
     number = b"\x1b" + seqno if seqno[0] else head(UINT, int.from_bytes(seqno))
     start = b"\x85\x58\x26" if headers else b"\x84\x58\x26"
-    topic = message.topic.encode()
-    return b"".join(
-        (start, message.author, number, _text_head(len(topic)), topic, _bytes_head(len(data)), data, headers)
-    )
+    topic = name.encode()
+    return b"".join((start, author, number, _text_head(len(topic)), topic, _bytes_head(len(data)), data, headers))
 
 
 def set_wire(message: RpcMessage, signed: bytes, mac: bytes, proof: bytes) -> None:

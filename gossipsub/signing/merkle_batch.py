@@ -50,6 +50,23 @@ def proof_in(tree: bytes, count: int, index: int) -> bytes:
     return directions.to_bytes() + b"".join(siblings)
 
 
+def all_proofs(tree: bytes, count: int) -> list[bytes]:
+    """Return `proof_in` for each leaf. Built from the root down, neighbours share the work."""
+    sizes = [max(count, 2)]
+    while sizes[-1] > 2:
+        sizes.append((sizes[-1] + 1) >> 1)
+    paths, start = [(0, b"")], sum(sizes)
+    for size in reversed(sizes):
+        above, paths, start = paths, [], start - size
+        for index in range(size):
+            directions, siblings = above[index >> 1]
+            if index ^ 1 < size:
+                at = (start + (index ^ 1)) * HASH_BYTES
+                directions, siblings = directions << 1 | index & 1, tree[at : at + HASH_BYTES] + siblings
+            paths.append((directions, siblings))
+    return [directions.to_bytes() + siblings for directions, siblings in paths[:count]]
+
+
 def is_proof(proof: bytes) -> bool:
     """Whether these bytes have the form of a proof: 1 to `STEPS_MAX` steps, no direction for a step that is not
     there."""

@@ -103,6 +103,7 @@ class ReceiveWindow:
     def reject(self, number: int, reason: str) -> None:
         """Note that a message is rejected."""
         self._working.pop(number, None)
+        self._waiting.pop(number, None)
         if number <= self.floor:  # the sender has settled it meanwhile
             return
         # Never as done: it would count as acknowledged at the sender. Only the text is bounded below the window.

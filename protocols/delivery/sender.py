@@ -11,7 +11,7 @@ their epoch, while new ones are held until `begin_epoch`. The numbers go on coun
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import ClassVar, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
@@ -23,6 +23,10 @@ SETTLED_STEP: Final = 1_024
 """Newly settled numbers after which HELLO is sent again."""
 PRESUMED_IDLE_S: Final = 30.0
 """Seconds without a result after which a receiver that cannot report `Ack.is_idle` counts as idle."""
+_SLOWEST_BYTES_PER_S: Final = 2_048
+"""Bytes that have left the node may still be in the kernel or a relay. A receiver gets this long to receive those of
+published or long-lived messages."""
+_IN_TRANSIT_BYTES_MAX: Final = 1 << 20
 
 RETRIES_USED_UP: Final = "no acknowledgement: all attempts are used up"
 TOO_OLD: Final = "it was not acknowledged within the age allowed"
@@ -45,11 +49,11 @@ class DeliveryPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds from acceptance until a message expires, connected or not."""
 
 
-class Outgoing(msgspec.Struct, eq=False):
+class Outgoing(msgspec.Struct, eq=False, weakref=True):
     """A message on its way to one receiver. A Struct: it is made in a third of the time."""
 
     head: bytes
-    """Encoded headers, in front of the body in the payload."""
+    """Encoded headers, in front of the body in the payload. Empty if the body is a `TopicRecord`."""
     flags: int
     body: bytes
     created_s: float
@@ -66,9 +70,6 @@ class Outgoing(msgspec.Struct, eq=False):
     was_refused: bool = False
     """Whether the receiver has refused it."""
 
-    is_whole: ClassVar[bool] = True
-    """Every try carries the body as it is."""
-
     @property
     def may_have_been_taken(self) -> bool:
         """Whether it failed or expired, but the receiver's handler may still have handled it: it was sent, and no
@@ -77,14 +78,10 @@ class Outgoing(msgspec.Struct, eq=False):
         is_lost = self.state is _FAILED or self.state is _EXPIRED
         return is_lost and not self.was_refused and (self.tries > 0 or self.is_restored)
 
-    def body_of_try(self) -> bytes:
-        """Return the body for this try. The subclass for topics sends the message itself only when asking was not
-        enough."""
-        return self.body
-
 
 _NEVER: Final = float("inf")
 _NONE_HELD: Final = NUMBER_MAX + 1
+NONE_PAGED: Final = NUMBER_MAX + 1
 _CREATED: Final = DeliveryState.CREATED
 _SENDING: Final = DeliveryState.SENDING
 _DELIVERED: Final = DeliveryState.DELIVERED
@@ -121,6 +118,10 @@ class SendWindow(Generic[M]):
         """Whether `on_state` is called for SENDING and DELIVERED too: a third of the cost of a message."""
         self._held_from = _NONE_HELD
         """The first number that must not be sent under this epoch."""
+        self.paged_from: int = NONE_PAGED
+        """The first number of the messages that are only on disk. They follow all in `unsettled`."""
+        self._in_transit_bytes = 0
+        self._last_written = 0
         self._is_receiver_idle = False
         self._reports_idle = False
         self._result_s = 0.0
@@ -154,7 +155,7 @@ class SendWindow(Generic[M]):
         """Everything up to this number is settled. Reserved numbers are not: their messages may be on their way to the
         disk."""
         first = next(iter(self.unsettled), self.next_number)
-        return min(first, next(iter(self._reserved), first), *self._leaving) - 1
+        return min(first, self.paged_from, next(iter(self._reserved), first), *self._leaving) - 1
 
     @property
     def is_full(self) -> bool:
@@ -166,7 +167,7 @@ class SendWindow(Generic[M]):
     @property
     def is_settled(self) -> bool:
         """Whether every given number is settled."""
-        return not self.unsettled and not self._reserved and not self._leaving
+        return not self.unsettled and not self._reserved and not self._leaving and self.paged_from == NONE_PAGED
 
     def renew(self, epoch: bytes) -> None:
         """Begin a new numbering, when all is settled and the numbers have run out."""
@@ -211,6 +212,11 @@ class SendWindow(Generic[M]):
         """
         self._leaving[number] = None
 
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the removal of a message is not on disk yet."""
+        return bool(self._leaving)
+
     def left(self, number: int) -> None:
         """Note that the removal is on disk."""
         self._leaving.pop(number, None)
@@ -222,6 +228,10 @@ class SendWindow(Generic[M]):
     def add(self, message: M) -> None:
         """Take a message with the number reserved for it; in the order of reserving."""
         del self._reserved[message.number]
+        self.add_stored(message)
+
+    def add_stored(self, message: M) -> None:
+        """Take the next message from the disk."""
         self.unsettled[message.number] = message
         if message.number < self._held_from:
             self.unsent.append(message)
@@ -280,7 +290,7 @@ class SendWindow(Generic[M]):
         self._heard_s = self._result_s = now
         self._reports_idle = reports_idle
         self._is_receiver_idle = False
-        self._received = 0
+        self._received = self._in_transit_bytes = self._last_written = 0
         self._queue_unsettled()
         self._reported_settled = -1
 
@@ -325,8 +335,10 @@ class SendWindow(Generic[M]):
             if reports_all:
                 self._on_state(message)
             taken.append(message)
-        if taken and taken[-1].number > self._highest_sent:  # resent messages come first
-            self._highest_sent = taken[-1].number
+        if taken:  # resent messages come first
+            self._highest_sent = max(self._highest_sent, taken[-1].number)
+            self._last_written = max(self._last_written, taken[-1].number)
+            self._in_transit_bytes += size
         return hello, taken
 
     def on_ack(self, ack: Ack, now: float) -> None:
@@ -339,6 +351,8 @@ class SendWindow(Generic[M]):
         if highest > self._highest_sent:
             raise ProtocolError(f"ACK of number {highest}: the last one sent is {self._highest_sent}")
         self._heard_s = now
+        if ack.received >= self._last_written:
+            self._in_transit_bytes = 0
         acknowledged = self._settle_handled(ack)
         if acknowledged:
             self._on_acknowledged(acknowledged)
@@ -435,7 +449,9 @@ class SendWindow(Generic[M]):
             is_passed_over = message.sent_s < self._answered_s
             if is_passed_over:
                 self._passed[message.number] = passed + 1
-            if not is_passed_over and message.tries - passed > self._policy.retries_max:
+            # A message with a long life ends by its age alone: a receiver may be silent for many reasons.
+            is_limited = not is_passed_over and message.ttl_s <= self._age_max_s
+            if is_limited and message.tries - passed > self._policy.retries_max:
                 self._end(message, DeliveryState.FAILED, RETRIES_USED_UP)
             else:
                 message.tries += 1
@@ -465,6 +481,8 @@ class SendWindow(Generic[M]):
             # left, or waits for its app: asked after again and again, ever more seldom.
             return message.sent_s + self._policy.ack_timeout_s * 2.0 ** self._passed.get(message.number, 0)
         timeout_s = max(self._heard_s, message.sent_s) + self._policy.ack_timeout_s
+        if not message.head or message.ttl_s > self._age_max_s:
+            timeout_s += min(self._in_transit_bytes, _IN_TRANSIT_BYTES_MAX) // _SLOWEST_BYTES_PER_S
         is_last = message.tries - self._passed.get(message.number, 0) > self._policy.retries_max
         return timeout_s + self._policy.dead_link_s if is_last else timeout_s
 

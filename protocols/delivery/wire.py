@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.errors import ProtocolError
+from dep2p.protocols.delivery.lanes import LANES_MAX
 from dep2p.protocols.wire.frame import HEADER, HEADERS, VERSION, Frame, FrameType, encode_frame
 from dep2p.protocols.wire.headers import HeaderMap
 
@@ -25,6 +26,8 @@ RANGES_MAX: Final = 4_096
 """Ranges in one ACK."""
 IDLE_FEATURE: Final = "idle-acks"
 """Offered in the realm handshake by a node that sends and reads `Ack.is_idle`."""
+LANES_FEATURE: Final = "lanes"
+"""Offered by a node that reads `Hello.lane` and frames of records."""
 
 BATCH_ITEMS_MAX: Final = 1_024
 """Messages in one ACK_REQUESTS."""
@@ -56,6 +59,7 @@ class Hello(Struct, frozen=True):
     """The name of a numbering of the sender for this receiver."""
     settled: int
     """Everything up to this number is settled: it will not be sent again, so the receiver may forget it."""
+    lane: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,15 +78,18 @@ class Ack:
 
 def encode_hello(hello: Hello) -> bytes:
     """Encode a HELLO frame."""
-    return encode_frame(_ACK_REQUEST, _HELLO.pack(hello.epoch, hello.settled))
+    return encode_frame(
+        _ACK_REQUEST, _HELLO.pack(hello.epoch, hello.settled) + (bytes([hello.lane]) if hello.lane else b"")
+    )
 
 
 def decode_hello(frame: Frame) -> Hello:
     """Decode a HELLO frame. Raises :class:`ProtocolError`."""
-    if frame.flags or len(frame.payload) != _HELLO.size:
+    lane = int.from_bytes(frame.payload[_HELLO.size : _HELLO.size + 1])
+    if frame.flags or len(frame.payload) != _HELLO.size + bool(lane) or lane >= LANES_MAX:
         raise ProtocolError(f"invalid HELLO with flags 0x{frame.flags:04x} and {len(frame.payload)} bytes")
-    epoch, settled = _HELLO.unpack(frame.payload)
-    return Hello(epoch, settled)
+    epoch, settled = _HELLO.unpack_from(frame.payload)
+    return Hello(epoch, settled, lane)
 
 
 def encode_batch(number: int, head: bytes, bodies: Sequence[bytes]) -> list[bytes]:

@@ -1,11 +1,12 @@
 """The messages that wait for one session or one other site, in order."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.protocols.fairness.shares import SHARE_OF_FREE, MemberShares
 from dep2p.protocols.mqtt.journal import BrokerJournal, encode_record
@@ -16,6 +17,11 @@ _ENTRY_BYTES: Final = 320
 """The memory of an entry without its topic, properties and payload."""
 _META: Final = b"\x01"
 """The format of a stored entry."""
+_SHARED_META: Final = b"\x02"
+"""The same, but its payload is the number of the partition that has it."""
+PAYLOAD_KEY: Final = "payload:"
+SHARED_BYTES_MIN: Final = 1_024
+"""A smaller payload is cheaper to repeat than to refer to."""
 
 
 class BacklogEntry(Struct, array_like=True, gc=False):
@@ -33,6 +39,16 @@ class BacklogEntry(Struct, array_like=True, gc=False):
         """The memory that it takes."""
         message = self.message
         return _ENTRY_BYTES + len(message.topic) + len(message.properties) + len(message.payload) + len(self.share)
+
+
+class SharedPayload(Struct, eq=False):
+    """A payload for several sessions. It takes memory and disk once, until the last of them is done with it."""
+
+    data: bytes
+    partition: int = 0
+    holders: int = 0
+    token: str = ""
+    """Whose share of the memory it uses."""
 
 
 class BrokerSpace:
@@ -54,6 +70,27 @@ class BrokerSpace:
         elif token and size_bytes:
             self._tokens.release(token, -size_bytes)
 
+    def hold(self, shared: SharedPayload, token: str, *, is_stored: bool) -> None:
+        """Count one more session that needs a payload."""
+        if not shared.holders:
+            shared.token = token
+            self.charge(len(shared.data), token)
+        shared.holders += 1
+        if is_stored and not shared.partition:
+            partition = shared.partition = self.journal.new_partition()
+            self.journal.put(f"{PAYLOAD_KEY}{partition}", lambda: {"partition": partition})
+            self.journal.append(MessageRow(partition, 1, _META, shared.data))
+
+    def release(self, shared: SharedPayload) -> None:
+        """Undo `hold`."""
+        shared.holders -= 1
+        if not shared.holders:
+            self.charge(-len(shared.data), shared.token)
+            if shared.partition:
+                self.journal.put(f"{PAYLOAD_KEY}{shared.partition}", None, is_urgent=False)
+                self.journal.remove(shared.partition)
+                shared.partition = 0
+
     def has_room(self, held_bytes: int, more_bytes: int, token: str = "") -> bool:
         """Whether a holder may grow. None gets more than stays free, so sleeping clients leave room for active ones."""
         for_others = self._tokens.held(token) // SHARE_OF_FREE if token else 0
@@ -63,7 +100,7 @@ class BrokerSpace:
 class MqttBacklog:
     """Numbered entries. With a partition they are also on disk."""
 
-    __slots__ = ("_space", "_token", "entries", "floor", "holes", "last", "partition", "size_bytes")
+    __slots__ = ("_space", "_token", "entries", "floor", "holes", "last", "partition", "shared", "size_bytes")
 
     def __init__(self, space: BrokerSpace, partition: int, token: str = "") -> None:
         self._space = space
@@ -76,27 +113,50 @@ class MqttBacklog:
         """The numbers above the floor whose entries are gone."""
         self.last: int = 0
         self.size_bytes: int = 0
+        self.shared: dict[int, SharedPayload] = {}
 
-    def add(self, entry: BacklogEntry) -> bool:
+    @property
+    def finished(self) -> int:
+        """How many entries have left it."""
+        return self.floor + len(self.holes)
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether it may take so much more memory."""
+        return self._space.has_room(self.size_bytes, size_bytes, self._token)
+
+    def add(self, entry: BacklogEntry, shared: SharedPayload | None = None) -> bool:
         """Append an entry, unless there is no room."""
-        size = entry.size_bytes
-        if not self._space.has_room(self.size_bytes, size, self._token):
+        if not self._space.has_room(self.size_bytes, entry.size_bytes, self._token):
             return False
         self.last += 1
-        self.entries[self.last] = entry
-        self._grow(size)
+        self._keep(self.last, entry, shared)
         if self.partition:
-            self._space.journal.append(MessageRow(self.partition, self.last, _META, encode_record(entry)))
+            if shared is not None:
+                entry = replace(entry, message=replace(entry.message, payload=b"%d" % shared.partition))
+            meta = _META if shared is None else _SHARED_META
+            self._space.journal.append(MessageRow(self.partition, self.last, meta, encode_record(entry)))
         return True
 
-    def _grow(self, size: int) -> None:
+    def _keep(self, seq: int, entry: BacklogEntry, shared: SharedPayload | None) -> None:
+        self.entries[seq], size = entry, entry.size_bytes
         self.size_bytes += size
+        if shared is not None:
+            self.shared[seq], size = shared, size - len(shared.data)
+            self._space.hold(shared, self._token, is_stored=bool(self.partition))
         self._space.charge(size, self._token)
+
+    def _forget(self, seq: int) -> None:
+        size = self.entries.pop(seq).size_bytes
+        self.size_bytes -= size
+        if self.shared and (shared := self.shared.pop(seq, None)) is not None:
+            size -= len(shared.data)
+            self._space.release(shared)
+        self._space.charge(-size, self._token)
 
     def finish(self, seq: int) -> None:
         """Remove an entry above the floor."""
-        if (entry := self.entries.pop(seq, None)) is not None:
-            self._grow(-entry.size_bytes)
+        if seq in self.entries:
+            self._forget(seq)
         if seq != self.floor + 1:
             self.holes[seq] = None
             return
@@ -109,23 +169,44 @@ class MqttBacklog:
         if self.partition:
             self._space.journal.trim(self.partition, seq)
 
-    def restore(self, floor: int, last: int, rows: Iterable[MessageRow], holes: Iterable[int] = ()) -> None:
+    def restore(
+        self,
+        floor: int,
+        last: int,
+        rows: Iterable[MessageRow],
+        holes: Iterable[int] = (),
+        payloads: Mapping[int, SharedPayload] | None = None,
+    ) -> None:
         """Take what the store holds, whatever the limits are now."""
         self.floor, self.last, finished = floor, last, set(holes)
         for row in rows:
-            if row.meta != _META:
+            if row.seq not in finished and not self._restore_row(row, payloads or {}):
                 self._space.counts["messages_dropped_damaged"] += 1
-            elif row.seq not in finished:
-                entry = self.entries[row.seq] = msgspec.msgpack.decode(row.body, type=BacklogEntry)
-                self._grow(entry.size_bytes)
         for seq in range(floor + 1, last + 1):
             if seq not in self.entries:
                 self.finish(seq)
 
+    def _restore_row(self, row: MessageRow, payloads: Mapping[int, SharedPayload]) -> bool:
+        if row.meta not in (_META, _SHARED_META):
+            return False
+        entry, shared = msgspec.msgpack.decode(row.body, type=BacklogEntry), None
+        if row.meta == _SHARED_META:
+            if (shared := payloads.get(int(entry.message.payload))) is None:
+                return False
+            entry.message.payload = shared.data
+        self._keep(row.seq, entry, shared)
+        return True
+
     def discard(self) -> None:
         """Remove everything for good."""
-        self._grow(-self.size_bytes)
+        for seq in list(self.entries):
+            self._forget(seq)
         self.entries, self.floor = {}, self.last
         if self.partition:
             self._space.journal.remove(self.partition)
             self.partition = 0
+
+
+def stored_payload(partition: int, rows: Iterable[MessageRow]) -> SharedPayload | None:
+    """Return the payload of a partition, unless it is damaged."""
+    return next((SharedPayload(row.body, partition) for row in rows if row.meta == _META), None)

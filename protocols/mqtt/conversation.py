@@ -1,6 +1,6 @@
 """The protocol of one connection, from CONNECT to its end."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -15,6 +15,7 @@ from dep2p.protocols.mqtt.packets import AckPacket, MqttMessage, PublishPacket
 from dep2p.protocols.mqtt.reasons import FIRST_FAILURE, MqttError, ReasonCode, violation
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import IN_FLIGHT_MAX, MqttSession, message_bytes
+from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import SHARE_PREFIX
 from dep2p.protocols.rights.right_set import RightKind, RightSet, denial_text
 from dep2p.types import PeerId
@@ -29,8 +30,12 @@ class Publications(Struct):
 
     names: list[str] = []
     messages: list[MqttMessage] = []
-    sites: dict[int, list[PeerId]] = {}
-    """The sites whose backlogs got a retained message, by index."""
+    updated: dict[int, list[PeerId] | None] = {}
+    """The sites that get a message in an update, by index; see `BrokerRealm.publish_soon`."""
+    packets: dict[int, tuple[int, int]] = {}
+    """The partition of a persistent session and the packet id of its QoS 2 message, by index."""
+    released: list[tuple[int, int]] = []
+    """The same for each PUBREL."""
     failures: dict[int, MqttError] = {}
     """Filled by the shell, by index."""
     store_error: MqttError | None = None
@@ -39,15 +44,27 @@ class Publications(Struct):
     """The acknowledgements that follow, each with the index of its message or -1."""
 
 
-def _repeat(session: MqttSession, packet: PublishPacket, route: TopicRoute, pending: Publications) -> None:
+def _repeat(
+    session: MqttSession, packet: PublishPacket, route: TopicRoute, updated: Sequence[MqttSite], pending: Publications
+) -> None:
     """Acknowledge a QoS 2 message that the sessions have already, after publishing it if the realm may lack it."""
     ack = AckPacket(packets.PUBREC, packet.packet_id)
     if route.is_local or session.progress.received[packet.packet_id]:
         pending.acks.append((ack, -1))
     else:
         pending.acks.append((ack, len(pending.names)))
+        _note_receivers(session, packet, updated, pending)
         pending.names.append(route.name)
         pending.messages.append(packet.message)
+
+
+def _note_receivers(
+    session: MqttSession, packet: PublishPacket, updated: Sequence[MqttSite], pending: Publications
+) -> None:
+    if updated:
+        pending.updated[len(pending.names)] = [site.peer for site in updated]
+    if packet.message.qos == 2 and session.backlog.partition:
+        pending.packets[len(pending.names)] = session.backlog.partition, packet.packet_id
 
 
 class MqttConversation:
@@ -113,12 +130,12 @@ class MqttConversation:
             self._broker.detach(self.session, now)
 
     def _settle(self, pending: Publications) -> Iterator[Publications]:
-        if pending.names:
+        if pending.names or pending.released:
             self._counts["messages_published"] += len(pending.names)
             yield pending
             self._note_published(pending)
             self.refusal = next(iter(pending.failures.values()), self.refusal)
-            if pending.store_error is not None and not self.outlet.is_v5:  # it has no negative acknowledgement
+            if pending.store_error is not None and (pending.released or not self.outlet.is_v5):  # no way to refuse
                 self.outlet.close(pending.store_error)
         if not pending.acks or self.session is None or self.outlet.is_closed:
             return
@@ -210,19 +227,19 @@ class MqttConversation:
             return
         if message.qos:
             if message.qos == 2 and not self._note_received(session, packet.packet_id):
-                _repeat(session, packet, route, pending)
+                _repeat(session, packet, route, self._dispatch.updated_sites(route), pending)
                 self.kept_ticket = journal.ticket
                 return
             pending.acks.append((AckPacket(kind, packet.packet_id), -1 if route.is_local else len(pending.names)))
         if message.retain and (will := session.record.will) is not None and will.message.topic == message.topic:
             session.keep_status(message)
         appended = journal.appended
-        self._dispatch.publish(route, message, session, now)
+        updated = self._dispatch.publish(route, message, session, now)
         if journal.appended != appended:
             self.kept_ticket = journal.ticket
         if not route.is_local:
-            if message.retain and message.qos:
-                pending.sites[len(pending.names)] = [site.peer for site in route.sites]
+            if message.qos:
+                _note_receivers(session, packet, updated, pending)
             pending.names.append(route.name)
             pending.messages.append(message)
 
@@ -267,6 +284,8 @@ class MqttConversation:
             return
         reason = 0 if ack.packet_id in session.progress.received else ReasonCode.PACKET_ID_NOT_FOUND
         session.release_id(ack.packet_id)
+        if session.backlog.partition:
+            pending.released.append((session.backlog.partition, ack.packet_id))
         pending.acks.append((AckPacket(packets.PUBCOMP, ack.packet_id, reason), -1))
 
     def _control(self, session: MqttSession, packet: packets.ClientPacket, now: float) -> None:

@@ -1,11 +1,11 @@
 """Gives each message to its receivers."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
+from dep2p.protocols.mqtt.backlog import SHARED_BYTES_MIN, BacklogEntry, BrokerSpace, SharedPayload
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.routing import PatternIndex, RoutingTable, SharedGroup, TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession
@@ -13,6 +13,8 @@ from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.group_choice import chosen_reader
 from dep2p.types import PeerId
+
+WILL_KEY: Final = "will:"
 
 
 class BrokerRealm(Protocol):
@@ -37,8 +39,15 @@ class BrokerRealm(Protocol):
         """Return the retained messages that match, with their native names."""
         ...
 
-    def publish_soon(self, name: str, message: MqttMessage, sites: list[PeerId] | None = None) -> None:
-        """Publish a message that no connection waits for, such as a will. ``sites`` get it through their links."""
+    def publish_soon(self, name: str, message: MqttMessage, updated: list[PeerId] | None) -> None:
+        """Publish a message that no connection waits for, such as a will.
+
+        ``updated``: the sites that get it in an update; None if the clients of all sites get it in another way.
+        """
+        ...
+
+    def has_lanes(self, peer: PeerId) -> bool:
+        """Whether a site is known to read this node's log."""
         ...
 
     def wake(self, site: MqttSite) -> None:
@@ -52,7 +61,7 @@ def will_message(will: Will, now: float) -> MqttMessage:
 
 
 class MqttDispatch:
-    """Messages of QoS 0 reach other sites by pub/sub. All others go through the sites' backlogs."""
+    """Messages of QoS 0 reach other sites by pub/sub. The shell appends all others to the log."""
 
     def __init__(self, space: BrokerSpace, realm: BrokerRealm, patterns: PatternIndex) -> None:
         self.space = space
@@ -71,34 +80,48 @@ class MqttDispatch:
         """Whether a message may leave this site. Without a sealing rule, the site does not know who may read it."""
         return self.may_publish(route) and (not message.is_sealed or self.realm.seals(route.name))
 
-    def publish(self, route: TopicRoute, message: MqttMessage, author: MqttSession | None, now: float) -> None:
-        """Deliver a message that starts at this site."""
+    def updated_sites(self, route: TopicRoute) -> list[MqttSite]:
+        """Return the sites that get a message in an update, because they cannot get it from the log."""
+        return [each for each in route.sites if each.has_unshared or not self.realm.has_lanes(each.peer)]
+
+    def publish(
+        self, route: TopicRoute, message: MqttMessage, author: MqttSession | None, now: float
+    ) -> Sequence[MqttSite]:
+        """Deliver a message that starts at this site, and return its `updated_sites`."""
         self.to_sessions(route, message, author, now)
-        if message.qos or message.will_id:
-            for site in route.sites:
-                site.deliver(BacklogEntry(message, message.qos))
-                self.realm.wake(site)
+        updated = self.updated_sites(route) if route.sites and (message.qos or message.will_id) else ()
+        for site in updated:
+            site.deliver(BacklogEntry(message, message.qos))
+            self.realm.wake(site)
         for group in route.groups:
             self.to_group(group, self.sites_of(group, message), message, now)
+        return updated
 
     def publish_for_client(self, message: MqttMessage, now: float) -> None:
         """Publish a message in a client's place, also to native subscribers."""
         route = self.table.route(message.topic)
         if self.may_publish(route):
-            self.publish(route, message, None, now)
+            updated = [each.peer for each in self.publish(route, message, None, now)]
             if not route.is_local:
-                sites = [each.peer for each in route.sites] if message.qos or message.will_id else None
-                self.realm.publish_soon(route.name, message, sites)
+                if message.will_id:  # the commit that removes it from its session must not be the end of it
+                    self.space.journal.put(f"{WILL_KEY}{message.will_id}", lambda: (message, updated))
+                self.realm.publish_soon(route.name, message, updated)
+
+    def will_published(self, will_id: int) -> None:
+        """Note that the log has a will of this site."""
+        self.space.journal.put(f"{WILL_KEY}{will_id}", None, is_urgent=False)
 
     def to_sessions(self, route: TopicRoute, message: MqttMessage, author: MqttSession | None, now: float) -> None:
         """Deliver to the local subscriptions that are not shared."""
         if message.retain and author is None:
             self.on_retained(route, message)
+        is_shared = len(route.targets) > 1 and message.qos and len(message.payload) >= SHARED_BYTES_MIN
+        shared = SharedPayload(message.payload) if is_shared else None
         for each in route.targets:
             target = each.for_own if each.session is author else each
             if target is not None:
                 qos, retain = message.qos and min(message.qos, target.qos), message.retain and target.keeps_retain
-                target.session.deliver(BacklogEntry(message, qos, retain, target.identifiers), now)
+                target.session.deliver(BacklogEntry(message, qos, retain, target.identifiers), now, shared)
 
     def sites_of(self, group: SharedGroup, message: MqttMessage) -> list[MqttSite]:
         """Return the sites of a group to which this node may send a message."""

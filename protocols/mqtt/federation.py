@@ -18,6 +18,7 @@ from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.types import PeerId, Rng
 
 _ID_BYTES: Final = 7
+LANE_KEY: Final = "lane:"
 
 
 def random_id(rng: Rng) -> int:
@@ -42,6 +43,8 @@ class Federation:
         self._number = 0
         self._wills: dict[int, Will] = {}
         self.sites: dict[PeerId, MqttSite] = {}
+        self.cursors: dict[str, tuple[bytes, int]] = {}
+        """The epoch and the number of the last message of a client that each lane has brought."""
         self.on_released: Callable[[str], None] = lambda _name: None
         """Called with the name of each will that this site publishes in the realm for a lost one."""
 
@@ -69,6 +72,9 @@ class Federation:
         """Remove a site that is gone for good."""
         self._set_interest(site, SiteInterest())
         self.sites.pop(site.peer).discard()
+        for lane in [lane for lane in self.cursors if lane.startswith(site.peer)]:
+            del self.cursors[lane]
+            self._space.journal.put(LANE_KEY + lane, None)
 
     def _set_interest(self, site: MqttSite, interest: SiteInterest) -> None:
         self._table.remove(site.record.interest.names, site)
@@ -139,6 +145,20 @@ class Federation:
         return not route.is_local and self._realm.allows(site.peer, kind, route.name)
 
     # Receiving
+
+    def advance(self, lane: str, epoch: bytes, number: int, *, is_stored: bool) -> bool:
+        """Return whether a message of a lane is new. Its number is committed with its deliveries, so it comes once."""
+        known, journal = self.cursors.get(lane), self._space.journal
+        if known is not None and known[0] == epoch and known[1] >= number:
+            return False
+        cursor = self.cursors[lane] = epoch, number
+        if is_stored:
+            journal.put(LANE_KEY + lane, lambda: (b"", 0) if journal.omits_messages else cursor)
+        return True
+
+    def has_released(self, peer: PeerId, will_id: int) -> bool:
+        """Whether this site has published a will already, while its own site was lost."""
+        return bool(will_id) and peer in self.sites and will_id in self.sites[peer].record.released
 
     def receive(self, peer: PeerId, update: SiteUpdate, now: float) -> None:
         """Take an update; answer after the journal's ticket. Raises MqttError, with nothing changed."""
@@ -217,7 +237,7 @@ class Federation:
             if next(able, None) != self._realm.own:
                 continue
             if self._dispatch.may_pass_on(route, message):
-                self._realm.publish_soon(route.name, message)
+                self._realm.publish_soon(route.name, message, None)
                 self.on_released(route.name)
             else:
                 self._space.counts["messages_dropped_denied"] += 1

@@ -20,7 +20,8 @@ class Outlet:
         """``wake`` is called when there is something to `take` again, and at the end."""
         self._space = space
         self._wake = wake
-        self._chunks: deque[tuple[int, bytearray]] = deque()
+        self._chunks: deque[tuple[int, bytearray | bytes]] = deque()
+        self._borrowed_bytes = 0
         self.address = address
         self.token = ""
         """The token whose share of the memory it uses. Set it before the first packet."""
@@ -45,11 +46,18 @@ class Outlet:
         self.size_bytes += len(data)
         self._space.charge(len(data), self.token)
         chunks = self._chunks
-        if chunks and ticket <= chunks[-1][0]:
-            chunks[-1][1].extend(data)
+        if chunks and ticket <= chunks[-1][0] and isinstance(last := chunks[-1][1], bytearray):
+            last.extend(data)
         else:
             chunks.append((ticket, bytearray(data)))
             self._wake()
+
+    def borrow(self, payload: bytes, ticket: int) -> None:
+        """Queue the rest of a packet without a copy. Its backlog accounts for the memory."""
+        if not self.is_closed:
+            self.size_bytes += len(payload)
+            self._borrowed_bytes += len(payload)
+            self._chunks.append((ticket, payload))
 
     def promise(self, data: bytes) -> None:
         """Queue packets, to be sent when all changes so far are on disk."""
@@ -67,14 +75,22 @@ class Outlet:
         self._space.counts["messages_dropped_slow_reader"] += 1
         return "buffer full"
 
-    def take(self) -> tuple[int, bytearray] | None:
+    def take(self) -> tuple[int, bytearray | bytes] | None:
         """Return the next bytes, with the ticket to wait for. Call `written` for them."""
         return self._chunks.popleft() if self._chunks else None
 
-    def written(self, size: int) -> None:
-        """Free the memory of bytes that were sent, or never will be."""
+    def written(self, size: int, *, is_borrowed: bool = False) -> None:
+        """Free the memory of bytes that were sent. ``is_borrowed``: `take` did not return them as a ``bytearray``."""
         self.size_bytes -= size
-        self._space.charge(-size, self.token)
+        if is_borrowed:
+            self._borrowed_bytes -= size
+        else:
+            self._space.charge(-size, self.token)
+
+    def release(self) -> None:
+        """Free the memory of all bytes, which will never be sent."""
+        self.written(self._borrowed_bytes, is_borrowed=True)
+        self.written(self.size_bytes)
 
     def close(self, error: MqttError | None = None) -> None:
         """End the connection, and tell the client why if its version allows that. Idempotent."""

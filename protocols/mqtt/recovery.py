@@ -4,8 +4,12 @@ from msgspec import Struct
 from msgspec.msgpack import decode
 from msgspec.structs import replace
 
+from dep2p.protocols.mqtt.backlog import PAYLOAD_KEY, stored_payload
 from dep2p.protocols.mqtt.broker import MqttBroker
+from dep2p.protocols.mqtt.dispatch import WILL_KEY
+from dep2p.protocols.mqtt.federation import LANE_KEY
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
+from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord
 from dep2p.protocols.mqtt.site import POSITION_KEY, SITE_KEY, SiteRecord
 from dep2p.protocols.queues.records import MessageRow
@@ -22,7 +26,7 @@ class _HasPartition(Struct):
 
 def stored_partitions(definitions: dict[str, bytes]) -> list[int]:
     """Return the partitions that `restore_broker` needs. Raises ``msgspec.DecodeError``."""
-    records = (value for key, value in definitions.items() if key.startswith((SESSION_KEY, SITE_KEY)))
+    records = (value for key, value in definitions.items() if key.startswith((SESSION_KEY, SITE_KEY, PAYLOAD_KEY)))
     return [partition for value in records if (partition := decode(value, type=_HasPartition).partition)]
 
 
@@ -45,13 +49,21 @@ def renewed_records(definitions: dict[str, bytes]) -> dict[str, bytes]:
 
 def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredLog], now: float) -> None:
     """Load sites and sessions, and publish the wills of clients that were connected. Raises ``msgspec.DecodeError``."""
+    partitions = [int(key.removeprefix(PAYLOAD_KEY)) for key in definitions if key.startswith(PAYLOAD_KEY)]
+    payloads = {each: found for each in partitions if (found := stored_payload(each, logs[each][2])) is not None}
     for key, value in definitions.items():
         name = key.partition(":")[2]
         if key == LAST_PARTITION_KEY:
             broker.space.journal.last_partition = decode(value, type=int)
+        elif key.startswith(LANE_KEY):
+            broker.federation.cursors[name] = decode(value, type=tuple[bytes, int])
+        elif key.startswith(WILL_KEY):
+            will, updated = decode(value, type=tuple[MqttMessage, list[PeerId]])
+            broker.dispatch.realm.publish_soon(broker.dispatch.table.route(will.topic).name, will, updated)
         elif key.startswith(SITE_KEY):
             site = broker.federation.add(PeerId(name), decode(value, type=SiteRecord))
             site.backlog.restore(*logs[site.record.partition])
+            site.last_unshared = max((seq for seq, each in site.backlog.entries.items() if not each.share), default=0)
             if position := definitions.get(POSITION_KEY + name):
                 site.position = decode(position, type=tuple[int, int])
         elif key.startswith(SESSION_KEY):
@@ -65,7 +77,10 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
             if record.partition:
                 floor, last, rows = logs[record.partition]
                 last = max(last, session.progress.sent, *session.progress.holes)  # on a full disk, progress runs ahead
-                session.backlog.restore(floor, last, rows, session.progress.holes)
+                session.backlog.restore(floor, last, rows, session.progress.holes, payloads)
+    for partition in [each for each in partitions if each not in payloads or not payloads[each].holders]:
+        broker.space.journal.put(f"{PAYLOAD_KEY}{partition}", None)
+        broker.space.journal.remove(partition)
     broker.federation.number_afresh()
     for session in list(broker.sessions.values()):
         broker.detach(session, now)

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, MqttBacklog
+from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, MqttBacklog, SharedPayload
 from dep2p.protocols.mqtt.encoder import encode_acknowledgement, encode_publish
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import (
@@ -31,6 +31,8 @@ PROGRESS_KEY: Final = "progress:"
 IN_FLIGHT_MAX: Final = 1_024
 _UNWRITTEN_BYTES_MAX: Final = 262_144
 """Above this, messages stay in the backlog, where they share their payload with other sessions."""
+_BORROWED_BYTES_MIN: Final = 16_384
+"""A shared payload of this size is written from the backlog, which costs a write and saves a copy."""
 _RECEIVED_ID_BYTES: Final = 64
 
 
@@ -148,14 +150,14 @@ class MqttSession:
         """Change the connection. Everything unacknowledged will be sent again."""
         self.outlet, self.in_flight, self._cursor = outlet, {}, 0
 
-    def deliver(self, entry: BacklogEntry, now: float) -> None:
+    def deliver(self, entry: BacklogEntry, now: float, shared: SharedPayload | None = None) -> None:
         """Send a message, or keep it for later."""
         if not entry.qos:
             outlet = self.outlet
             if outlet is not None and (reason := outlet.offer(entry.message, entry.retain, entry.identifiers, now)):
                 self._space.on_dropped(self.client_id, entry.message, reason)
                 self.dropped += 1
-        elif not self.backlog.add(entry):
+        elif not self.backlog.add(entry, shared):
             self.dropped += 1
             self._space.counts["messages_dropped_backlog_full"] += 1
             self._space.on_dropped(self.client_id, entry.message, "buffer full")
@@ -199,7 +201,12 @@ class MqttSession:
             self.progress.sent = seq
             self.save_progress(is_urgent=entry.qos == 2)
         self.in_flight[packet_id] = seq
-        outlet.put(data, self._space.journal.ticket if entry.qos == 2 or self.backlog.partition else 0)
+        ticket = self._space.journal.ticket if entry.qos == 2 or self.backlog.partition else 0
+        if len(data) > _BORROWED_BYTES_MIN and seq in self.backlog.shared:
+            outlet.put(data[: -len(message.payload)], ticket)
+            outlet.borrow(message.payload, ticket)
+        else:
+            outlet.put(data, ticket)
 
     def finish(self, seq: int) -> None:
         """Remove an entry of the backlog."""

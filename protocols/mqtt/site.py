@@ -87,6 +87,7 @@ class MqttSite:
         self.run = 0
         self.number = 0
         self.dropped: int = 0
+        self.last_unshared: int = 0
         self.wills: dict[int, Will] = {}
         self._wills_bytes = 0
         self.lacks_interest: bool = True
@@ -104,6 +105,11 @@ class MqttSite:
     def has_news(self) -> bool:
         """Whether an update is due."""
         return bool(self.lacks_interest or self.lacks_wills or self.backlog.entries or self.record.was_lost)
+
+    @property
+    def has_unshared(self) -> bool:
+        """Whether messages for ordinary subscriptions wait for an update. New ones must follow them."""
+        return self.backlog.floor < self.last_unshared
 
     def save(self) -> None:
         """Store the record."""
@@ -124,6 +130,8 @@ class MqttSite:
         if not self.backlog.add(entry):
             self.dropped += 1
             self._space.counts["messages_dropped_site_full"] += 1
+        elif not entry.share:
+            self.last_unshared = self.backlog.last
 
     def number_afresh(self, epoch: int) -> None:
         """Give new messages another epoch: the store may be an old copy, whose next numbers the site has seen.

@@ -13,7 +13,7 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.testing import MemoryNetwork, open_nodes
 
 LIMITS = Limits(delivery_queue_items_max=16)
-SHARE = 14
+SHARE = 16
 
 
 def take_news(node):
@@ -117,7 +117,7 @@ async def test_nothing_is_given_up_for_a_program_that_restarts_or_is_slow(autoju
 
 
 async def test_any_number_of_absent_receivers_blocks_no_optional_message(autojump_clock):
-    async with open_nodes(2, limits=LIMITS) as (sender, here):
+    async with open_nodes(2, limits=Limits(delivery_queue_bytes_max=16 * 512)) as (sender, here):
         got, delivery = take_news(here), sender.delivery()
         with trio.fail_after(60):
             for _ in range(60):

@@ -229,7 +229,7 @@ async def test_what_an_app_that_was_admitted_sends_goes_out_soon_also_when_it_st
 
         for n in range(64 + later):
             await _send(a, b, b"%d" % n)
-        link = next(iter(b.delivery().inbound._receiving))  # pyright: ignore[reportPrivateUsage]
+        link = b.delivery().inbound._all()[0]  # pyright: ignore[reportPrivateUsage]
         began = trio.current_time()
         await until(lambda: len(link._inbox) == later)  # pyright: ignore[reportPrivateUsage]
         assert trio.current_time() - began < 0.1

@@ -520,7 +520,7 @@ async def test_critical_peers_acknowledge_what_their_apps_have_handled(autojump_
             with trio.move_on_after(0.1):
                 await anext(second)
             await receipt.wait()
-        assert _count(nodes[1], "topic_messages_delivered_direct") == 0
+        assert not nodes[1].counters().get("pubsub_messages_delivered"), "gossip has carried a second copy"
 
 
 async def test_who_did_not_get_it_by_pubsub_gets_it_directly_and_once(autojump_clock: MockClock) -> None:

@@ -81,7 +81,7 @@ async def test_who_waits_for_space_is_admitted_when_the_disk_refuses_the_one_in_
                 nursery.start_soon(refused)
                 await _began(slow)
                 nursery.start_soon(admit)
-                while not a.delivery().context.quota.waiting:
+                while not a.delivery().context.admission.lines:
                     await trio.lowlevel.checkpoint()
                 slow.leave.set()
         assert sorted(ends) == ["accepted", "refused"]

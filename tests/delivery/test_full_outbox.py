@@ -64,6 +64,6 @@ async def test_waiting_senders_keep_their_order_and_each_gets_its_own_outcome(
             scopes[b"cancelled in line"].cancel()
             may_handle.set()
         await node.delivery().flush()
-        assert node.delivery().context.quota.items == 0
+        assert node.delivery().context.resident_bytes == 0
     assert handled == [b"first", b"a", b"cancelled at the disk", b"b"]
     assert outcomes == {b"a": "accepted", b"refused": "the disk is ill", b"b": "accepted"}

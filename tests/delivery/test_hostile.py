@@ -187,7 +187,7 @@ async def test_a_sender_that_reads_nothing_costs_bounded_memory_and_goes_on_when
         raw.send(hello(), *odd)
         for _ in range(8):
             raw.send(*odd)
-        [receiving] = b.delivery().inbound._receiving  # pyright: ignore[reportPrivateUsage]
+        [receiving] = b.delivery().inbound._all()  # pyright: ignore[reportPrivateUsage]
         before = -1
         with trio.fail_after(100):
             while raw.stream.unsent_bytes != before:
@@ -278,7 +278,7 @@ async def test_a_receiver_that_acknowledges_nothing_costs_a_bounded_outbox_and_i
 ) -> None:
     async with pubsub_nodes(2, limits=Limits(delivery_queue_items_max=50)) as (a, b):
         hostile = HostileReceiver(b)
-        receipts = [await _send(a, b, b"%d" % number) for number in range(44)]  # its share
+        receipts = [await _send(a, b, b"%d" % number) for number in range(50)]
         with trio.move_on_after(10) as scope:
             await _send(a, b, b"over")
         assert scope.cancelled_caught
@@ -325,8 +325,8 @@ async def test_a_receiver_that_is_away_leaves_a_part_of_the_outbox_to_others(aut
             while True:
                 await _send(a, away, b"%d" % sent)
                 sent += 1
-        assert sent == 56
-        with pytest.raises(DeliveryQueueFullError, match="offline receiver"):
+        assert sent == 64
+        with pytest.raises(DeliveryQueueFullError, match=f"64 messages wait for {away.peer_id}"):
             await a.send(away.peer_id, "news", b"over", reliable=True, wait=False)
         began = trio.current_time()
         for number in range(40):

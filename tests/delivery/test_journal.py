@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -29,17 +30,12 @@ async def running(
 
 async def test_a_row_that_the_store_cannot_write_fails_alone(tmp_path: Path) -> None:
     outcomes: dict[int, str] = {}
-    calls: list[str] = []
 
     async with running(tmp_path / "outbox.db") as journal:
 
         async def add(number: int, body: Any) -> None:
-            row = OutboxRow(REALM, ANN, number, 1_000, "news", "", b"head", 8, body)
-            window = SendWindowRow(b"epoch678", number + 1)
             try:
-                await journal.add(
-                    row, window, lambda: calls.append(f"accept {number}"), lambda: calls.append(f"refuse {number}")
-                ).wait()
+                await _add(journal, number, body)
                 outcomes[number] = "ok"
             except StoreError as error:
                 outcomes[number] = str(error)
@@ -52,15 +48,20 @@ async def test_a_row_that_the_store_cannot_write_fails_alone(tmp_path: Path) -> 
     assert sorted(row.number for row in stored.rows) == [1, 2, 4, 6, 7]
     assert [number for number, outcome in sorted(outcomes.items()) if outcome != "ok"] == [3, 5]
     assert "this message cannot be written" in outcomes[3]
-    assert sorted(calls) == ["accept 1", "accept 2", "accept 4", "accept 6", "accept 7", "refuse 3", "refuse 5"]
 
 
-def _row(number: int) -> OutboxRow:
-    return OutboxRow(REALM, ANN, number, 1_000, "news", "", b"head", 8, b"body")
-
-
-async def _add(journal: Journal, number: int) -> None:
-    await journal.add(_row(number), SendWindowRow(b"epoch678", number + 1), lambda: None, lambda: None).wait()
+async def _add(journal, number, body=b"body"):
+    send, outcome = trio.open_memory_channel(1)
+    addition = SimpleNamespace(
+        rows=[OutboxRow(REALM, ANN, number, 1_000, "news", "", b"head", 8, body)],
+        notes={},
+        windows=lambda: {(REALM, ANN): SendWindowRow(b"epoch678", number + 1)},
+        accept=lambda: send.send_nowait(None),
+        refuse=send.send_nowait,
+    )
+    journal.add(addition)
+    if error := await outcome.receive():
+        raise error
 
 
 async def test_what_was_handled_and_cannot_be_written_stops_no_message(tmp_path: Path) -> None:
@@ -90,7 +91,7 @@ async def test_a_full_disk_refuses_messages_and_still_takes_their_removal(tmp_pa
             assert isinstance(store, _TakesNoMessages)
             await _add(journal, 1)
             store.is_full = True
-            journal.remove(REALM, ANN, 1)
+            journal.remove_all(REALM, ANN, [1])
             async with trio.open_nursery() as nursery:
                 for number in (2, 3):
 

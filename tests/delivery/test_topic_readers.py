@@ -15,7 +15,7 @@ from dep2p.daemon.api.context import open_control
 from dep2p.daemon.http.listeners import open_unix
 from dep2p.daemon.http.server import HttpServer
 from dep2p.delivery import journal
-from dep2p.errors import DeliveryExpiredError
+from dep2p.errors import DeliveryFailedError
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.nodes import pubsub_nodes, take, take_items, until
 
@@ -107,10 +107,12 @@ async def test_a_message_that_was_being_validated_when_its_reader_left_reaches_t
 async def test_a_message_that_a_full_buffer_drops_is_not_acknowledged(autojump_clock):
     async with pubsub_nodes(2) as (ann, bob), bob.subscribe("orders", buffer_items=1) as messages:
         await until(lambda: ann.pubsub().peers("orders"))
-        dropped, _kept = [await ann.publish_reliably("orders", body) for body in (b"1", b"2")]
+        dropped = await ann.publish_reliably("orders", b"1")
+        await trio.sleep(1)
+        await ann.publish("orders", b"2")
         await trio.sleep(1)
         assert await take_items(messages, 2) == [1, b"2"]
-        with pytest.raises(DeliveryExpiredError):
+        with pytest.raises(DeliveryFailedError, match="full buffer"):
             await dropped.wait()
 
 

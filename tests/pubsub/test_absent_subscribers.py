@@ -114,9 +114,8 @@ async def test_an_author_of_other_topics_causes_no_false_notice(autojump_clock):
 
 def test_late_and_reliable_messages_and_a_restart_are_no_loss():
     log, heard = PublishLog(), Heard(1)
-    for seqno, topic in enumerate("aabaa", 1):
+    for seqno, topic in enumerate(["a", "a", "b", "", "a"], 1):
         log.add(seqno, topic)
-    log.exclude(4, "a")
     assert (heard.add(1, 1), heard.add(5, 1)) == (False, True)
     heard.close_range()
     heard.add(2, 1)

@@ -134,4 +134,3 @@ async def test_a_reliable_publish_brings_its_headers_by_either_way(autojump_cloc
                 await anext(messages)
             await published.wait()
             nursery.cancel_scope.cancel()
-        assert nodes[1].counters().get("delivery_topic_messages_delivered_direct", 0) == (0 if by_pubsub else 1)

@@ -20,6 +20,8 @@ from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 
 READ_BYTES: Final = 65_536
 BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
+_BORROWED_PIECE_BYTES: Final = 32_768
+"""Each of a thousand clients may hold a piece of the same payload."""
 _LINGER_S: Final = 2.0
 """The timeout for the last packets of a connection."""
 
@@ -81,7 +83,7 @@ class MqttConnection:
                 finally:
                     self.close(None)
         finally:
-            self._outlet.written(self._outlet.size_bytes)
+            self._outlet.release()
             self._parts.incomplete.add(self._holder, -self._incomplete_bytes)
             if self._holder is not self:
                 self._parts.places.add(self._holder, -1)
@@ -163,12 +165,19 @@ class MqttConnection:
                 self._conversation.resume(self._site.clock())
         self._writing = None
 
-    async def _write(self, data: bytearray) -> None:
+    async def _write(self, data: bytearray | bytes) -> None:
+        if isinstance(data, bytes):
+            for start in range(0, len(data), _BORROWED_PIECE_BYTES):
+                await self._send(data[start : start + _BORROWED_PIECE_BYTES], is_borrowed=True)
+            return
         while data:
             piece = bytes(data[: 4 * READ_BYTES])
             del data[: len(piece)]
-            # After a failure the reader goes on to its end: the client's last packets may still be unread.
-            with suppress(*BROKEN):
-                await self._stream.send_all(piece)
-            self._outlet.written(len(piece))
-            self._reader.wake()
+            await self._send(piece, is_borrowed=False)
+
+    async def _send(self, piece: bytes, *, is_borrowed: bool) -> None:
+        # After a failure the reader goes on to its end: the client's last packets may still be unread.
+        with suppress(*BROKEN):
+            await self._stream.send_all(piece)
+        self._outlet.written(len(piece), is_borrowed=is_borrowed)
+        self._reader.wake()

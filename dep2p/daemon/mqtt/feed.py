@@ -22,6 +22,8 @@ _ANY_BATCH: Final = 1 << 40
 class _Sink(Subscription):
     """Passes messages on at once. Without buffers, topics keep their order, and a change of the cover loses nothing."""
 
+    is_program: bool = False
+
     def __init__(self, state: SharedTopic, origin: object, take: Callable[[list[TopicMessage]], None]) -> None:
         super().__init__(state, _ANY_BATCH, _ANY_BATCH, "drop_oldest", origin=origin)
         self.state = state
@@ -57,6 +59,10 @@ class RealmFeed:
     def names(self) -> list[str]:
         """Return the subscribed names and patterns."""
         return list(self._sinks)
+
+    def follows(self, topic: str) -> bool:
+        """Whether one of the subscriptions gets a topic."""
+        return self._first_match(topic) is not None
 
     def _own_rights(self) -> RightSet:
         return self._rights.of(self._rights.own) or ALL_RIGHTS

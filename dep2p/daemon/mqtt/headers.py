@@ -1,6 +1,7 @@
 """MQTT messages as native ones, and the reverse."""
 
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
@@ -26,22 +27,27 @@ def expiry_s_of(message: MqttMessage, now: float) -> float | None:
     return None if message.expires_at_s is None else min(max(0.001, message.expires_at_s - now), 0xFFFF_FFFF)
 
 
-def native_headers(message: MqttMessage, client: str, now: float, sites: bytes = b"") -> MessageHeaders:
+def native_headers(
+    message: MqttMessage, client: str, now: float, sites: bytes = b"", updated: Sequence[PeerId] = ()
+) -> MessageHeaders:
     """Return the signed headers of a client's message."""
     expiry_ms = round((expiry_s_of(message, now) or 0) * 1_000)
-    return _native_headers(message.qos, message.properties, client, expiry_ms, bool(message.will_id), sites)
+    return _native_headers(
+        message.qos, message.properties, client, expiry_ms, message.will_id, (sites, b"".join(map(_tag, updated)))
+    )
 
 
 @lru_cache(maxsize=256)
 def _native_headers(
-    qos: int, properties: bytes, client: str, expiry_ms: int, is_will: bool, sites: bytes
+    qos: int, properties: bytes, client: str, expiry_ms: int, will_id: int, tags: tuple[bytes, bytes]
 ) -> MessageHeaders:
     optional = {
         OwnHeader.EXPIRY_MS: expiry_ms,
         OwnHeader.MQTT_PROPERTIES: properties,
         OwnHeader.MQTT_CLIENT: client,
-        OwnHeader.MQTT_WILL: is_will,
-        OwnHeader.MQTT_SITES: sites,
+        OwnHeader.MQTT_WILL: will_id,
+        OwnHeader.MQTT_SITES: tags[0],
+        OwnHeader.MQTT_UPDATED: tags[1],
     }
     own: dict[int, object] = {OwnHeader.MQTT_QOS: qos, **{key: value for key, value in optional.items() if value}}
     parsed = read_properties(properties)
@@ -68,6 +74,18 @@ def leaves_out(headers: MessageHeaders, author: PeerId | None, site: PeerId) -> 
     """Whether the author says that its link will never bring this message to a site."""
     tags = headers.own.get(OwnHeader.MQTT_SITES)
     return author is not None and isinstance(tags, bytes) and tags.startswith(_tag(author)) and _tag(site) not in tags
+
+
+def is_in_update(headers: MessageHeaders, site: PeerId) -> bool:
+    """Whether a site's clients get this message in an update, so that they must not get it from the log too."""
+    tags = headers.own.get(OwnHeader.MQTT_UPDATED)
+    return isinstance(tags, bytes) and _tag(site) in tags
+
+
+def will_id_of(headers: MessageHeaders) -> int:
+    """Return the id under which a will was lodged, or 0."""
+    will_id = headers.own.get(OwnHeader.MQTT_WILL)
+    return will_id if type(will_id) is int else 0
 
 
 def comes_by_link(headers: MessageHeaders) -> bool:

@@ -10,6 +10,7 @@ import trio
 from dep2p.daemon.mqtt.interest_wait import InterestWait
 from dep2p.daemon.mqtt.linger import BATCH_BYTES, linger_s
 from dep2p.daemon.mqtt.store import BrokerStore
+from dep2p.delivery.readers import SITE_KIND
 from dep2p.errors import Dep2pError, HandlerError
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.messaging.incoming import Request
@@ -21,7 +22,7 @@ from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.timing.backoff import Backoff
 
-LINK_NAME: Final = "$dep2p/mqtt"
+LINK_NAME: Final = SITE_KIND
 """The name of the request, and the kind of announcement by which sites find each other."""
 _ANNOUNCED: Final = ">"
 _BACKOFF: Final = Backoff(first_s=0.1, max_s=30.0)

@@ -1,50 +1,61 @@
 """Publishes the messages of MQTT clients in the realm, and sets their retained values."""
 
-from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
+from msgspec.structs import replace
 
+from dep2p.daemon.mqtt.client_order import ClientOrder
 from dep2p.daemon.mqtt.headers import expiry_s_of, mqtt_message, native_headers, site_tags
+from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
+from dep2p.delivery.audience import Audience
+from dep2p.delivery.service import TTL_MAX_S
+from dep2p.delivery.topic_sender import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.patterns import matches
-from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.node.joined_realm import Joined
+from dep2p.protocols.delivery.lanes import CLIENT_LANE
+from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.conversation import Publications
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
+from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
 
-_CAPTURED_TTL_S: Final = 30 * 86_400.0
-"""How long an acknowledged message waits for a capturing member: as long as the outbox allows."""
+_FOLLOWER_TTL_S: Final = 60.0
+"""How long a message of QoS 0 may wait behind others."""
 _NOT_KEPT: Final = (StoreError, DeliveryQueueFullError, StreamClosedError)
 
 
 class RealmPublisher:
     """The origin of all publishes of MQTT clients."""
 
-    def __init__(
-        self, joined: Joined, sites: Container[PeerId], counts: Counter[str], clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, joined: Joined, broker: MqttBroker, clock: Callable[[], float]) -> None:
         self._pubsub = joined.pubsub
-        self._delivery = joined.services.delivery
-        self._delivery.widen_for_devices()
+        self._log = joined.services.delivery.log
+        self._topics = joined.services.reliable_topics
         self._values = joined.services.retained
-        self._captures = joined.services.captures
-        self.plain: PlainPublishes = PlainPublishes(joined.pubsub, self, counts)
+        self._dispatch = broker.dispatch
+        self._sites = broker.federation.sites
+        self._counts = broker.space.counts
+        self._ttl_s = min(TTL_MAX_S, max(1, broker.limits.session_expiry_max_s))
+        self.plain: PlainPublishes = PlainPublishes(joined.pubsub, self, self._counts)
+        self.ids: LoggedIds = LoggedIds(self._log.context)
         self._own = joined.membership.rights.own
-        self._sites = sites
-        self._is_expected_back = joined.membership.is_expected_back
-        self._counts = counts
+        self._is_reachable = joined.membership.topology.is_reachable
+        self._order = ClientOrder(self._own, self._is_reachable)
+        self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._clock = clock
         self._retaining: dict[str, MqttMessage] = {}
         """Retained messages that sessions have got, and that are not among the values yet."""
         self._queued = Publications()
         self._has_queued = trio.Event()
+        self._queued_done = trio.Event()
         self.is_busy: bool = False
         """Whether `publish_soon` has work left."""
 
@@ -57,10 +68,11 @@ class RealmPublisher:
         found |= {name: message for name, message in self._retaining.items() if matches(pattern, name)}
         return [(name, message) for name, message in found.items() if message.payload]
 
-    def publish_soon(self, name: str, message: MqttMessage, sites: list[PeerId] | None) -> None:
+    def publish_soon(self, name: str, message: MqttMessage, updated: list[PeerId] | None) -> None:
         """Have `run` publish a message."""
-        if message.retain and sites is not None:
-            self._queued.sites[len(self._queued.names)] = sites
+        if not self._queued.names:
+            self._queued_done = trio.Event()
+        self._queued.updated[len(self._queued.names)] = updated
         self._queued.names.append(name)
         self._queued.messages.append(message)
         if message.retain:
@@ -73,7 +85,12 @@ class RealmPublisher:
         while True:
             await self._has_queued.wait()
             batch, self._queued, self._has_queued = self._queued, Publications(), trio.Event()
+            done = self._queued_done
             await self._publish(batch, "")
+            done.set()
+            for index, message in enumerate(batch.messages):
+                if message.will_id and batch.updated[index] is not None:
+                    self._dispatch.will_published(message.will_id)
             self.is_busy = bool(self._queued.names)
 
     async def publish(self, batch: Publications, client: str) -> None:
@@ -81,11 +98,25 @@ class RealmPublisher:
         retained = {name: each for name, each in zip(batch.names, batch.messages, strict=True) if each.retain}
         self._retaining |= retained
         try:
-            await self._publish(batch, client)
+            if self.is_busy:  # the client's own will may be among those
+                await self._queued_done.wait()
+            if batch.packets or batch.released:
+                await self._publish_once(batch, client)
+            else:
+                await self._publish(batch, client)
         finally:
             for name, message in retained.items():
                 if self._retaining.get(name) is message:
                     del self._retaining[name]
+
+    async def _publish_once(self, batch: Publications, client: str) -> None:
+        # The client's previous connection may still be writing the messages that this one repeats.
+        async with self._turns.setdefault(client, trio.Lock()):
+            await self._publish(batch, client)
+            try:
+                await self.ids.release(batch.released)
+            except StoreError as error:
+                batch.store_error = MqttError(ReasonCode.UNSPECIFIED_ERROR, str(error))
 
     async def _publish(self, batch: Publications, client: str) -> None:
         names, messages, now = batch.names, batch.messages, self._clock()
@@ -98,27 +129,52 @@ class RealmPublisher:
             else plain[each.qos]
             for each in messages
         ]
-        for index, sites in batch.sites.items():
-            headers[index] = native_headers(messages[index], client, now, site_tags(self._own, sites))
-        start, critical, unflushed = 0, dict[str, list[PeerId]](), list[int]()
+        start, audiences, unflushed = 0, dict[str, Audience](), list[int]()
+        appended: dict[int, TopicEntry] = {}
+        follows: bool | None = None
         for index, message in enumerate(messages):
-            name = names[index]
-            if message.qos and name not in critical:
-                critical[name] = self._critical_peers(name)
-            if not (message.retain or (message.qos and critical[name])):
+            is_kept = message.qos or message.will_id
+            if follows is None and not is_kept:
+                follows = self._order.must_follow(client)
+            if not (is_kept or follows or message.retain):
                 continue
-            await self._publish_plainly(batch, headers, slice(start, index))
-            await self.plain.flush()
-            start = index + 1
+            name, audience = names[index], None
+            if is_kept or follows:
+                audience = audiences[name] = audiences.get(name) or await self._audience(name, message)
+                if not is_kept:
+                    audience = self._reachable_of(audience)
+                elif message.retain or index in batch.updated:
+                    headers[index] = self._headers_with_sites(message, client, batch.updated.get(index, []))
+            if (audience is None or audience.is_empty) and not message.retain:
+                continue
+            if start < index or self.plain.is_busy:
+                await self._publish_plainly(batch, headers, slice(start, index))
+                await self.plain.flush()
+            start, send = index + 1, partial(self._send, batch, index, audience, appended)
             try:
-                if message.retain:
-                    await self._retain(name, message, headers[index])
-                    unflushed += [index] if message.qos else []
-                else:
-                    await self._send(name, message, critical[name], headers[index])
+                await (self._retain(name, message, headers[index], send) if message.retain else send(headers[index]))
+                unflushed += [index] if message.qos and message.retain else []
             except (Dep2pError, ValueError) as error:
                 self._failed(batch, [index], error)
+            if index in appended:
+                self._order.note(client, appended[index] if is_kept else appended.pop(index))
+                follows = follows or None
         await self._publish_plainly(batch, headers, slice(start, len(names)))
+        await self._wait_for_disk(batch, appended, unflushed)
+
+    def _headers_with_sites(self, message: MqttMessage, client: str, updated: list[PeerId] | None) -> MessageHeaders:
+        sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
+        tags = site_tags(self._own, sites) if message.retain and updated is not None else b""
+        return native_headers(message, client, self._clock(), tags, sites if updated is None else updated)
+
+    async def _wait_for_disk(self, batch: Publications, appended: dict[int, TopicEntry], unflushed: list[int]) -> None:
+        for index, entry in appended.items():
+            try:
+                await entry.stored()
+                if entry.notes:
+                    self.ids.note_stored(entry)
+            except Dep2pError as error:
+                self._failed(batch, [index], error)
         try:
             if unflushed:
                 await self._values.flush()
@@ -133,10 +189,29 @@ class RealmPublisher:
         if isinstance(error, _NOT_KEPT) and batch.messages[indexes[0]].qos:
             batch.store_error = batch.failures[indexes[0]]
 
-    def _critical_peers(self, name: str) -> list[PeerId]:
-        """Return the members that need a reliable publish: those that capture the topic, or read it and are no site."""
-        readers = [*self._pubsub.peers(name), *filter(self._is_expected_back, self._pubsub.absent_subscribers(name))]
-        return [*self._captures.of_topic(name)[0], *(peer for peer in readers if peer not in self._sites)]
+    async def _audience(self, name: str, message: MqttMessage) -> Audience:
+        realm = self._dispatch.realm
+
+        def is_left_out(peer: PeerId) -> bool:
+            """A site without lanes would take the message for a program's, and deliver it a second time."""
+            return (peer in self._sites and not realm.has_lanes(peer)) or not realm.allows(
+                peer, RightKind.SUBSCRIBE, name
+            )
+
+        sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
+        return await self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)
+
+    def _reachable_of(self, audience: Audience) -> Audience:
+        """Return the readers of a message of QoS 0. A capture takes it as a plain publish."""
+        readers = [
+            peer for peer in audience.readers if self._is_reachable(peer) and self._dispatch.realm.has_lanes(peer)
+        ]
+        return replace(audience, readers=readers, capturing=[], served=None)
+
+    def backlog_of(self, peer: PeerId) -> tuple[int, int]:
+        """Return the number and the bytes of the clients' messages that wait in the log for a member."""
+        lanes = [each for each in self._log.lanes_of(peer) if each.lane == CLIENT_LANE]
+        return sum(each.backlog for each in lanes), sum(each.size_bytes + each.tail.size_bytes for each in lanes)
 
     async def _publish_plainly(self, batch: Publications, headers: list[MessageHeaders], part: slice) -> None:
         if bodies := [each.payload for each in batch.messages[part]]:
@@ -145,28 +220,49 @@ class RealmPublisher:
             for index, error in failed.items():
                 self._failed(batch, [part.start + index], error)
 
-    async def _send(self, name: str, message: MqttMessage, peers: list[PeerId], headers: MessageHeaders) -> None:
-        """Publish one message, reliably if it has critical peers. Raises DeliveryQueueFullError."""
-        capturing = self._captures.of_topic(name)[0] if peers else []
-        full = [peer for peer in peers if self._delivery.has_used_share(peer, name, len(message.payload))]
-        if capturing and all(peer in full for peer in capturing):
-            raise DeliveryQueueFullError(f"the outbox is full: start a member that captures {name!r}")
-        if full:  # an absent subscriber or spare copy must not stop devices
-            self._counts["messages_dropped_outbox_full"] += 1
-            peers = [peer for peer in peers if peer not in full]
-        if not peers:
+    async def _send(
+        self,
+        batch: Publications,
+        index: int,
+        audience: Audience | None,
+        appended: dict[int, TopicEntry],
+        headers: MessageHeaders,
+    ) -> None:
+        """Append one message to the log if it has readers there, or else publish it. Raises as a publish does."""
+        name, message, packet = batch.names[index], batch.messages[index], batch.packets.get(index)
+        if audience is None or audience.is_empty:
             await self._pubsub.publish(name, message.payload, on_no_peers="ok", origin=self, headers=headers)
             return
-        assert self._pubsub.reliable is not None
-        by = Acknowledgement(peers, ttl_s=_CAPTURED_TTL_S if capturing else None)
-        published = await self._pubsub.reliable.publish(name, message.payload, by, False, origin=self, headers=headers)
-        self._pubsub.message_handled(published.result.id)  # by the local sessions, if this node is critical
+        if packet is not None and self.ids.has(packet, message):
+            if not message.retain:
+                return
+            audience = Audience(readers=[], capturing=[], patterns=[], present=[])  # its value may still be missing
+        if batch.store_error is not None:  # the client repeats both, and this one must not overtake the other
+            raise StoreError(str(batch.store_error))
+        ttl_s = (
+            self._ttl_s
+            if message.expires_at_s is None
+            else min(self._ttl_s, max(1.0, message.expires_at_s - self._clock()))
+        )
+        entry = await self._topics.entry_of_client(audience, name, message.payload, headers, ttl_s)
+        entry.origin = self
+        if not (message.qos or message.will_id):
+            entry.is_expendable, entry.ttl_s = True, min(ttl_s, _FOLLOWER_TTL_S)
+        if packet is not None:
+            self.ids.add(packet, message, entry)
+        await self._log.append(entry)
+        appended[index] = entry
 
-    async def _retain(self, name: str, message: MqttMessage, headers: MessageHeaders) -> None:
+    async def _retain(
+        self,
+        name: str,
+        message: MqttMessage,
+        headers: MessageHeaders,
+        send: Callable[[MessageHeaders], Awaitable[None]],
+    ) -> None:
         if message.will_id and self._retaining.get(name) is not message:
             return  # its client is back, and has set a newer value
-        peers = self._captures.of_topic(name)[0] if message.qos else []  # other readers can fetch the value
-        expiry_s, send = expiry_s_of(message, self._clock()), partial(self._send, name, message, peers)
+        expiry_s = expiry_s_of(message, self._clock())
         try:
             await self._values.publish_locally(name, message.payload, headers, expiry_s, send)
         except QueueFullError:  # raised before the live message, which subscribers still need

@@ -12,6 +12,7 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message
 from dep2p.daemon.mqtt.interest_wait import InterestWait
+from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.late_values import LateValues
 from dep2p.daemon.mqtt.links import SiteLinks
 from dep2p.daemon.mqtt.moved_clients import MovedClients
@@ -50,6 +51,7 @@ class RealmBroker:
     ) -> None:
         self._joined = joined
         self._config = config
+        self._topics = joined.services.reliable_topics
         self._rights = joined.membership.rights
         self._sealer = joined.membership.sealer
         self._wall = WallClock()
@@ -69,9 +71,11 @@ class RealmBroker:
         self._traced = TracedClients(joined.pubsub.router_trace, self.broker.dispatch.table)
         self.broker.dispatch.table.on_reader, space.on_dropped = self._traced.changed, self._traced.dropped
         self.store: BrokerStore = BrokerStore(store, space.journal, restored_mark)
-        self.publisher: RealmPublisher = RealmPublisher(joined, self.broker.federation.sites, counts, self.clock)
+        self.publisher: RealmPublisher = RealmPublisher(joined, self.broker, self.clock)
         self._feed = RealmFeed(joined.pubsub, self._rights, self.publisher, self._take)
-        self._feed.on_change = self.broker.federation.interest_changed
+        self._feed.on_change = self._on_cover
+        self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self.clock)
+        self._topics.receiver.expect_broker()
         self._late = LateValues(joined, self.broker.dispatch)
         self._moved = MovedClients(joined.services.retained, self.broker)
         self.broker.federation.on_released = self._moved.note
@@ -85,7 +89,10 @@ class RealmBroker:
     @property
     def is_busy(self) -> bool:
         """Whether messages are on their way to members that can be reached."""
-        return self.publisher.is_busy or self.publisher.plain.is_busy or self._links.is_busy
+        has_backlog = any(
+            site.is_up and self.publisher.backlog_of(peer)[0] for peer, site in self.broker.federation.sites.items()
+        )
+        return self.publisher.is_busy or self.publisher.plain.is_busy or self._links.is_busy or has_backlog
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. Raises StoreError if the store cannot be opened."""
@@ -98,6 +105,10 @@ class RealmBroker:
         self._joined.services.retained.keep()
         self._joined.services.retained.on_received = self._on_value
         self._review_cover()
+        sessions = self.broker.sessions.values()
+        self.publisher.ids.keep_only({each.record.partition for each in sessions if not each.record.is_restored})
+        self._topics.receiver.expect_broker(self._feed.names())
+        self._topics.receiver.broker = self._reader
         end = self._rights.subscribe(self._on_rights)
         try:
             async with trio.open_nursery() as nursery:
@@ -108,6 +119,8 @@ class RealmBroker:
                 await self._keep_time()
         finally:
             end()
+            self._topics.receiver.broker = None
+            self._reader.close()
             self._feed.close()
             self.broker.space.journal.commit_trims()
             await self.store.commit.aclose()
@@ -125,6 +138,10 @@ class RealmBroker:
                 self.broker.space.counts["commits_failed"] += 1
             if self.broker.needs_new_cover:
                 self._review_cover()
+
+    def _on_cover(self) -> None:
+        self._topics.receiver.expect_broker(self._feed.names())
+        self.broker.federation.interest_changed()
 
     def _on_value(self, name: str) -> None:
         self._late.note(name)
@@ -201,8 +218,11 @@ class RealmBroker:
         found = [] if is_local(pattern) else self.publisher.retained(pattern)
         return [each for each in found if not self._rights.lacks(self.own, RightKind.SUBSCRIBE, each[0])]
 
-    def publish_soon(self, name: str, message: MqttMessage, sites: list[PeerId] | None = None) -> None:
-        self.publisher.publish_soon(name, message, sites)
+    def publish_soon(self, name: str, message: MqttMessage, updated: list[PeerId] | None) -> None:
+        self.publisher.publish_soon(name, message, updated)
+
+    def has_lanes(self, peer: PeerId) -> bool:
+        return self._topics.known.has_lanes(peer)
 
     def wake(self, site: MqttSite) -> None:
         self._links.wake(site)

@@ -113,7 +113,10 @@ class MqttServer:
 
     def sites(self) -> list[MqttSiteSummary]:
         """Describe the links to other members that have a listener."""
-        return [] if self.site is None else list(map(site_summary, self.site.broker.federation.sites.values()))
+        if self.site is None:
+            return []
+        sites, backlog_of = self.site.broker.federation.sites, self.site.publisher.backlog_of
+        return [site_summary(each, *backlog_of(peer)) for peer, each in sites.items()]
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until stopped or cancelled."""

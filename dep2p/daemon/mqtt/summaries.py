@@ -24,13 +24,13 @@ def client_summary(session: MqttSession) -> MqttClientSummary:
     )
 
 
-def site_summary(site: MqttSite) -> MqttSiteSummary:
-    """Describe the link to a site."""
+def site_summary(site: MqttSite, logged: int, logged_bytes: int) -> MqttSiteSummary:
+    """Describe the link to a site, for which so many messages wait in the log."""
     return MqttSiteSummary(
         peer=site.peer,
         reachable=site.is_up,
         subscriptions=tuple(site.record.interest.names),
-        backlog=len(site.backlog.entries),
-        backlog_bytes=site.backlog.size_bytes,
+        backlog=len(site.backlog.entries) + logged,
+        backlog_bytes=site.backlog.size_bytes + logged_bytes,
         dropped=site.dropped,
     )

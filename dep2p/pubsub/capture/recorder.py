@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from dep2p.base.token_bucket import TokenBucket
-from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError
+from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError, RateLimitedError
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.queues.message import NewMessage
@@ -116,11 +116,28 @@ class Recorder:
             self._dropped(len(batch), f"the store has not answered for {_STALLED_S:g} s")
         self._bytes -= size
 
-    async def store(self, message: RpcMessage) -> None:
-        """Commit a message that its author has brought. Raises what a publish to the queue raises."""
-        await self._copy.update_if_repaired()
-        if not self._copy.has(message):
-            await self._write([self._for_queue(message)], [message])
+    async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
+        """Commit messages that their author has brought, in order; return the errors by id. Raises StoreError."""
+        await self._copy.update()  # after a crash, the author repeats what was not confirmed
+        errors: dict[bytes, Dep2pError] = {}
+        batch, new = list[NewMessage](), list[RpcMessage]()
+        for message in messages:
+            try:
+                if not self._copy.has(message):
+                    batch.append(self._for_queue(message))
+                    new.append(message)
+            except MessageTooLargeError as error:
+                errors[message.id] = error
+        start, step = 0, self._queue.options.items_max
+        while part := batch[start : start + step]:
+            try:
+                await self._write(part, new[start : start + step])
+                start += len(part)
+            except (QueueFullError, RateLimitedError, MessageTooLargeError) as error:
+                if len(part) == 1:
+                    return errors | {message.id: error for message in new[start:]}
+                step = len(part) // 2
+        return errors
 
     async def store_repaired(self, messages: Sequence[tuple[RpcMessage, int]]) -> None:
         """Commit messages from another copy, each with the time when it was first stored. Raises as `store`."""

@@ -12,7 +12,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final, Protocol
-from weakref import WeakValueDictionary
 
 import trio
 from msgspec import Struct
@@ -26,7 +25,6 @@ from dep2p.errors import (
     HandlerError,
     NotCapturedError,
     NotInRealmError,
-    ProtocolError,
     QueueAccessError,
     QueueNotFoundError,
 )
@@ -136,7 +134,6 @@ class Captures:
         self._counts: Counter[str] = Counter()
         self._running: dict[Queue, _Running] = {}
         self._readers: dict[Reader, None] = {}
-        self._storing: WeakValueDictionary[PeerId, trio.Lock] = WeakValueDictionary()
         self._reviewing = trio.Lock()
         self._needs_review = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -348,23 +345,9 @@ class Captures:
         """See `Chain.headers`."""
         return self._chain.headers(given, topic, patterns, members)
 
-    def pack(self, message: RpcMessage, patterns: Sequence[str]) -> bytes:
-        """Note a publish of this node, and return it as it goes to capturing members."""
-        from dep2p.pubsub.capture.envelope import envelope_of
-
+    def published(self, message: RpcMessage, patterns: Sequence[str]) -> None:
+        """Note a publish of this node."""
         self._chain.published(message.topic, patterns, int.from_bytes(message.seqno))
-        envelope = envelope_of(message)
-        return len(envelope).to_bytes(2) + envelope + message.data
-
-    def unpack(self, packed: bytes) -> RpcMessage:
-        """Return the message of `pack`. Raises ProtocolError, also when its signature does not hold."""
-        from dep2p.pubsub.capture.envelope import message_of
-
-        end = 2 + int.from_bytes(packed[:2])
-        message = message_of(packed[2:end], packed[end:])
-        if self._pubsub.check_signature(message) is not None:
-            raise ProtocolError("a message for a capturing queue does not have its author's signature")
-        return message
 
     def _capturing(self, topic: str) -> list[_Running]:
         return [each for queue, each in self._running.items() if matches(queue.options.capture, topic)]
@@ -373,19 +356,19 @@ class Captures:
         """Return whether a queue of this node captures the topic."""
         return bool(self._capturing(topic))
 
-    async def store(self, author: PeerId, message: RpcMessage) -> None:
-        """Commit a message to each queue that captures it. Raises the first error of a publish to one of them."""
-        errors: list[Dep2pError] = []
-        # The author's next link must not overtake a message that still waits for room.
-        async with self._storing.setdefault(author, trio.Lock()):
-            for each in self._capturing(message.topic):
+    async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
+        """Commit one author's messages to each queue that captures them; return the first error of each by its id."""
+        errors: dict[bytes, Dep2pError] = {}
+        topics = {message.topic for message in messages}
+        for queue, each in list(self._running.items()):
+            if wanted := {topic for topic in topics if matches(queue.options.capture, topic)}:
+                its = [message for message in messages if message.topic in wanted]
                 try:
-                    await each.repair.before_storing(message)
-                    await each.recorder.store(message)
+                    await each.repair.before_storing(its[0])
+                    errors = await each.recorder.store(its) | errors
                 except Dep2pError as error:
-                    errors.append(error)
-        if errors:
-            raise errors[0]
+                    errors = {message.id: error for message in its} | errors
+        return errors
 
     async def has_stored(self, topic: str, message_id: bytes) -> bool:
         """Return whether pub/sub has brought a message and it is committed; wait a moment for that."""

@@ -228,7 +228,18 @@ SHOWN: Final = (
     ShownCounters(
         "delivery_messages_refused_queue_full", "refusals", "outbox",
         "Reliable messages were refused because the outbox is full",
-        "Check their receivers, or raise limits.delivery_queue_items_max and limits.delivery_queue_bytes_max.",
+        "Check their receivers, or raise limits.delivery_queue_items_max, limits.delivery_queue_bytes_max or "
+        "limits.delivery_disk_bytes_max.",
+    ),
+    ShownCounters(
+        "delivery_reads_failed", "refusals", "outbox",
+        "Waiting reliable messages could not be read from the disk",
+        "Stop the daemon and run `dep2p verify`.",
+    ),
+    ShownCounters(
+        "pubsub_messages_dropped_no_room_for_readers", "drops", "topics",
+        "Reliable publishes reached only their critical peers, because the list of those did not fit into the message",
+        "Leave 6 bytes for each critical peer below limits.message_bytes_max and limits.headers_bytes_max.",
     ),
     ShownCounters(
         "delivery_messages_given_up_absent", "drops", "failed",
@@ -457,9 +468,9 @@ SHOWN: Final = (
         "Check `dep2p realm ledger` and `dep2p token ls`.",
     ),
     ShownCounters(
-        "mqtt_messages_dropped_outbox_full", "drops", "topics",
-        "MQTT messages went to native subscribers without retries, because the outbox is full",
-        "`dep2p outbox ls` names the absent member. Start it, or raise limits.delivery_queue_items_max.",
+        "delivery_messages_dropped_lagging", "drops", "outbox",
+        "MQTT messages of QoS 0 were dropped for a member that is far behind with earlier messages",
+        "`dep2p outbox ls` names the member. Publish with QoS 1 to keep such messages.",
     ),
     ShownCounters(
         "mqtt_messages_dropped_damaged mqtt_commits_failed", "drops", "log",

@@ -1,0 +1,145 @@
+"""The broker as a reader of the logs of all members: their clients' messages, and reliable publishes of programs."""
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from typing import Final
+from weakref import WeakKeyDictionary
+
+import trio
+
+from dep2p.daemon.mqtt.headers import comes_by_link, is_in_update, leaves_out, mqtt_message, will_id_of
+from dep2p.daemon.mqtt.store import BrokerStore
+from dep2p.daemon.mqtt.trace_events import TracedClients
+from dep2p.delivery.arrival import Arrival
+from dep2p.protocols.mqtt.broker import MqttBroker
+from dep2p.protocols.mqtt.packets import MqttMessage
+from dep2p.protocols.mqtt.reasons import MqttError
+from dep2p.protocols.mqtt.routing import TopicRoute
+from dep2p.protocols.mqtt.session import MqttSession, message_bytes
+from dep2p.protocols.rights.seal_mark import is_sealed
+
+_ROOM_POLL_S: Final = 0.02
+_STUCK_S: Final = 10.0
+"""A full session that acknowledges nothing for this long loses messages, instead of holding up the others."""
+_RECENT_MAX: Final = 32_768
+
+
+class LaneReader:
+    """A `BrokerReader`."""
+
+    def __init__(
+        self,
+        broker: MqttBroker,
+        store: BrokerStore,
+        traced: TracedClients,
+        is_followed: Callable[[str], object],
+        clock: Callable[[], float],
+    ) -> None:
+        self._dispatch = broker.dispatch
+        self._federation = broker.federation
+        self._own = broker.dispatch.realm.own
+        self._store = store
+        self._traced = traced
+        self._is_followed = is_followed
+        self._clock = clock
+        self._stuck: WeakKeyDictionary[MqttSession, int] = WeakKeyDictionary()
+        """How many messages each stuck session had finished."""
+        self._recent: OrderedDict[bytes, None] = OrderedDict()
+        """The messages of programs, which a lane repeats while a program here has not handled them."""
+        self._waits: list[trio.CancelScope] = []
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Confirm nothing more: the senders keep the rest for the next broker."""
+        self._is_closed = True
+        for each in self._waits:
+            each.cancel()
+
+    async def stored(self) -> bool:
+        """See `BrokerReader`."""
+        if not self._is_closed:
+            with trio.CancelScope() as scope:
+                self._waits.append(scope)
+                try:
+                    await self._store.wait()
+                finally:
+                    self._waits.remove(scope)
+        return not self._is_closed
+
+    async def take(self, arrivals: Sequence[Arrival]) -> None:
+        """See `BrokerReader`."""
+        now = self._clock()
+        for arrival in arrivals:
+            native = arrival.message
+            if not self._is_followed(native.topic):
+                continue
+            arrival.is_kept = True
+            if self._comes_otherwise(arrival):
+                continue
+            message = mqtt_message(native.topic, arrival.payload or b"", native.headers, now - arrival.age_s)
+            message.is_sealed = is_sealed(native.data)
+            try:
+                route = self._dispatch.table.route(message.topic)
+            except MqttError:  # this node allows longer names than MQTT clients can use
+                continue
+            while message.qos and (full := self._full_session(route, message)) is not None and not self._is_closed:
+                await self._wait_for_progress(full)
+                route, now = self._dispatch.table.route(message.topic), self._clock()
+            if self._is_closed:
+                return
+            if not route.is_local and self._is_new(arrival, route, message):
+                self._deliver(arrival, route, message, now)
+
+    def _comes_otherwise(self, arrival: Arrival) -> bool:
+        """Whether the sessions get a message from its client, in an update, or as a retained value."""
+        headers, author = arrival.message.headers, arrival.author
+        if arrival.is_from_client:
+            return author == self._own or is_in_update(headers, self._own) or leaves_out(headers, author, self._own)
+        return (
+            arrival.record is None
+            and comes_by_link(headers)
+            and (author == self._own or author in self._federation.sites)
+        )
+
+    def _is_new(self, arrival: Arrival, route: TopicRoute, message: MqttMessage) -> bool:
+        source, message_id = arrival.source, arrival.message.id
+        if arrival.is_from_client:
+            assert source.window is not None
+            return self._federation.advance(
+                source.key, source.window.epoch, arrival.number, is_stored=bool(message.qos and route.targets)
+            )
+        if message_id in self._recent:
+            return False
+        self._recent[message_id] = None
+        if len(self._recent) > _RECENT_MAX:
+            self._recent.popitem(last=False)
+        return True
+
+    def _deliver(self, arrival: Arrival, route: TopicRoute, message: MqttMessage, now: float) -> None:
+        if arrival.is_from_client and self._federation.has_released(
+            arrival.author, will_id_of(arrival.message.headers)
+        ):
+            return
+        self._traced.message_id = arrival.message.id
+        self._dispatch.to_sessions(route, message, None, now)
+        if not arrival.is_from_client:  # a client's own site chooses among those that share a subscription
+            self._dispatch.to_own_groups(route, message, arrival.message.id, now)
+        self._traced.message_id = b""
+
+    def _full_session(self, route: TopicRoute, message: MqttMessage) -> MqttSession | None:
+        """Return a connected session that has no room now, and is making some."""
+        size = message_bytes(message)
+        for target in route.targets:
+            session, backlog = target.session, target.session.backlog
+            if target.qos and session.outlet is not None and backlog.entries and not backlog.has_room(size):
+                if self._stuck.get(session) != backlog.finished:
+                    return session
+        return None
+
+    async def _wait_for_progress(self, session: MqttSession) -> None:
+        finished = session.backlog.finished
+        with trio.move_on_after(_STUCK_S):
+            while session.outlet is not None and session.backlog.finished == finished:  # noqa: ASYNC110  (only at the bound)
+                await trio.sleep(_ROOM_POLL_S)
+            return
+        self._stuck[session] = finished

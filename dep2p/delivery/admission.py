@@ -1,0 +1,76 @@
+"""The messages that wait for room in the log: one line for each full lane, so they hold up no other."""
+
+from collections import deque
+from collections.abc import Callable, Hashable
+from typing import Final
+
+import trio
+from msgspec import Struct
+
+from dep2p.base.concurrency.wait_queue import suspend
+
+_NEVER: Final = float("inf")
+
+Attempt = Callable[[Hashable | None], Hashable | None]
+"""Appends a message and returns None, or returns the lane that it must wait for. It gets the lane in whose line it is
+first, and must not raise."""
+
+
+class _Waiter(Struct, eq=False):
+    attempt: Attempt
+    task: trio.lowlevel.Task
+    lane: Hashable
+
+
+class LogAdmission:
+    """Appends waiting messages while their tasks sleep, because tasks would wake in any order."""
+
+    def __init__(self) -> None:
+        self.lines: dict[Hashable, deque[_Waiter]] = {}
+        self.armed_at = _NEVER
+        self._admit_at = _NEVER
+        self._is_admitting = False
+
+    async def wait(self, lane: Hashable, attempt: Attempt) -> None:
+        """Wait in a lane's line until ``attempt`` has succeeded."""
+        waiter = _Waiter(attempt, trio.lowlevel.current_task(), lane)
+        self.lines.setdefault(lane, deque()).append(waiter)
+        try:
+            await suspend(lambda: self._leave(waiter))
+        except BaseException:
+            self.admit()  # a smaller message behind it may fit
+            raise
+
+    def _leave(self, waiter: _Waiter) -> None:
+        line = self.lines[waiter.lane]
+        line.remove(waiter)
+        if not line:
+            del self.lines[waiter.lane]
+
+    def admit(self) -> None:
+        """Let the waiting messages try again. Call it after messages have ended, or a reader has come or gone."""
+        self._admit_at = _NEVER
+        if not self.lines or self._is_admitting:
+            return
+        self._is_admitting = True
+        for lane, line in list(self.lines.items()):
+            while line and (blocker := line[0].attempt(lane)) is not lane:
+                self._leave(waiter := line[0])
+                if blocker is None:
+                    trio.lowlevel.reschedule(waiter.task)
+                else:
+                    waiter.lane = blocker
+                    self.lines.setdefault(blocker, deque()).append(waiter)
+        self._is_admitting = False
+
+    def admit_soon(self, at: float) -> None:
+        """Set a deadline for the next `admit`."""
+        self._admit_at = min(self._admit_at, at)
+
+    def next_deadline(self) -> float | None:
+        """Return when waiting messages try again at the latest."""
+        return self._admit_at if self._admit_at < _NEVER else None
+
+    def on_deadline(self, now: float) -> None:
+        """Do `admit`."""
+        self.admit()

@@ -1,0 +1,78 @@
+"""A published message that a lane has brought to this node."""
+
+from hashlib import sha256
+from typing import Literal, Protocol
+
+from msgspec import Struct
+
+from dep2p.delivery.signatures import SignedRecords
+from dep2p.gossipsub.headers import decoded_headers
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.delivery.receiver import ReceiveWindow
+from dep2p.protocols.delivery.records import TopicRecord
+from dep2p.types import PeerId
+
+TopicVerdict = Literal["kept", "handled", "rejected", "here", "absent", "unsubscribed"]
+"""``kept``: it is on disk, with readers that recognise a repetition by themselves. ``here``: a program has it, and
+another verdict follows. ``absent``: the sender must resend it. ``unsubscribed``: the same, once a program
+subscribes."""
+
+
+class LaneSource(Protocol):
+    """One link of a sender's lane."""
+
+    peer: PeerId
+    key: str
+    window: ReceiveWindow | None
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the link has ended. The next one brings all messages without a verdict again, in order."""
+        ...
+
+    def settle(self, arrival: "Arrival", verdict: TopicVerdict, reason: str = "") -> None:
+        """Report what has become of a message. It works after the end of the link, too."""
+
+
+class Arrival(Struct, eq=False):
+    """The message, and what this node has done with it so far."""
+
+    source: LaneSource
+    number: int
+    author: PeerId
+    message: RpcMessage
+    record: TopicRecord | None = None
+    """None for the single form of a member that has no lanes."""
+    signed: SignedRecords | None = None
+    index: int = 0
+    """Its place in ``signed``."""
+    age_s: int = 0
+    is_question: bool = False
+    """Whether such a member only asks about a message that pub/sub brings."""
+    is_kept: bool = False
+    """Whether a capture or the MQTT broker has it."""
+    refusal: str = ""
+    """Why one of its readers here will never get it."""
+    payload: bytes | None = None
+    """Its data without a seal; None if this node cannot open it."""
+
+    @property
+    def is_from_client(self) -> bool:
+        """Whether an MQTT client published it."""
+        return self.record is not None and self.record.is_from_client
+
+    @property
+    def is_for_programs(self) -> bool:
+        """Whether this node has received it before, and kept it for its programs."""
+        return self.record is not None and bool(self.record.author)
+
+    def let_go(self) -> None:
+        """Keep only what a verdict needs: a program may take long, or never come back."""
+        self.message = RpcMessage(self.message.id, b"", b"", self.message.topic, b"")
+        self.record = self.signed = self.payload = None
+
+
+def message_of_record(author: bytes, record: TopicRecord) -> RpcMessage:
+    """Return a record as pub/sub knows it, without a signature. Raises ProtocolError."""
+    seqno, headers = record.seqno, decoded_headers(record.headers)
+    return RpcMessage(sha256(author + seqno).digest()[:16], author, seqno, record.topic, record.data, headers=headers)

@@ -1,0 +1,79 @@
+"""A message on its way into the log, for all its readers at once."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+
+from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import PeerSender
+from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
+
+
+class LogEntry(ABC):
+    """A subclass says who reads the message. The log fills in the rest, and the journal sees it as an `Addition`."""
+
+    name: str
+    size_bytes: int
+    ttl_s: float
+    is_long_lived: bool = False
+    """Whether the limits treat it so, whatever its time to live."""
+    is_from_client: bool = False
+    """An MQTT client would only time out, so its message is refused where a program waits for an absent reader."""
+    is_expendable: bool = False
+    """Whether nobody was told that it is kept. It is in the log only for the order, and on disk only in a backlog."""
+    notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
+    receipts: Sequence[Receipt] = ()
+    """One for each lane, also for those that were skipped."""
+    kept: Sequence[tuple[PeerSender, Receipt]] = ()
+    rows: Sequence[OutboxRow] = ()
+    """Set until the commit has an outcome."""
+    error: Exception | None = None
+    _sleeper: Sleeper | None = None
+
+    @abstractmethod
+    def lanes(self) -> list[PeerSender]:
+        """Return the lane of each reader. They may change while the message waits for room."""
+
+    @abstractmethod
+    def may_skip(self, lane: PeerSender) -> bool:
+        """Whether the message fails for a reader that has no room now, instead of waiting."""
+
+    @abstractmethod
+    def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        """Return the message for each lane. Called once, at the moment that fixes its place in the order."""
+
+    async def stored(self) -> None:
+        """Return when the message is on disk. Raises StoreError. When the caller is cancelled, the write goes on."""
+        if self.rows and self.error is None:
+            self._sleeper = Sleeper()
+            await self._sleeper.wait()
+        if self.error is not None:
+            raise type(self.error)(str(self.error))
+
+    def windows(self) -> dict[tuple[str, str], SendWindowRow]:
+        """See `Addition`."""
+        realm = self.rows[0].realm
+        return {(realm, lane.key): SendWindowRow(lane.core.epoch, lane.core.epoch_end) for lane, _ in self.kept}
+
+    def accept(self) -> None:
+        """See `Addition`."""
+        for lane, receipt in self.kept:
+            lane.add(receipt)
+        self.rows = ()
+        self._wake()
+
+    def refuse(self, error: Exception) -> None:
+        """See `Addition`."""
+        for lane, receipt in self.kept:
+            lane.withdraw(receipt)
+        self.doubt(error)
+
+    def doubt(self, error: Exception) -> None:
+        """See `Addition`."""
+        self.error = error
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._sleeper is not None:
+            self._sleeper.wake()

@@ -1,0 +1,397 @@
+"""The log of one realm: all that this node has accepted, until each reader has it or its loss is reported.
+
+Accepting is appending: a message enters the lanes of all its readers in one step and one commit, or none of them.
+Design: docs/design/log.md.
+"""
+
+import logging
+import math
+from collections.abc import Hashable, Sequence
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+import trio
+
+from dep2p.base.limits import Limits
+from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.token_bucket import TokenBucket
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.entry import LogEntry
+from dep2p.delivery.receipts import EXPENDABLE, UNSTORED, Receipt, Statuses
+from dep2p.delivery.sender import PeerSender, window_items
+from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
+from dep2p.delivery.trace_events import TracedStatuses
+from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeError, StreamClosedError
+from dep2p.errors.outside_text import one_line
+from dep2p.host.interface import Host
+from dep2p.protocols.delivery.lanes import LANE_SPAN, MAIN_LANE, UNASKED_LANE, choose_lane, lane_key, split_key
+from dep2p.protocols.delivery.lost import LostMessage, LostMessages
+from dep2p.protocols.delivery.sender import DeliveryPolicy
+from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus
+from dep2p.protocols.delivery.wire import NUMBER_MAX
+from dep2p.storage.delivery_store import InboxRow, OutboxRow, SendWindowRow
+from dep2p.types import PeerId
+
+logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
+
+DROPPED: Final = "dropped by request"
+_GIVEN_UP: Final = "it was not kept, because the receiver is absent and has used up its share of the outbox"
+_COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
+_LOST_LINES_PER_S: Final = 0.1
+"""The rate limit for logging lost messages; a summary line counts the suppressed ones."""
+_SKIPPED_FROM: Final = 1 / 2
+"""From this part of the log's size on, absent readers lose new messages if the publisher can do without them."""
+_ABSENT_UNTIL: Final = 7 / 8
+"""The rest is kept for readers that are present."""
+_RECHECK_S: Final = 0.25
+"""Space on disk comes free with a later commit, which may be that of another realm."""
+_LAGGING_BYTES: Final = 8 << 20
+"""A lane with a larger backlog takes no expendable message."""
+_PREFIX_NOTE: Final = "prefix "
+
+
+class MessageLog:
+    """The lanes of one realm, and their bounds."""
+
+    def __init__(self, context: DeliveryContext, host: Host) -> None:
+        limits, usual = context.limits, Limits()
+        self.context = context
+        self.lanes: dict[str, PeerSender] = {}
+        """By `lane_key`."""
+        self.lost: LostMessages = LostMessages(limits.delivery_lost_items_max, limits.delivery_lost_bytes_max)
+        self.watchers: dict[Statuses, None] = {}
+        self.policy: DeliveryPolicy = DeliveryPolicy(
+            ack_timeout_s=limits.delivery_ack_timeout_s,
+            retries_max=limits.delivery_retries,
+            dead_link_s=limits.liveness_interval_s + limits.liveness_timeout_s if limits.liveness_interval_s else 0.0,
+            age_max_s=limits.delivery_age_max_s,
+        )
+        self._host = host
+        self._journal = context.journal
+        self._counts = context.counts
+        self._is_durable = context.journal.is_durable
+        self._by_peer: dict[PeerId, list[PeerSender]] = {}
+        self._bytes_max = limits.delivery_disk_bytes_max if self._is_durable else 2 * limits.delivery_queue_bytes_max
+        self._limits_all_items = limits.delivery_queue_items_max != usual.delivery_queue_items_max
+        self._limits_all_bytes = limits.delivery_queue_bytes_max != usual.delivery_queue_bytes_max
+        self._lost_lines = TokenBucket(_LOST_LINES_PER_S, burst=8)
+        self._lost_unsaid = 0
+        """Lost messages since the last line of the log."""
+
+    # Life
+
+    async def restore(self) -> dict[str, InboxRow]:
+        """Load the start of each lane, and return the receive windows. Raises StoreError."""
+        context = self.context
+        stored = await self._journal.load(
+            context.realm_id, window_items(context), context.limits.delivery_queue_bytes_max
+        )
+        context.notes.update(stored.notes)
+        heads = {key: stored_receipts(context, key, rows) for key, rows in groupby(stored.rows, attrgetter("peer"))}
+        highest = {key: last for key, (_, last) in stored.backlogs.items()}
+        for each in stored.lost:  # held and skipped messages have numbers beyond their window's
+            lane, number = divmod(each.number, LANE_SPAN)
+            key = lane_key(PeerId(each.peer), lane)
+            highest[key] = max(number, highest.get(key, 0))
+        for key, window in stored.windows.items():
+            epoch = window.epoch if key in heads else context.new_epoch()
+            sending = self._add_lane(
+                *split_key(key), SendWindowRow(epoch, max(window.next_number, highest.get(key, 0) + 1))
+            )
+            if key in heads:
+                _restore_lane(sending, heads[key], window.next_number, *stored.backlogs[key])
+        self._journal.forget_lost(context.realm_id, self.lost.restore(stored.lost))
+        if count := sum(each.backlog for each in self.lanes.values()):
+            self._counts["messages_restored"] += count
+            logger.info("the outbox has %d stored messages for %d readers", count, len(heads))
+        return stored.inboxes
+
+    def stop(self) -> None:
+        """Wake all waiters, because no message will complete any more."""
+        for lane in list(self.lanes.values()):
+            lane.stop()
+        for watcher in list(self.watchers):
+            watcher.close()
+        self.context.admission.admit()
+
+    # Lanes
+
+    def lane(self, peer: PeerId, lane: int) -> PeerSender:
+        """Return a lane, which is made if it is new."""
+        found = self.lanes.get(lane_key(peer, lane))
+        return found or self._add_lane(peer, lane, SendWindowRow(self.context.new_epoch(), 1))
+
+    def lanes_of(self, peer: PeerId) -> Sequence[PeerSender]:
+        """Return the lanes of one member."""
+        return tuple(self._by_peer.get(peer, ()))
+
+    def is_caught_up(self, peer: PeerId) -> bool:
+        """Whether no published message waits for a member."""
+        return not any(each.backlog for each in self.lanes_of(peer) if each.lane not in (MAIN_LANE, UNASKED_LANE))
+
+    def lane_of_topic(self, peer: PeerId, topic: str, lanes: range, subscribed: frozenset[str]) -> PeerSender:
+        """Return the one of a member's ``lanes`` that keeps a topic in order; see `choose_lane`."""
+        context = self.context
+        busy = {
+            context.notes.get(_PREFIX_NOTE + each.key, b"").decode(): each.lane
+            for each in self._by_peer.get(peer, ())
+            if each.lane in lanes and (each.backlog or each in context.admission.lines)
+        }
+        prefix, number = choose_lane(topic, lanes, busy, subscribed)
+        chosen = self.lane(peer, number)
+        if prefix not in busy:
+            context.note(_PREFIX_NOTE + chosen.key, prefix.encode() or None)
+        return chosen
+
+    def _add_lane(self, peer: PeerId, lane: int, numbering: SendWindowRow) -> PeerSender:
+        made = PeerSender(self.context, self, peer, lane, numbering)
+        made.core.reports_all = bool(self.watchers)
+        self.lanes[made.key] = made
+        self._by_peer.setdefault(peer, []).append(made)
+        return made
+
+    def _forget_idle(self) -> None:
+        for peer in [peer for peer, lanes in self._by_peer.items() if all(each.is_idle for each in lanes)]:
+            for each in self._by_peer.pop(peer):
+                del self.lanes[each.key]
+
+    def is_connected(self, peer: PeerId) -> bool:
+        """Whether the peer is this node, or has a connection to it."""
+        return peer == self._host.peer_id or bool(self._host.connections(peer))
+
+    def is_gone(self, lane: PeerSender, handler: str = "") -> bool:
+        """Whether a reader, or its handler of this name, is absent and not expected within moments."""
+        peer, host = lane.peer, self._host
+        has_way = bool(lane.backlog) and (bool(host.addrs(peer)) or self.context.gate.may_answer(peer))
+        is_known_down = not self.is_connected(peer) and (host.dial_failure(peer) is not None or not has_way)
+        return lane.is_gone(handler, is_known_down=is_known_down)
+
+    # Appending
+
+    async def append(self, entry: LogEntry, *, wait: bool = True) -> bool:
+        """Give a message its place in the order, and return whether it waited for that. `LogEntry.stored` follows.
+
+        Raises DeliveryQueueFullError without ``wait``, MessageTooLargeError, StreamClosedError when this node stops,
+        and what `LogEntry.write` raises. It is a checkpoint only if it waits.
+        """
+        limits = self.context.limits
+        if entry.size_bytes > min(limits.delivery_queue_bytes_max, self._bytes_max):
+            raise MessageTooLargeError(f"a message of {entry.size_bytes} bytes is larger than the whole outbox")
+        if len(self._by_peer) > limits.peers_known_max:
+            self._forget_idle()
+        if (full := self._attempt(entry, None)) is not None:
+            full.write_now()
+            if not wait:
+                raise self._refusal(full)
+            await self.context.admission.wait(full, partial(self._attempt, entry))
+        if entry.error is not None and not entry.receipts:
+            raise entry.error
+        return full is not None
+
+    def _refusal(self, full: PeerSender) -> DeliveryQueueFullError:
+        self._counts["messages_refused_queue_full"] += 1
+        return DeliveryQueueFullError(
+            f"the outbox is full: {full.backlog} messages wait for {full.peer}. Wait for some to complete, or raise "
+            "delivery_queue_items_max, delivery_queue_bytes_max or delivery_disk_bytes_max in [limits]"
+        )
+
+    def _attempt(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
+        """See `Attempt`."""
+        full = self._try_to_append(entry, first_of)
+        if full is not None and entry.is_from_client and (full.lane == UNASKED_LANE or self.is_gone(full)):
+            entry.error = self._refusal(full)
+            return None
+        return full
+
+    def _try_to_append(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
+        context = self.context
+        if context.nursery is None or context.is_draining:
+            entry.error = StreamClosedError(
+                "this node no longer accepts messages: it is stopping, or has left the realm"
+            )
+            return None
+        lanes, lines, skipped = entry.lanes(), context.admission.lines, set[PeerSender]()
+        used = self._journal.store.used_bytes if self._is_durable else context.resident_bytes
+        part = (used + entry.size_bytes) / self._bytes_max
+        for lane in lanes:
+            is_full = self.is_full(lane, entry.name, entry.size_bytes, math.inf if entry.is_long_lived else entry.ttl_s)
+            if entry.is_expendable:
+                if is_full or part > _ABSENT_UNTIL or lane.size_bytes + lane.tail.size_bytes > _LAGGING_BYTES:
+                    skipped.add(lane)
+            elif (is_full or part > _SKIPPED_FROM) and entry.may_skip(lane):
+                skipped.add(lane)
+            elif is_full or (first_of is None and lane in lines):
+                return lane
+            elif part > _ABSENT_UNTIL and not self._may_use_reserve(lane, entry.name, part):
+                context.admission.admit_soon(trio.current_time() + _RECHECK_S)
+                context.due.schedule(context.admission)
+                return lane
+        try:
+            entry.receipts = entry.write(lanes)
+        except (Dep2pError, ValueError) as error:
+            entry.error = error
+        else:
+            self._store(entry, lanes, skipped)
+        return None
+
+    def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
+        """An empty lane of a connected member always takes a message, so a full log only slows those that read."""
+        if lane.backlog:
+            return part <= 1 and lane.is_present(name)
+        return part <= 1 or self.is_connected(lane.peer)
+
+    def is_full(self, lane: PeerSender, name: str, size_bytes: int, ttl_s: float) -> bool:
+        """Whether a lane is at its own limits for such a message."""
+        limits, core = self.context.limits, lane.core
+        if core.next_number > NUMBER_MAX and core.is_settled:
+            lane.renew()
+        if core.next_number > NUMBER_MAX or (not self._is_durable and core.is_full):
+            return True
+        is_brief = ttl_s <= limits.delivery_age_max_s
+        # Messages for a missing program leave as much room again for the member's other programs.
+        times = 2 if lane.waiting_for_programs and not lane.is_waiting_for_program(name) else 1
+        if (is_brief or self._limits_all_items) and lane.backlog >= times * limits.delivery_queue_items_max:
+            return True
+        size_bytes += lane.size_bytes + lane.tail.size_bytes
+        return (is_brief or self._limits_all_bytes) and size_bytes > times * limits.delivery_queue_bytes_max
+
+    def _store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: set[PeerSender]) -> None:
+        entry.kept = kept = list[tuple[PeerSender, Receipt]]()
+        for lane, receipt in zip(lanes, entry.receipts, strict=True):
+            if lane not in skipped:
+                lane.reserve(receipt)
+                kept.append((lane, receipt))
+            elif entry.is_expendable:
+                self._counts["messages_dropped_lagging"] += 1
+            else:
+                self._give_up(lane, receipt)
+        if entry.is_expendable:
+            for lane, receipt in kept:
+                receipt.flags = EXPENDABLE if lane.tail.items or lane.items > PAGE_ITEMS else EXPENDABLE | UNSTORED
+        if not (kept and self._is_durable):
+            entry.accept()
+            return
+        context, first = self.context, kept[0][1]
+        now_us, ttl_ms = context.clock.latest_unix_us(trio.current_time()), round(first.ttl_s * 1_000)
+        name, topic = (first.name, first.topic) if first.head else ("", "")  # so records of all topics share rows
+        entry.rows = [
+            OutboxRow(
+                context.realm_id, lane.key, each.number, now_us, name, topic, each.head, each.flags, each.body, ttl_ms
+            )
+            for lane, each in kept
+            if not each.flags & UNSTORED
+        ]
+        self._journal.add(entry)  # also without rows, to follow the messages that are being written
+
+    def _give_up(self, lane: PeerSender, receipt: Receipt) -> None:
+        """Fail a new message without sending it. It gets a number all the same, for its receipt and for `replay`."""
+        receipt.number, receipt.lane = lane.core.reserve(), lane.lane
+        lane.core.release(receipt.number)
+        receipt.state, receipt.reason = DeliveryState.FAILED, _GIVEN_UP
+        self.created(receipt)
+        self._counts["messages_given_up_absent"] += 1
+        self.changed(lane, receipt)
+
+    # What becomes of messages
+
+    def created(self, receipt: Receipt) -> None:
+        """Report a message that was accepted."""
+        self._counts["messages_accepted"] += 1
+        if self.watchers:
+            self.notify_watchers(receipt, DeliveryState.CREATED)
+
+    def acknowledged(self, lane: PeerSender, receipts: list[Receipt]) -> None:
+        """Remove the messages of one acknowledgement."""
+        self._counts["messages_acknowledged"] += len(receipts)
+        if self._is_durable:
+            self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number for receipt in receipts])
+        if self.watchers:
+            for receipt in receipts:
+                self.notify_watchers(receipt, DeliveryState.ACKNOWLEDGED)
+
+    def changed(self, lane: PeerSender, receipt: Receipt) -> None:
+        """Act on a message's new state, other than acknowledged."""
+        state, number = receipt.state, receipt.number
+        if state in ENDS:
+            harmless = (
+                "messages_dropped_lagging"
+                if receipt.flags & EXPENDABLE
+                else receipt.is_spare and "messages_left_to_repair"
+            )
+            self._counts[harmless or _COUNTED[state]] += 1
+            lost = None if receipt.reason == DROPPED or harmless else self._lose(receipt)
+            if self._is_durable:
+                lane.core.leave(number)
+                self._journal.remove(self.context.realm_id, lane.key, number, partial(lane.removed, number), lost=lost)
+            receipt.ended()
+        elif state is DeliveryState.RETRYING:
+            self._counts["messages_retried"] += 1
+        if self.watchers:
+            self.notify_watchers(receipt, state)
+
+    def _lose(self, message: Receipt) -> LostMessage:
+        """Keep a message that failed or expired, and report it."""
+        ended_us = self.context.clock.unix_us(trio.current_time())
+        age_s = trio.current_time() - message.created_s
+        lost = LostMessage(
+            peer=message.peer,
+            number=message.lane * LANE_SPAN + message.number,
+            created_us=ended_us - round(age_s * 1e6),
+            ended_us=ended_us,
+            name=message.name,
+            topic=message.topic,
+            head=message.head,
+            flags=message.flags,
+            body=message.body,
+            ttl_ms=round(message.ttl_s * 1_000),
+            state=message.state.value,
+            reason=message.reason,
+            may_have_been_taken=message.may_have_been_taken,
+        )
+        forgotten = self.lost.add(lost)
+        self._counts["messages_lost_forgotten"] += len(forgotten)
+        self._journal.forget_lost(self.context.realm_id, forgotten)
+        self._lost_unsaid += 1
+        if not self._lost_lines.take(trio.current_time()):
+            also = f" (and {self._lost_unsaid - 1} others before it)" if self._lost_unsaid > 1 else ""
+            self._lost_unsaid = 0
+            logger.warning(
+                "a reliable message %r to %s was lost after %.0f s%s: %s; see `dep2p outbox ls --failed`",
+                message.topic or message.name,
+                message.peer,
+                age_s,
+                also,
+                one_line(message.reason),
+            )
+        return lost
+
+    def notify_watchers(self, message: Receipt, state: DeliveryState) -> None:
+        """Report a change to those that follow all of them."""
+        status: DeliveryStatus | None = None
+        for watcher in self.watchers:
+            if type(watcher) is TracedStatuses:
+                watcher.record(message, state, self.context.realm_id)
+                continue
+            status = status or DeliveryStatus(
+                message.id,
+                message.peer,
+                message.name,
+                state,
+                message.tries,
+                message.reason,
+                self.context.realm_id,
+                message.may_have_been_taken,
+            )
+            watcher.put(status)
+
+
+def _restore_lane(lane: PeerSender, head: list[Receipt], epoch_end: int, count: int, last: int) -> None:
+    head = [each for each in head if each.number < head[0].number + REACH]
+    lane.core.restore(head, epoch_end=epoch_end)
+    lane.count(len(head), sum(each.size_bytes for each in head))
+    lane.last_topic_number = max((each.number for each in head if each.topic), default=0)
+    if head[-1].number < last:
+        rest, lane.last_topic_number = max(1, count - len(head)), last
+        lane.tail.restore(head[-1].number + 1, last, rest, rest * lane.size_bytes // len(head))

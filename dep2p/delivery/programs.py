@@ -1,0 +1,310 @@
+"""Gives the messages of lanes to this node's subscriptions, and reports what their programs make of them."""
+
+import math
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Final
+
+import trio
+from msgspec import msgpack
+
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.delivery.arrival import Arrival, TopicVerdict
+from dep2p.delivery.context import DeliveryContext
+from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
+from dep2p.gossipsub.headers import OwnHeader
+from dep2p.gossipsub.patterns import matches
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.lanes import prefixes_of
+from dep2p.pubsub.service import PubSub
+from dep2p.types import PeerId
+
+_REMEMBERED_MAX: Final = 16_384
+"""Messages whose fate is remembered, for a lane that brings them after gossip did, or once more."""
+_AWAITED_MAX: Final = 131_072
+"""Above this, the oldest message that waits for its program is left to its sender's retry."""
+_ENDED_MAX: Final = 1_024
+_EARLY_MAX: Final = 512
+"""Messages reach programs before their commit while those hold fewer than this."""
+_ROOM_CHECK_S: Final = 1.0
+_NOTE: Final = "programs"
+_OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
+
+
+class _Verdicts:
+    """The verdict of the first subscription that was done with each recent message.
+
+    They are forgotten a generation at a time, which costs far less than deleting each of them.
+    """
+
+    def __init__(self) -> None:
+        self._older: dict[bytes, tuple[TopicVerdict, str]] = {}
+        self._newer: dict[bytes, tuple[TopicVerdict, str]] = {}
+
+    def add(self, message_ids: Sequence[bytes], verdict: tuple[TopicVerdict, str]) -> None:
+        if len(self._newer) >= _REMEMBERED_MAX:
+            self._older, self._newer = self._newer, {}
+        newer = self._newer
+        for message_id in message_ids:
+            newer.setdefault(message_id, verdict)
+
+    def of(self, message_id: bytes) -> tuple[TopicVerdict, str] | None:
+        return self._older.get(message_id) or self._newer.get(message_id)
+
+
+class ProgramFilters:
+    """What this node's programs subscribe to, and did lately. After a start they are expected back for a while."""
+
+    def __init__(self, context: DeliveryContext, on_gone: Callable[[str], None]) -> None:
+        self.armed_at = math.inf
+        self._context = context
+        self._on_gone = on_gone
+        self._open: dict[str, None] = {}
+        self._ended: dict[str, float] = {}
+        """When each one's last subscription ended, the earliest first."""
+        self._returning: dict[str, None] = {}
+        self._returning_until_s = self._save_at_s = math.inf
+        self._prefixes: frozenset[str] | None = None
+
+    def restore(self) -> None:
+        """Expect the subscriptions of the last run."""
+        now = trio.current_time()
+        if names := msgpack.decode(self._context.notes.get(_NOTE, b"\x90"), type=list[str]):
+            self._returning, self._ended = dict.fromkeys(names), dict.fromkeys(names, now)
+            self._returning_until_s = now + RETURN_S
+            self._context.due.schedule(self)
+
+    def set(self, name: str, *, is_open: bool) -> None:
+        """Note whether a program subscribes to a topic or pattern."""
+        if is_open == (name in self._open):
+            return
+        self._prefixes, now = None, trio.current_time()
+        if is_open:
+            self._open[name] = None
+            self._ended.pop(name, None)
+            self._returning.pop(name, None)
+        else:
+            del self._open[name]
+            self._ended[name] = now
+        self._save_at_s = min(self._save_at_s, now if is_open else now + SHUTDOWN_S)
+        self._context.due.schedule(self)
+
+    def prefixes(self) -> frozenset[str]:
+        """Return what separates the subscriptions into lanes."""
+        if self._prefixes is None:
+            self._prefixes = prefixes_of([*self._open, *self._returning])
+        return self._prefixes
+
+    def is_returning(self, topic: str) -> bool:
+        """Whether a program read the topic until this node restarted, and may still come back."""
+        return bool(self._returning) and any(matches(name, topic) for name in self._returning)
+
+    def was_read(self, topic: str) -> bool:
+        """Whether a program read the topic within the usual life of a message."""
+        return any(matches(name, topic) for name in self._ended)
+
+    def next_deadline(self) -> float | None:
+        """Return when a subscription is stored or forgotten."""
+        forget_s = next(iter(self._ended.values()), math.inf) + self._context.limits.delivery_age_max_s
+        first = min(self._save_at_s, self._returning_until_s, forget_s)
+        return None if first == math.inf else first
+
+    def on_deadline(self, now: float) -> None:
+        """Store the subscriptions, and stop waiting for those that have not come back."""
+        excess, age_max_s = len(self._ended) - _ENDED_MAX, self._context.limits.delivery_age_max_s
+        gone = [name for at, (name, at_s) in enumerate(self._ended.items()) if at < excess or at_s + age_max_s <= now]
+        for name in gone:
+            del self._ended[name]
+        if now >= self._returning_until_s:
+            gone, self._returning, self._returning_until_s = [*gone, *self._returning], {}, math.inf
+        # A subscription that has just ended may have ended with the node.
+        recent = [name for name, at_s in self._ended.items() if now < at_s + SHUTDOWN_S]
+        self._save_at_s = now + SHUTDOWN_S if recent else math.inf
+        names = sorted({*self._open, *self._returning, *recent})
+        self._context.note(_NOTE, msgpack.encode(names) if names else None)
+        for name in gone:
+            self._on_gone(name)
+
+
+class ProgramFeed:
+    """Sets itself as `PubSub.outcomes`. A message is settled by the first subscription that is done with it."""
+
+    def __init__(self, context: DeliveryContext, pubsub: PubSub, resend: Callable[[str], None]) -> None:
+        """``resend``: has the senders repeat what waits for a topic or pattern."""
+        self.filters: ProgramFilters = ProgramFilters(context, resend)
+        self._origins: dict[bytes, object] = {}
+        """The handles that have published own messages, and must not hear them."""
+        self._context = context
+        self._pubsub = pubsub
+        self._logged = pubsub.logged
+        self._resend = resend
+        self._own = context.gate.rights.own
+        self._verdicts = _Verdicts()
+        self._awaited: dict[bytes, list[Arrival]] = {}
+        self._holders: dict[bytes, int] = {}
+        """How many subscriptions have each message that a lane has brought."""
+        self._unread: dict[bytes, None] = {}
+        """Messages that came, and that no program has handled or holds."""
+        self._room = WaitQueue()
+        self._is_behind = True
+        """Whether a message may wait in a lane to this node, and not be with the programs."""
+        pubsub.outcomes = self
+
+    def may_come_by_gossip(self, arrival: Arrival) -> bool:
+        """Whether this node also accepts a copy from gossip."""
+        headers = arrival.message.headers
+        if arrival.record is None:
+            return True
+        is_gossiped = OwnHeader.LOGGED_FOR in headers.own and arrival.source.peer != self._own
+        return is_gossiped and not self._logged.is_brought(headers)
+
+    def has_come(self, arrival: Arrival) -> bool:
+        """Whether a subscription has got the message already."""
+        message_id = arrival.message.id
+        if message_id in self._holders or self._verdicts.of(message_id) is not None:
+            return True
+        return self.may_come_by_gossip(arrival) and self._pubsub.has_seen(message_id) and message_id not in self._unread
+
+    def is_awaited(self, arrival: Arrival) -> bool:
+        """Whether a program that is not subscribed now should get the message all the same."""
+        topic, was_returned = arrival.message.topic, arrival.message.id in self._awaited
+        return self.filters.is_returning(topic) or (
+            (was_returned or arrival.is_for_programs) and self.filters.was_read(topic)
+        )
+
+    def forget(self, arrival: Arrival) -> None:
+        """Wait no longer for a program."""
+        self._awaited.pop(arrival.message.id, None)
+        self._origins.pop(arrival.message.id, None)
+
+    async def offer(self, arrival: Arrival) -> bool:
+        """Give a message to the programs, when one has room. Returns False if it has no reader among them now."""
+        message, source = arrival.message, arrival.source
+        while not source.is_over:
+            if (known := self._verdicts.of(message.id)) is not None:
+                source.settle(arrival, *(("rejected", arrival.refusal) if arrival.refusal else known))
+                return True
+            if (has_come := self.has_come(arrival)) or arrival.is_question:
+                if not self._pubsub.has_subscription(message.topic):
+                    return False
+                for one in () if message.id in self._holders else self._logged.programs(message.topic):
+                    one.want_confirmation(message.id)
+                self._await(arrival, "here" if has_come else "absent")
+                return True
+            origin = self._origins.get(message.id)
+            programs = [one for one in self._logged.programs(message.topic) if one.hears(origin)]
+            if not programs or arrival.payload is None:
+                return False
+            size = len(arrival.payload) + message.headers.size_bytes
+            if any(one.has_room(size) for one in programs) and not any(one.holds_publishers for one in programs):
+                payload = arrival.payload
+                if self.may_come_by_gossip(arrival):
+                    self._logged.mark_seen(message)
+                self._await(arrival, "here")
+                self._context.counts["topic_messages_delivered_direct"] += 1
+                self._give(message, arrival.author, payload, origin)
+                return True
+            with trio.move_on_after(_ROOM_CHECK_S):
+                await self._room.wait()
+        return True
+
+    def offer_early(
+        self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None, *, is_caught_up: bool
+    ) -> None:
+        """Give the programs a message that is about to enter a lane to this node, if that keeps the order.
+
+        Its lane then only waits for their verdict. ``is_caught_up``: the lanes to this node are empty.
+        """
+        subscribed = self._logged.programs(message.topic)
+        programs, size = [one for one in subscribed if one.hears(origin)], len(payload) + message.headers.size_bytes
+        if len(programs) < len(subscribed):
+            self._origins[message.id] = origin
+        has_room = bool(programs) and all(one.has_room(size) for one in programs) and len(self._holders) < _EARLY_MAX
+        self._is_behind = not has_room or (self._is_behind and not is_caught_up)
+        if not self._is_behind:
+            self._give(message, author, payload, origin)
+
+    def _give(self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None) -> None:
+        chosen, is_own, now = self._logged.chosen(message, origin), author == self._own, trio.current_time()
+        self._unread.pop(message.id, None)
+        if not chosen:  # another reader of the group has it
+            self.handled((message.id,))
+            return
+        self._holders[message.id] = len(chosen)
+        self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
+        if is_own:
+            self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
+        at_s, seqno = self._context.clock.unix_us(now) / 1e6, int.from_bytes(message.seqno)
+        made = TopicMessage(
+            message.topic, payload, author, seqno, message.id, None if is_own else author, message.headers, at_s
+        )
+        for subscription in chosen:
+            subscription.put_logged(made, self._dropped)
+
+    def _await(self, arrival: Arrival, verdict: TopicVerdict) -> None:
+        if arrival.refusal:
+            arrival.source.settle(arrival, "rejected", arrival.refusal)
+            return
+        if len(self._awaited) >= _AWAITED_MAX:
+            self._context.counts["topic_questions_forgotten"] += _AWAITED_MAX // 16
+            self._awaited = dict(islice(self._awaited.items(), _AWAITED_MAX // 16, None))
+        place = arrival.source.window, arrival.number
+        others = [
+            one for one in self._awaited.get(arrival.message.id, ())[-3:] if (one.source.window, one.number) != place
+        ]
+        self._awaited[arrival.message.id] = [*others, arrival]
+        arrival.source.settle(arrival, verdict)
+        arrival.let_go()
+
+    # What subscriptions report
+
+    def subscriptions_changed(self, name: str, *, has_new: bool) -> None:
+        """Act on a subscription that has begun or ended."""
+        topic = self._pubsub.topics_by_name.get(name)
+        self.filters.set(name, is_open=topic is not None and any(one.is_program for one in topic.subscriptions))
+        self._room.wake_all()
+        if has_new:
+            self._resend(name)
+
+    def handled(self, message_ids: Sequence[bytes]) -> None:
+        """Settle messages that a program has handled."""
+        self._decide(message_ids, ("handled", ""))
+
+    def failed(self, message_id: bytes, reason: str) -> None:
+        """Settle a message whose handler has failed."""
+        self._decide((message_id,), ("rejected", reason))
+
+    def _decide(self, message_ids: Sequence[bytes], verdict: tuple[TopicVerdict, str]) -> None:
+        self._verdicts.add(message_ids, verdict)
+        for message_id in message_ids if self._awaited or self._holders else ():
+            self._holders.pop(message_id, None)
+            self._origins.pop(message_id, None)
+            for arrival in self._awaited.pop(message_id, ()):
+                arrival.source.settle(arrival, *verdict)
+        if self._room.tasks:
+            self._room.wake_all()
+
+    def _is_held_by_another(self, message_id: bytes) -> bool:
+        if (left := self._holders.pop(message_id, 1) - 1) > 0:
+            self._holders[message_id] = left
+        return left > 0
+
+    def _dropped(self, message_id: bytes) -> None:
+        if message_id in self._holders and not self._is_held_by_another(message_id):
+            self.failed(message_id, _OVERFLOWED)
+
+    def unread(self, message_id: bytes) -> None:
+        """Leave a message to its sender: no program got it, or one has ended without handling it."""
+        if message_id in self._holders:
+            if self._is_held_by_another(message_id):
+                return
+            self._is_behind = True
+        if len(self._unread) >= _REMEMBERED_MAX:
+            for old in list(islice(self._unread, _REMEMBERED_MAX // 16)):
+                del self._unread[old]
+        self._unread[message_id] = None
+        for arrival in self._awaited.get(message_id, ()):
+            arrival.source.settle(arrival, "unsubscribed")
+            if self._logged.programs(arrival.message.topic):
+                self._resend(arrival.message.topic)

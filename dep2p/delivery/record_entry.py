@@ -1,0 +1,37 @@
+"""A published message that has its number already, and goes on to further lanes."""
+
+from collections.abc import Callable, Sequence
+
+import trio
+
+from dep2p.delivery.entry import LogEntry
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import PeerSender
+from dep2p.protocols.delivery.records import TopicRecord, encode_topic_record
+from dep2p.storage.delivery_store import OVERHEAD_BYTES
+
+
+def record_receipts(record: TopicRecord, ttl_s: float, lanes: Sequence[PeerSender]) -> list[Receipt]:
+    """Return a record as the message for each lane. They share one body."""
+    body, now, topic = encode_topic_record(record), trio.current_time(), record.topic
+    return [Receipt(b"", 0, body, now, False, ttl_s, peer=each.peer, name=topic, topic=topic) for each in lanes]
+
+
+class RecordEntry(LogEntry):
+    """It waits only for readers that are present."""
+
+    def __init__(self, record: TopicRecord, ttl_s: float, lanes_of: Callable[[str], list[PeerSender]]) -> None:
+        self.name, self.ttl_s = record.topic, ttl_s
+        self.size_bytes = len(record.data) + len(record.headers) + OVERHEAD_BYTES
+        self._record = record
+        self.is_long_lived = True
+        self._lanes_of = lanes_of
+
+    def lanes(self) -> list[PeerSender]:
+        return self._lanes_of(self.name)
+
+    def may_skip(self, lane: PeerSender) -> bool:
+        return bool(lane.backlog) and lane.is_gone(self.name, is_known_down=False)
+
+    def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        return record_receipts(self._record, self.ttl_s, lanes)

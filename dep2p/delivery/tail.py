@@ -1,0 +1,130 @@
+"""The end of a lane that is only on disk, and is read back in pages."""
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Final
+from weakref import WeakValueDictionary
+
+import trio
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.receipts import Receipt
+from dep2p.protocols.delivery.lanes import split_key
+from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.protocols.delivery.sender import NONE_PAGED, SETTLED_STEP, TOO_OLD, SendWindow
+from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.protocols.delivery.wire import WINDOW_MAX
+from dep2p.protocols.timing.steady_clock import EARLIEST_S
+from dep2p.storage.delivery_store import OutboxRow
+
+PAGE_ITEMS: Final = 512
+REACH: Final = WINDOW_MAX - 2 * SETTLED_STEP
+"""How far a sent number may be above the settled one, of which the receiver hears only now and then."""
+_REVIEW_S: Final = 1.0
+
+
+def stored_receipts(context: DeliveryContext, key: str, rows: Iterable[OutboxRow]) -> list[Receipt]:
+    """Return the messages of a lane's rows."""
+    (peer, lane), now = split_key(key), trio.current_time()
+    wall_us, found = context.clock.unix_us(now), list[Receipt]()
+    for row in rows:
+        # A clock that was set back makes no message older, and neither does one that was set for the first time.
+        was_unset = row.created_us < EARLIEST_S * 1e6 <= wall_us
+        created_s = now - (0.0 if was_unset else max(0.0, (wall_us - row.created_us) / 1e6))
+        topic = row.topic if row.head else decode_topic_record(row.body).topic
+        fields = row.head, row.flags, row.body, created_s, True, row.ttl_ms / 1_000, row.number
+        found.append(Receipt(*fields, peer=peer, name=row.name or topic, topic=topic, lane=lane))
+    return found
+
+
+class DiskTail:
+    """Counts the messages from `SendWindow.paged_from` on. Only receipts that a program still holds stay in memory."""
+
+    def __init__(
+        self, context: DeliveryContext, key: str, core: SendWindow[Receipt], on_ended: Callable[[Receipt], None]
+    ) -> None:
+        self._context = context
+        self._key = key
+        self._core = core
+        self._on_ended = on_ended
+        self.items: int = 0
+        self.size_bytes: int = 0
+        """An estimate for the messages of earlier runs."""
+        self.held: WeakValueDictionary[int, Receipt] = WeakValueDictionary()
+        self.expiry_s: float = math.inf
+        """When a held receipt may expire. Other messages expire when they are read."""
+        self._last = 0
+        self._gone: set[int] = set()
+        """Messages that have ended here. A page may be read before their removal is written."""
+
+    def restore(self, first: int, last: int, items: int, size_bytes: int) -> None:
+        """Count the messages of earlier runs."""
+        self._core.paged_from, self._last, self.items, self.size_bytes = first, last, items, size_bytes
+
+    def add(self, receipt: Receipt) -> None:
+        """Count a message that is on disk now."""
+        core, number = self._core, receipt.number
+        core.release(number)
+        core.paged_from, self._last = min(core.paged_from, number), number
+        self.items += 1
+        self.size_bytes += receipt.size_bytes
+        self.held[number] = receipt
+        self.expiry_s = min(self.expiry_s, self._expiry_of(receipt))
+
+    def _expiry_of(self, receipt: Receipt) -> float:
+        return receipt.created_s + (receipt.ttl_s or self._context.limits.delivery_age_max_s)
+
+    async def read(self, bytes_max: int) -> list[Receipt]:
+        """Take out the next messages. The caller must give them to the window in this step. Raises StoreError."""
+        context, core = self._context, self._core
+        numbers = range(core.paged_from, self._last + 1)
+        rows = await context.journal.read(context.realm_id, self._key, numbers, PAGE_ITEMS, bytes_max)
+        if core.paged_from != numbers.start:  # it was cleared meanwhile
+            return []
+        core.paged_from = rows[0].number if rows else numbers.stop
+        reach, page = core.settled + REACH, list[Receipt]()
+        for each in stored_receipts(context, self._key, rows):
+            core.paged_from = each.number + (each.number <= reach)
+            if each.number > reach:
+                break
+            if each.number not in self._gone:
+                page.append(self.held.pop(each.number, each))
+            self._gone.discard(each.number)
+        self._took(len(page), sum(each.size_bytes for each in page))
+        if core.paged_from > self._last:
+            self._end_all("the outbox was damaged: see `dep2p losses`")
+        return page
+
+    def _took(self, items: int, size_bytes: int) -> None:
+        """Until `read` has seen the end, the tail does not count as empty: damage can make a count wrong."""
+        self.items, self.size_bytes = max(1, self.items - items), max(0, self.size_bytes - size_bytes)
+
+    def end(self, receipt: Receipt, state: DeliveryState, reason: str) -> None:
+        """End a message that is `held`."""
+        del self.held[receipt.number]
+        self._gone.add(receipt.number)
+        self._took(1, receipt.size_bytes)
+        receipt.state, receipt.reason = state, reason
+        self._on_ended(receipt)
+
+    def expire(self, now: float) -> None:
+        """End the held messages that are too old."""
+        for receipt in [each for each in self.held.values() if now >= self._expiry_of(each)]:
+            self.end(receipt, DeliveryState.EXPIRED, TOO_OLD)
+        self.expiry_s = max(now + _REVIEW_S, min(map(self._expiry_of, self.held.values()), default=math.inf))
+
+    def clear(self, reason: str) -> int:
+        """Remove all messages without reading them, and return how many they were."""
+        context, core, first, items = self._context, self._core, self._core.paged_from, self.items
+        if items:
+            core.leave(first)
+            context.journal.clear(context.realm_id, self._key, first, self._last, lambda: core.left(first))
+            context.counts["messages_failed"] += max(0, items - len(self.held))
+            self._end_all(reason)
+        return items
+
+    def _end_all(self, reason: str) -> None:
+        for receipt in list(self.held.values()):
+            self.end(receipt, DeliveryState.FAILED, reason)
+        self._core.paged_from, self.items, self.size_bytes, self.expiry_s = NONE_PAGED, 0, 0, math.inf
+        self._gone.clear()

@@ -1,0 +1,275 @@
+"""Published messages that lanes bring: one transfer serves this node's MQTT broker, its captures and its programs.
+
+A message is confirmed only when all of them have it. Until then its sender keeps it, and the lane waits.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+import trio
+from msgspec import msgpack, structs
+
+from dep2p.delivery.arrival import Arrival
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.programs import ProgramFeed
+from dep2p.delivery.receive_link import STORE_RETRY_S
+from dep2p.delivery.record_entry import RecordEntry
+from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.service import TTL_MAX_S
+from dep2p.errors import (
+    Dep2pError,
+    MessageTooLargeError,
+    NotOwnerError,
+    ProtocolError,
+    PublishRefusedError,
+    QueueFullError,
+    RateLimitedError,
+    SealedContentError,
+    StoreError,
+    StreamClosedError,
+)
+from dep2p.gossipsub.absent_subscribers import RETURN_S
+from dep2p.gossipsub.patterns import matches
+from dep2p.protocols.delivery.lanes import PROGRAM_LANES
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.protocols.rights.seal_mark import is_sealed
+from dep2p.pubsub.capture.chain import is_brought_to, mark_of
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.service import PubSub
+
+_BROKER_NOTE: Final = "broker"
+
+
+class BrokerReader(Protocol):
+    """The MQTT broker, as a reader of lanes."""
+
+    async def take(self, arrivals: Sequence[Arrival]) -> None:
+        """Give messages to the sessions as they have room, once each, and set ``is_kept`` for those that they want."""
+
+    async def stored(self) -> bool:
+        """Wait until the sessions have them on disk; return False if the broker has stopped before."""
+        ...
+
+
+class TopicReceiver:
+    """The receiving end of reliable publishes in one realm."""
+
+    def __init__(self, log: MessageLog, pubsub: PubSub, captures: Captures, programs: ProgramFeed) -> None:
+        self.broker: BrokerReader | None = None
+        self._log = log
+        self._context = log.context
+        self._pubsub = pubsub
+        self._captures = captures
+        self._programs = programs
+        self._rights = log.context.gate.rights
+        self._mark = mark_of(self._rights.own)
+        self._broker_due_s = trio.current_time() + RETURN_S
+        self.started: trio.Event = trio.Event()
+        """Set when the captures run, and the subscriptions of the last run are known."""
+
+    def expect_broker(self, names: list[str] | None = None) -> None:
+        """Have messages wait while `broker` is not set, also for a while after a restart. ``names``: its topics."""
+        self._broker_due_s = math.inf
+        if names is not None:
+            self._context.note(_BROKER_NOTE, msgpack.encode(names) if names else None)
+
+    def is_broker_expected(self, topic: str) -> bool:
+        """Whether a broker that reads the topic has yet to start."""
+        if self.broker is not None or (names := self._context.notes.get(_BROKER_NOTE)) is None:
+            return False
+        if trio.current_time() >= self._broker_due_s:  # its listener was turned off
+            self._context.note(_BROKER_NOTE, None)
+            return False
+        return any(matches(name, topic) for name in msgpack.decode(names, type=list[str]))
+
+    async def receive(self, arrivals: list[Arrival]) -> None:
+        """Take the next messages of one link. Raises ProtocolError."""
+        source = arrivals[0].source
+        if not self.started.is_set():
+            await self.started.wait()
+        arrivals = [each for each in arrivals if await self._admit(each)]
+        new = [each for each in arrivals if not each.is_for_programs]
+        while not (source.is_over or await self._keep(new)):  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+        later: list[Arrival] = []
+        for each in arrivals:
+            if source.is_over:
+                return
+            if self._is_kept_for_programs(each):
+                later.append(each)
+            elif not await self._programs.offer(each):
+                self._settle_unread(each)
+        while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+
+    # Checks
+
+    async def _admit(self, arrival: Arrival) -> bool:
+        """Open and check a message. One that fails is rejected."""
+        message, validators = arrival.message, self._pubsub.validators
+        if reason := self._objection(arrival):
+            arrival.source.settle(arrival, "rejected", reason)
+            return False
+        if arrival.is_question:
+            return True
+        is_new = arrival.source.peer != self._rights.own and not self._programs.has_come(arrival)
+        is_judged = message.topic in validators.by_topic and arrival.source.peer != self._rights.own
+        arrival.payload = message.data
+        if is_judged or is_sealed(message.data):
+            # The author may lose its right during either wait.
+            if reason := await self._open(arrival, is_judged=is_judged) or self._objection(arrival):
+                arrival.source.settle(arrival, "rejected", reason)
+                return False
+        if is_new:
+            self._pubsub.logged.arrived(message, arrival.author)
+        return True
+
+    def _objection(self, arrival: Arrival) -> str:
+        message = arrival.message
+        if arrival.is_for_programs:
+            return ""
+        if denial := self._rights.denial(arrival.author, RightKind.PUBLISH, message.topic):
+            self._context.counts["messages_denied"] += 1
+            return str(denial)
+        try:
+            self._pubsub.logged.check(message.topic, len(message.data) + message.headers.size_bytes)
+        except (MessageTooLargeError, ValueError) as error:
+            return str(error)
+        return ""
+
+    async def _open(self, arrival: Arrival, *, is_judged: bool) -> str:
+        """Remove the seal and ask the validators; return the reason of a rejection."""
+        message, payload = arrival.message, arrival.message.data
+        try:
+            if is_sealed(payload):
+                arrival.payload = None  # a capture keeps it sealed
+                if is_judged or self._pubsub.has_subscription(message.topic) or self.is_broker_expected(message.topic):
+                    payload = arrival.payload = await self._context.open_sealed("topic", message.topic, payload)
+            if is_judged:
+                await self._pubsub.validators.judge_own(message.topic, payload, arrival.author, message.headers)
+        except PublishRefusedError:
+            return "a validator of the topic refused it"
+        except SealedContentError as error:
+            arrival.refusal = str(error)
+        return arrival.refusal if is_judged else ""
+
+    # The broker and the captures
+
+    async def _keep(self, arrivals: list[Arrival]) -> bool:
+        """Have both commit messages. Returns False if that must be repeated, which neither takes for new messages."""
+        broker = self.broker
+        if broker is not None:
+            await broker.take([each for each in arrivals if self._is_for_broker(each)])
+        is_captured = await self._capture(arrivals)
+        if broker is not None:
+            return await broker.stored() and is_captured
+        topics = {each.message.topic for each in arrivals} if _BROKER_NOTE in self._context.notes else ()
+        return is_captured and self.broker is None and not any(map(self.is_broker_expected, topics))
+
+    def _is_for_broker(self, arrival: Arrival) -> bool:
+        programs = self._programs
+        return arrival.payload is not None and not (programs.may_come_by_gossip(arrival) and programs.has_come(arrival))
+
+    async def _capture(self, arrivals: list[Arrival]) -> bool:
+        captured = {topic for topic in {each.message.topic for each in arrivals} if self._captures.captures_here(topic)}
+        signed = [each for each in arrivals if each.message.topic in captured and await self._prove(each)]
+        if not signed:
+            return True
+        errors = await self._captures.store([each.message for each in signed])
+        if any(_may_pass(errors[each.message.id], each) for each in signed if each.message.id in errors):
+            return False
+        for each in signed:
+            if (error := errors.get(each.message.id)) is None:
+                each.is_kept = True
+            else:
+                each.refusal = f"it was not captured: {error}"
+        return True
+
+    async def _prove(self, arrival: Arrival) -> bool:
+        """Check the signature that a capture keeps, and return whether the message has one. Raises ProtocolError."""
+        message = arrival.message
+        if arrival.signed is not None:
+            arrival.signed.prove(message, arrival.index)
+        if message.signature:
+            if self._pubsub.check_signature(message) is not None:
+                raise ProtocolError("a message for a capturing queue does not have its author's signature")
+            return True
+        # The author has no lanes and has not heard of the queue, so only pub/sub brings its signature.
+        arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
+        if not (arrival.is_kept or arrival.is_question):
+            arrival.refusal = "the capturing queue missed it, and its author did not know of that queue"
+        return False
+
+    # Programs
+
+    def _is_kept_for_programs(self, arrival: Arrival) -> bool:
+        """Whether a message waits for programs in this node's own log, where they delay no session and no capture.
+
+        That is only for what MQTT clients publish: a receipt means that a program has handled the message.
+        """
+        topic, programs = arrival.message.topic, self._programs
+        return (
+            arrival.is_from_client
+            and not arrival.is_for_programs
+            and (bool(self._pubsub.logged.programs(topic)) or programs.filters.is_returning(topic))
+            and (self._context.journal.is_durable or self.broker is not None)
+            and not programs.has_come(arrival)
+        )
+
+    async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
+        """Append messages to the lanes of this node's programs; return those that must be tried again."""
+        appended: list[tuple[Arrival, RecordEntry]] = []
+        try:
+            for each in arrivals:
+                assert each.record is not None
+                if each.payload is not None and not self._programs.has_come(each):
+                    is_caught_up = self._log.is_caught_up(self._rights.own)
+                    self._programs.offer_early(each.message, each.author, each.payload, None, is_caught_up=is_caught_up)
+                record = structs.replace(each.record, author=each.author)
+                await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
+                appended.append((each, entry))
+                if self._programs.may_come_by_gossip(each):
+                    self._pubsub.logged.mark_seen(each.message)
+        except StreamClosedError:  # this node stops: its next run gets the rest
+            pass
+        except MessageTooLargeError as error:
+            (each := arrivals[len(appended)]).source.settle(each, "rejected", str(error))
+            del arrivals[len(appended)]
+        failed: list[Arrival] = []
+        for each, entry in appended:
+            try:
+                await entry.stored()
+                each.source.settle(each, "rejected" if each.refusal else "handled", each.refusal)
+            except StoreError:
+                failed.append(each)
+        return [each for each in (*failed, *arrivals[len(appended) :]) if not each.source.is_over]
+
+    def _program_lanes(self, topic: str) -> list[PeerSender]:
+        return [self._log.lane_of_topic(self._rights.own, topic, PROGRAM_LANES, self._programs.filters.prefixes())]
+
+    def _settle_unread(self, arrival: Arrival) -> None:
+        """Settle a message that no program has taken."""
+        message, settle = arrival.message, arrival.source.settle
+        if arrival.refusal:
+            settle(arrival, "rejected", arrival.refusal)
+        elif self._programs.is_awaited(arrival):
+            settle(arrival, "unsubscribed")
+        elif arrival.is_kept or arrival.is_from_client:  # a client's message is only for readers that have not left
+            self._programs.forget(arrival)
+            if self._programs.may_come_by_gossip(arrival):
+                self._pubsub.logged.mark_seen(message)
+            settle(arrival, "kept")
+        elif is_brought_to(message.headers, self._mark):
+            settle(arrival, "rejected", "no queue there captures the topic now")
+        else:
+            settle(arrival, "absent" if self._captures.captures_here(message.topic) else "unsubscribed")
+
+
+def _may_pass(error: Dep2pError, arrival: Arrival) -> bool:
+    """Whether a capture's error means "not now". A program hears of a full queue by its receipt; a client cannot."""
+    if isinstance(error, StreamClosedError | NotOwnerError):
+        return True
+    if isinstance(error, StoreError):
+        return not error.is_about_batch
+    return arrival.is_from_client and isinstance(error, QueueFullError | RateLimitedError)

@@ -1,0 +1,339 @@
+"""Reliable publishes, of programs and of MQTT clients: finds their readers, and appends them to the log."""
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+from msgspec import Struct, structs
+
+from dep2p.api.receipts import needed_of
+from dep2p.base.arguments import as_bytes
+from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.delivery.audience import Audience, ReaderLanes
+from dep2p.delivery.entry import LogEntry
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.programs import ProgramFeed
+from dep2p.delivery.readers import KnownReaders
+from dep2p.delivery.receipts import Receipt, TopicPublish
+from dep2p.delivery.record_entry import record_receipts
+from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
+from dep2p.delivery.spare_copies import SpareCopies
+from dep2p.delivery.topic_receiver import TopicReceiver
+from dep2p.delivery.unasked import UnaskedPublishes
+from dep2p.errors import AccessDeniedError, MessageTooLargeError, NoPeersSubscribedError, NotCapturedError
+from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
+from dep2p.gossipsub.topic_names import check_topic_length
+from dep2p.gossipsub.topic_types import Acknowledgement, PublishResult
+from dep2p.protocols.delivery.lanes import CLIENT_LANE
+from dep2p.protocols.delivery.records import TopicRecord
+from dep2p.protocols.rights.right_set import RightKind, denial_text
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.logged import with_marks
+from dep2p.pubsub.service import PubSub
+from dep2p.pubsub.topic_readers import TopicReaders
+from dep2p.realm.interface import MemberEvent
+from dep2p.realm.membership import Membership
+from dep2p.storage.delivery_store import OVERHEAD_BYTES
+from dep2p.types import PeerId
+
+_SIGNED_OVERHEAD_BYTES: Final = 512
+"""Bytes that the signature, its proof and a seal add to a message in a capture."""
+_OWN_HEADERS_BYTES: Final = 32
+"""Bytes that the single form adds to an app's headers, without the topic's name."""
+_ASK_S: Final = 10.0
+_CLIENT_ASK_S: Final = 1.0
+"""How long a leaf waits for its hub's answer before it keeps the question for later."""
+
+
+class _Parts(Struct, frozen=True):
+    own: PeerId
+    log: MessageLog
+    pubsub: PubSub
+    captures: Captures
+    lanes: ReaderLanes
+    unasked: UnaskedPublishes
+    programs: ProgramFeed
+
+
+class TopicEntry(LogEntry):
+    """A new message. It gets its number only when the log has room, so numbers and lanes have the same order."""
+
+    result: PublishResult
+    body: bytes
+    """The payload without a seal."""
+    is_gossiped: bool = False
+    origin: object | None = None
+
+    def __init__(
+        self, parts: _Parts, audience: Audience, topic: str, data: bytes, headers: MessageHeaders, ttl_s: float
+    ) -> None:
+        self.name, self.size_bytes, self.ttl_s = topic, len(data) + headers.size_bytes + OVERHEAD_BYTES, ttl_s
+        self._parts = parts
+        self._audience = audience
+        self.is_from_client = self.is_long_lived = audience.is_from_client
+        self._data = data
+        self._headers = headers
+
+    def lanes(self) -> list[PeerSender]:
+        audience, lane = self._audience, self._parts.lanes.lane
+        found = [lane(peer, self.name, audience.is_from_client) for peer in audience.readers]
+        return found if audience.served is None else [*found, self._parts.unasked.lane]
+
+    def may_skip(self, lane: PeerSender) -> bool:
+        return self._parts.lanes.may_skip(self._audience, lane)
+
+    def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        parts, audience, topic, logged = self._parts, self._audience, self.name, self._parts.pubsub.logged
+        headers, is_own_reader = self._signed_headers(lanes), parts.own in audience.readers
+        message, self.result = logged.publish(topic, self._data, headers, self.origin, is_own_reader=is_own_reader)
+        if audience.capturing:
+            parts.captures.published(message, audience.patterns)
+        if is_own_reader:
+            parts.programs.offer_early(
+                message, parts.own, self.body, self.origin, is_caught_up=parts.log.is_caught_up(parts.own)
+            )
+        record = TopicRecord(topic, message.seqno, headers.encoded, self._data, audience.is_from_client)
+        receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
+        if audience.served is not None:
+            receipts += record_receipts(structs.replace(record, served=audience.served), self.ttl_s, lanes[-1:])
+        return receipts
+
+    def _signed_headers(self, lanes: Sequence[PeerSender]) -> MessageHeaders:
+        parts, audience, headers = self._parts, self._audience, self._headers
+        most = parts.pubsub.params.message_bytes_max
+        if audience.capturing:
+            headers = parts.captures.headers(headers, self.name, audience.patterns, audience.capturing)
+            if (size := len(self._data) + headers.size_bytes + len(self.name.encode())) > most - _SIGNED_OVERHEAD_BYTES:
+                raise MessageTooLargeError(
+                    f"a reliable publish to a captured topic has {size} bytes with its topic and headers: at most "
+                    f"{most - _SIGNED_OVERHEAD_BYTES} are allowed"
+                )
+        if self.is_gossiped:
+            with suppress(ValueError):
+                marked = with_marks(headers, parts.lanes.ignoring_gossip(audience, lanes))
+                if len(self._data) + marked.size_bytes <= most:
+                    return marked
+            parts.pubsub.counters_by_name["messages_dropped_no_room_for_readers"] += 1
+        return headers
+
+
+class DeliveryTopics:
+    """Reliable publishes in one realm. Sets itself as `PubSub.reliable`, and as the topics of ``delivery``."""
+
+    def __init__(
+        self,
+        delivery: ReliableDelivery,
+        pubsub: PubSub,
+        membership: Membership,
+        subscribers: TopicReaders,
+        captures: Captures,
+        find_peer: Callable[[str], Awaitable[PeerId]],
+    ) -> None:
+        log = self._log = delivery.log
+        self._find_peer = find_peer
+        self._pubsub = pubsub
+        self._membership = membership
+        self._subscribers = subscribers
+        self._captures = captures
+        self._rights = membership.rights
+        self._programs = ProgramFeed(log.context, pubsub, lambda name: delivery.inbound.app_came(("topic", name)))
+        self.known: KnownReaders = KnownReaders(log.context, pubsub, membership)
+        self.receiver: TopicReceiver = TopicReceiver(log, pubsub, captures, self._programs)
+        self._lanes = ReaderLanes(log, self.known, membership)
+        self._unasked = UnaskedPublishes(log, pubsub, self._lanes, self._other_readers)
+        self._parts = _Parts(self._rights.own, log, pubsub, captures, self._lanes, self._unasked, self._programs)
+        self._spare = SpareCopies(log, captures.can_fetch, membership.topology.is_reachable)
+        self._calls: deque[Sleeper] = deque()
+        """The publishes that are looking for their readers. They append in the order of their starts."""
+        pubsub.reliable = delivery.topics = self
+        delivery.inbound.receive_topics = self.receiver.receive
+
+    # Life
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled. The log and the captures must be running."""
+        self._programs.filters.restore()
+        end = self._membership.subscribe(self._on_member)
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self.known.run)
+                self.receiver.started.set()
+                task_status.started()
+                await self._unasked.run()
+        finally:
+            end()
+
+    async def drain(self) -> None:
+        """Store who subscribes."""
+        self.known.save()
+        await trio.lowlevel.checkpoint()
+
+    def counters(self) -> dict[str, int]:
+        """Return no counts: they are among those of delivery."""
+        return {}
+
+    def stats(self) -> dict[str, int]:
+        """Return the number of messages about whose readers this leaf has yet to ask."""
+        return {"unasked": self._unasked.lane.backlog}
+
+    def _on_member(self, event: MemberEvent) -> None:
+        is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
+        for lane in self._log.lanes_of(event.peer) if is_gone else ():
+            if lane.lane == CLIENT_LANE and not self._membership.is_expected_back(event.peer):
+                lane.drop_all("the receiver has left the realm")
+
+    # Programs
+
+    async def publish(
+        self,
+        topic: str,
+        body: bytes,
+        by: Acknowledgement,
+        wait: bool,
+        *,
+        origin: object | None = None,
+        headers: Mapping[str, object] | None = None,
+    ) -> TopicPublish:
+        """See :meth:`dep2p.pubsub.topic.Topic.publish`."""
+        wait_for = by.wait_for
+        if wait_for not in ("all", "any") and (type(wait_for) is not int or wait_for < 1):
+            raise ValueError(f'wait_for is {wait_for!r}: it must be "all" or "any", or a number of copies from 1 on')
+        ttl_s = 0.0 if by.ttl_s is None else checked_ttl_s(by.ttl_s)
+        body = as_bytes(body, "the message")
+        check_topic_length(topic, self._pubsub.params.topic_bytes_max)
+        self._calls.append(turn := Sleeper())
+        try:
+            audience = await self._audience(topic, by, ttl_s, origin)
+            entry = await self._entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s, wait)
+            while self._calls[0] is not turn:
+                await turn.wait()
+        finally:
+            self._calls.remove(turn)
+            if self._calls:
+                self._calls[0].wake()
+        entry.origin = origin
+        for peer in audience.capturing if len(audience.capturing) > 1 else ():
+            self._spare.make_room(peer, entry.size_bytes)
+        await self._log.append(entry, wait=wait)
+        receipts = self._receipts(audience, entry)
+        if not entry.rows:
+            await trio.lowlevel.checkpoint()
+        await entry.stored()
+        result = entry.result if entry.is_gossiped else structs.replace(entry.result, sent_to=tuple(audience.present))
+        return TopicPublish(result, receipts, wait_for)
+
+    def _checked_headers(self, topic: str, headers: Mapping[str, object] | None) -> MessageHeaders:
+        checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
+        most = self._log.context.limits.headers_bytes_max
+        if checked is not NO_HEADERS and checked.size_bytes + len(topic.encode()) + _OWN_HEADERS_BYTES > most:
+            raise ValueError(f"the headers have {checked.size_bytes} bytes: with the topic's name, the limit is {most}")
+        return checked
+
+    async def _audience(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> Audience:
+        wait_for, named, is_asked = by.wait_for, list[PeerId](), True
+        if by.critical_peers is not None:
+            peers = named = list(dict.fromkeys([await self._find_peer(each) for each in by.critical_peers]))
+            if self._subscribers.must_connect:  # for the subscribers that only gossip reaches
+                await self._subscribers.connect(topic)
+        else:
+            is_asked = await self._unasked.ask(topic, _ASK_S)
+            peers = (
+                await self._subscribers.expected(topic, ttl_s) if is_asked else self._subscribers.known(topic, ttl_s)
+            )
+            is_expected = self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
+            peers += [self._rights.own] * (is_expected or self._pubsub.has_local_readers(topic, origin))
+        if is_asked:
+            await self._captures.look_up()
+        capturing, patterns = self._captures.of_topic(topic)
+        readers = list(dict.fromkeys([*peers, *capturing]))
+        counted = named if by.critical_peers is not None else capturing if isinstance(wait_for, int) else readers
+        if isinstance(wait_for, int) and wait_for > len(counted):
+            raise NotCapturedError(
+                f"{wait_for} copies of {topic!r} are wanted, but only {len(counted)} members capture it or are named: "
+                "run `dep2p queue create --capture` on more members, or ask for fewer"
+            )
+        if is_asked and not counted:
+            raise NoPeersSubscribedError(
+                f"no peer to acknowledge {topic!r}: none is subscribed now. Wait for one, or name critical_peers"
+            )
+        for peer in named:
+            if self._rights.lacks(peer, RightKind.SUBSCRIBE, topic):
+                raise AccessDeniedError(denial_text(f"the critical peer {peer}", RightKind.SUBSCRIBE, topic))
+        return Audience(
+            readers=readers,
+            capturing=capturing,
+            patterns=patterns,
+            present=self._pubsub.peers(topic),
+            named=named,
+            counted=counted,
+            wait_for=wait_for,
+            served=None if is_asked else tuple(readers),
+        )
+
+    async def _other_readers(self, topic: str, ttl_s: float) -> list[PeerId]:
+        await self._captures.look_up()
+        found = [*await self._subscribers.expected(topic, ttl_s), *self._captures.of_topic(topic)[0]]
+        return [peer for peer in dict.fromkeys(found) if peer != self._rights.own]
+
+    async def _entry(
+        self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float, wait: bool
+    ) -> TopicEntry:
+        """Check, seal and pace a message as any publish."""
+        pubsub = self._pubsub
+        if topic in pubsub.validators.by_topic:
+            await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
+        data = pubsub.outgoing(topic, body)
+        pubsub.logged.check(topic, size := len(data) + headers.size_bytes)
+        entry = TopicEntry(self._parts, audience, topic, data, headers, ttl_s)
+        # A leaf that names its readers has not asked about the others.
+        has_unknown = bool(audience.named) and pubsub.hubs.watch(topic)
+        entry.body, entry.is_gossiped = body, has_unknown or self._lanes.needs_gossip(audience)
+        # Only subscribers that the publisher has left out depend on gossip alone.
+        await pubsub.logged.pace(topic, size, wait=wait, is_gossiped=entry.is_gossiped and bool(audience.named))
+        return entry
+
+    def _receipts(self, audience: Audience, entry: TopicEntry) -> list[Receipt]:
+        by_peer = dict(zip(audience.readers, entry.receipts, strict=False))
+        if len(audience.capturing) > 1 and (audience.wait_for != "all" or audience.named):
+            copies = [by_peer[peer] for peer in audience.capturing]
+            for each in copies:
+                each.watch(partial(self._spare.review, copies, needed_of(audience.wait_for, 1), audience.named))
+        receipts = [by_peer[peer] for peer in audience.counted]
+        if audience.served is not None and (audience.wait_for == "all" or not receipts):
+            receipts.append(self._unasked.receipt_for(entry.receipts[-1], needs_all=audience.wait_for == "all"))
+        return receipts
+
+    # MQTT clients
+
+    async def audience_of_client(
+        self, topic: str, ttl_s: float, sites: Sequence[PeerId], is_left_out: Callable[[PeerId], bool]
+    ) -> Audience:
+        """Return the readers of a client's message: the ``sites``, all captures, and subscribers not left out."""
+        if is_asked := await self._unasked.ask(topic, _CLIENT_ASK_S):
+            await self._look_up_briefly()
+        capturing, patterns = self._captures.of_topic(topic)
+        known = dict.fromkeys([*sites, *self._subscribers.known(topic, ttl_s), *capturing])
+        readers = [peer for peer in known if peer in capturing or not is_left_out(peer)]
+        if self._rights.own not in known and (
+            self._pubsub.logged.programs(topic) or self._programs.filters.is_returning(topic)
+        ):
+            readers.append(self._rights.own)
+        present, served = self._pubsub.peers(topic), None if is_asked else tuple(known)
+        return Audience(
+            readers=readers, capturing=capturing, patterns=patterns, present=present, is_from_client=True, served=served
+        )
+
+    async def _look_up_briefly(self) -> None:
+        if self._membership.topology.is_leaf:
+            with trio.move_on_after(_CLIENT_ASK_S):  # a capture is among the subscribers anyway
+                await self._captures.look_up()
+
+    async def entry_of_client(
+        self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float
+    ) -> TopicEntry:
+        """Return a client's message, ready for `MessageLog.append`. Raises as a publish does."""
+        return await self._entry(audience, topic, body, headers, ttl_s, True)

@@ -1,0 +1,38 @@
+"""All that a router knows about the subscriptions of other members, in a form that can be stored. Pure."""
+
+from collections.abc import Callable, Iterable
+
+from dep2p.gossipsub.state.router_state import RouterState
+from dep2p.types import PeerId
+
+
+class RealmInterest:
+    """The subscribers that are present, as neighbours or in the reports of hubs, and those that are absent."""
+
+    def __init__(self, core: RouterState) -> None:
+        self._core = core
+        self.on_change: Callable[[], None] = lambda: None
+        """The shell calls it when a subscription may have begun or ended."""
+        self.peer_up = core.absent.peer_up
+        self.left_again = core.absent.left_again
+        self.next_end_s = core.absent.next_end_s
+
+    def restore(self, peer: PeerId, names: Iterable[str], since_s: float) -> None:
+        """Expect a subscriber of an earlier run."""
+        topics = self._core.topics
+        missing = [name for name in names if name not in topics or not topics[name].ways_to(peer)]
+        self._core.absent.peer_down(peer, missing, since_s)
+
+    def everyone(self, now: float) -> dict[PeerId, tuple[list[str], float | None]]:
+        """Return the topics and patterns of each member, and since when it is absent; None if it is present."""
+        present: dict[PeerId, set[str]] = {}
+        for name, topic in self._core.topics.items():
+            for peer in topic.readers():
+                present.setdefault(peer, set()).add(name)
+        found: dict[PeerId, tuple[list[str], float | None]] = {}
+        for peer, names, since_s in self._core.absent.everyone(now):
+            if peer in present:
+                present[peer].update(names)
+            else:
+                found[peer] = sorted(names), since_s
+        return found | {peer: (sorted(names), None) for peer, names in present.items()}

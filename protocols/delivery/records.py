@@ -1,0 +1,91 @@
+"""Published messages as the log stores them, and the frame in which several travel together. Pure.
+
+A record has no signature. The sender signs each frame as it sends it, so a backlog of single readings shares
+signatures as a burst does, and the disk holds none (docs/spec/delivery.md).
+"""
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Annotated, Final
+
+from msgspec import DecodeError, Meta, Struct, msgpack
+
+from dep2p.errors import ProtocolError
+from dep2p.protocols.delivery.wire import NUMBER_MAX
+from dep2p.protocols.wire.compression import Compression, Zstd
+from dep2p.protocols.wire.frame import COMPRESSED, HEADER, VERSION, Frame, FrameType
+from dep2p.protocols.wire.payload import compressed_body
+
+RECORDS_MAX: Final = 256
+"""Records in one frame: as many as share a signature."""
+RECORD_OVERHEAD_BYTES: Final = 2_048
+"""More than a frame adds to the data and headers of its only record."""
+
+_Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+_ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
+
+
+class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
+    """One published message."""
+
+    topic: Annotated[str, Meta(min_length=1)]
+    seqno: Annotated[bytes, Meta(min_length=8, max_length=8)]
+    headers: bytes
+    """Encoded as in pub/sub."""
+    data: bytes
+    """The payload, sealed if its topic is."""
+    is_from_client: bool = False
+    """Whether an MQTT client published it. Nobody holds a receipt then."""
+    author: str = ""
+    """Set when a node keeps a received message for its own programs."""
+    served: tuple[str, ...] | None = None
+    """Set while a leaf has yet to ask who reads the message: the readers that it knew."""
+
+
+class RecordBatch(Struct, array_like=True, omit_defaults=True):
+    """The payload of one frame."""
+
+    signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
+    records: Annotated[list[TopicRecord], Meta(min_length=1, max_length=RECORDS_MAX)]
+    skipped: list[_Count] = []
+    """The unused numbers after each record but the last; empty if there are none."""
+    ages_s: list[_Count] = []
+    """How long each record has waited at its sender; empty if none has waited a second."""
+
+
+_encode: Final = msgpack.Encoder().encode
+_decode_batch: Final = msgpack.Decoder(RecordBatch).decode
+encode_topic_record: Final = _encode
+decode_topic_record: Final = msgpack.Decoder(TopicRecord).decode
+"""For this node's own records, which a checksum protects."""
+
+
+def encode_records(
+    numbers: Sequence[int],
+    records: list[TopicRecord],
+    ages_s: list[int],
+    signature: bytes,
+    compression: Compression | None,
+) -> list[bytes]:
+    """Encode records with rising numbers as the pieces of one frame."""
+    is_in_a_row = numbers[-1] - numbers[0] < len(numbers)
+    skipped = [] if is_in_a_row else [after - before - 1 for before, after in pairwise(numbers)]
+    payload = _encode(RecordBatch(signature, records, skipped, ages_s if any(ages_s) else []))
+    flags, body = compressed_body(compression, payload)
+    return [HEADER.pack(VERSION, _ACK_REQUESTS, flags, numbers[0], len(body)), bytes(body)]
+
+
+def decode_records(frame: Frame, zstd: Zstd | None) -> tuple[list[int], RecordBatch]:
+    """Return the numbers and the content of a frame, with an age for each record. Raises :class:`ProtocolError`."""
+    if not frame.req_id or frame.flags & ~(0 if zstd is None else COMPRESSED):
+        raise ProtocolError(f"a frame of records has the flags 0x{frame.flags:04x} and the req_id {frame.req_id}")
+    try:
+        batch = _decode_batch(zstd.decompress(frame.payload) if zstd is not None and frame.flags else frame.payload)
+    except (DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolError(f"a frame of records is malformed: {error}") from None
+    count = len(batch.records)
+    batch.ages_s = batch.ages_s or [0] * count
+    numbers = list(accumulate([each + 1 for each in batch.skipped] or [1] * (count - 1), initial=frame.req_id))
+    if not len(numbers) == len(batch.ages_s) == count or numbers[-1] > NUMBER_MAX:
+        raise ProtocolError("the numbers or ages of a frame do not match its records")
+    return numbers, batch
