@@ -36,12 +36,14 @@ from dep2p.storage.sqlite.integrity import (
     damage_of_log,
     damage_of_pages,
     is_damage,
+    is_disk_full,
     refuse_lone_log,
     staged_backup_of,
 )
+from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
 from dep2p.storage.sqlite.tally import Tally, tally_of
 from dep2p.storage.sqlite.versions import checked_version, keep_copy, write_version
-from dep2p.storage.sqlite.wal import has_log, kept_log
+from dep2p.storage.sqlite.wal import has_log, kept_log, use_spare
 
 _READABLE_FROM: Final = 4
 """The first format that `SqliteDeliveryStore.load` reads without a conversion."""
@@ -424,7 +426,7 @@ class SqliteDeliveryStore:
 
     is_durable = True
 
-    def __init__(self, path: Path, on_loss: OnLoss = log_loss) -> None:
+    def __init__(self, path: Path, on_loss: OnLoss = log_loss, reserve_bytes: int = RESERVE_BYTES // 2) -> None:
         self.path = path
         self.location: str = str(path)
         self._on_loss = on_loss
@@ -438,6 +440,7 @@ class SqliteDeliveryStore:
                 raise _damaged(path, "it was emptied")
             with contextlib.suppress(FileExistsError):
                 os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
+            use_spare(path)
             self._db = connect(path)
         except (OSError, sqlite3.Error) as error:
             raise StoreError(f"cannot open the outbox {path}: {error}") from error
@@ -455,6 +458,9 @@ class SqliteDeliveryStore:
             raise raised from error
         self._deletion = DeletionWatch(path, RELIABLE, on_loss)
         self.start = self._tally.start
+        self._reserve = Reserve(path, self._db, reserve_bytes, self._explain)
+        with contextlib.suppress(StoreError):  # a node that only receives needs it too
+            self._reserve.fill()
 
     def _prepare(self) -> None:
         db = self._db
@@ -542,7 +548,7 @@ class SqliteDeliveryStore:
 
     def _explain(self, error: Exception) -> StoreError:
         name = getattr(error, "sqlite_errorname", "")
-        if name.startswith("SQLITE_FULL"):
+        if is_disk_full(error):
             return StoreFullError(f"no room for the outbox {self.path}: free some space, then send again")
         if name.startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
             return StoreLockedError(f"the outbox {self.path} is in use by another process: stop that one first")
@@ -633,7 +639,9 @@ class SqliteDeliveryStore:
     def commit(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction."""
         self._deletion.check(has_messages=bool(batch.added))
-        self._write(batch, "commit")
+        if batch.added:
+            self._reserve.fill()
+        self._reserve.with_room(lambda: self._write(batch, "commit"), may_spend=not batch.added)
 
     def check(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction that is undone."""
@@ -662,6 +670,8 @@ class SqliteDeliveryStore:
                 if batch.added:
                     self._tally.count(self._db, len(batch.added))
                 self._measure()
+                if end == "commit":
+                    self._reserve.cover()
         except (sqlite3.DataError, sqlite3.InterfaceError, sqlite3.ProgrammingError):
             raise  # an error of one row: the journal finds it, and writes the others
         except sqlite3.Error as error:
@@ -734,6 +744,5 @@ class SqliteDeliveryStore:
     def close(self) -> None:
         """Close the file; this folds the log into it."""
         self._tally.end(self._db)
-        with contextlib.suppress(sqlite3.Error):
-            self._db.close()
+        self._reserve.close()
         self._deletion.close()

@@ -38,7 +38,7 @@ class Queues:
 
 class Outbox:
     def __init__(self, path, losses):
-        self.store = SqliteDeliveryStore(path, losses.append)
+        self.store = SqliteDeliveryStore(path, losses.append, reserve_bytes=0)
 
     def add(self, number):
         row = OutboxRow("r", "ann", number, 0, "orders", "", b"head", 0, b"pay %d" % number)

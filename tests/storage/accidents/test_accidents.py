@@ -168,8 +168,6 @@ def full(scene):
         scene.expect_report("problems")
         assert daemon.status_of("/readyz") == 200, "readers must still find the node"
         for row in ROWS.values():
-            if row is ROWS["reliable"]:  # the outbox has no reserve
-                continue
             scene.expect("early", "late", row=row, more=taken if row is scene.row else ())
         (folder / "other").unlink()
 
