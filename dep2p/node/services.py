@@ -203,7 +203,9 @@ class NodeServices:
             self._host, parts.membership, self._identity, self._limits, parts.messaging, self.journal, rng=self._rng
         )
         parts.membership.subscribe(lambda event: delivery.member_came(event.peer) if event.kind == "up" else None)
-        captures = Captures(parts.membership, parts.messaging, parts.pubsub, self.queue_store, self._limits)
+        captures = Captures(
+            parts.membership, parts.messaging, parts.pubsub, self.queue_store, self._limits, delivery.context
+        )
         readers = TopicReaders(parts.messaging, parts.pubsub, parts.membership)
         topics = DeliveryTopics(
             delivery, parts.pubsub, parts.membership, readers, captures, lambda peer: self.roster.find(peer, realm_id)

@@ -7,8 +7,9 @@ notices when one member's log lacks a message, and asks another.
 
 import zlib
 from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
 from dep2p.base.encoding.shapes import is_list
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
@@ -18,6 +19,17 @@ from dep2p.types import PeerId, peer_id_bytes
 _MARK_BYTES: Final = 6
 _PATTERNS_MAX: Final = 16
 _TOPICS_MAX: Final = 16_384
+_NOTE: Final = "chain "
+_STORED_MAX: Final = 256
+"""Further topics are remembered only for this run, because each stored one costs a row in its commits."""
+
+
+class ChainStore(Protocol):
+    """Small values that are committed with the outbox."""
+
+    notes: dict[str, bytes]
+
+    def note(self, key: str, value: bytes | None) -> None: ...
 
 
 def mark_of(peer: PeerId) -> bytes:
@@ -50,11 +62,21 @@ def exact_previous(headers: MessageHeaders, name: str) -> int:
 
 
 class Chain:
-    """The last captured reliable publishes of this run, by topic and by captured pattern."""
+    """The last captured reliable publishes, by topic and by captured pattern. They are stored, so that a subscriber
+    also notices the loss of the last messages before a restart."""
 
-    def __init__(self, now_us: Callable[[], int]) -> None:
+    def __init__(self, now_us: Callable[[], int], store: ChainStore) -> None:
         self._now_us = now_us
-        self._seqnos: dict[str, int] = {}
+        self._store = store
+        self._stored_count = 0
+
+    @cached_property
+    def _seqnos(self) -> dict[str, int]:
+        """It is read at the first publish, when the outbox is loaded."""
+        notes = self._store.notes.items()
+        seqnos = {key.removeprefix(_NOTE): int.from_bytes(raw) for key, raw in notes if key.startswith(_NOTE)}
+        self._stored_count = len(seqnos)
+        return seqnos
 
     def headers(
         self, given: MessageHeaders, topic: str, patterns: Sequence[str], members: Iterable[PeerId]
@@ -76,9 +98,16 @@ class Chain:
 
     def published(self, topic: str, patterns: Sequence[str], seqno: int) -> None:
         """Note a publish."""
-        seqnos = self._seqnos
+        seqnos, store = self._seqnos, self._store
         for name in (topic, *patterns):
             seqnos.pop(name, None)
             seqnos[name] = seqno
+            is_new = (key := _NOTE + name) not in store.notes
+            if not is_new or self._stored_count < _STORED_MAX or name in patterns:
+                self._stored_count += is_new
+                store.note(key, seqno.to_bytes(8))
         if len(seqnos) > _TOPICS_MAX:
-            self._seqnos = dict(islice(seqnos.items(), _TOPICS_MAX // 16, None))
+            for name in list(islice(seqnos, _TOPICS_MAX // 16)):
+                del seqnos[name]
+                self._stored_count -= _NOTE + name in store.notes
+                store.note(_NOTE + name, None)

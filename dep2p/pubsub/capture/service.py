@@ -54,7 +54,7 @@ from dep2p.protocols.queues.rights import Right
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.statement import TopicGroup, check_group
 from dep2p.protocols.rights.right_set import RightKind, denial_text
-from dep2p.pubsub.capture.chain import Chain
+from dep2p.pubsub.capture.chain import Chain, ChainStore
 from dep2p.pubsub.capture.realm_clock import RealmClock
 from dep2p.pubsub.capture.sources import CaptureSource
 from dep2p.pubsub.service import PubSub
@@ -121,9 +121,15 @@ class Captures:
     """The captures of one realm."""
 
     def __init__(
-        self, membership: Membership, messaging: Messaging, pubsub: PubSub, store: QueueStoreOfNode, limits: Limits
+        self,
+        membership: Membership,
+        messaging: Messaging,
+        pubsub: PubSub,
+        store: QueueStoreOfNode,
+        limits: Limits,
+        outbox: ChainStore,
     ) -> None:
-        self._chain = Chain(RealmClock(membership).now_us)
+        self._chain = Chain(RealmClock(membership).now_us, outbox)
         self._membership = membership
         self._messaging = messaging
         self._pubsub = pubsub
