@@ -1,5 +1,6 @@
 """``dep2p send`` and ``dep2p outbox``: reliable messages, and those that wait."""
 
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -146,6 +147,11 @@ def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None)
             run.say("send them again: dep2p outbox replay --all")
         else:
             run.print(table(["ID", "NAME", "STATE", "SIZE", "TRIES", "AGE", "TO", "LAST ERROR"], rows))
+            for item, following in zip_longest(found.items, found.items[1:]):
+                if item.backlog > 1 and (
+                    following is None or (following.peer, following.backlog) != (item.peer, item.backlog - 1)
+                ):
+                    run.say(f"{_messages(item.backlog - 1)} for {member_label(item.peer)} not listed")
         if not found.is_durable:
             run.say("these are in memory only: they are lost when the daemon stops")
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Final, Protocol
 
 import trio
@@ -17,7 +18,7 @@ from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiver import DeliveryInbound
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.trace_events import TracedStatuses
-from dep2p.delivery.types import DeliveryStats, LaneBacklog, OutboxItem
+from dep2p.delivery.types import DeliveryStats, OutboxItem
 from dep2p.errors import StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
@@ -34,6 +35,7 @@ from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng
 
 _IDLE_CHECK_S: Final = 60.0
+_LISTED_MIN: Final = 1_000
 _HEADS_MAX: Final = 256
 _CHECKPOINT_MASK: Final = 7
 """One checkpoint costs a fifth of a message."""
@@ -420,41 +422,31 @@ class ReliableDelivery:
 
     def outbox(self) -> list[OutboxItem]:
         """List the messages that wait, oldest first for each reader. Of a long backlog, only the start is listed."""
-        now = trio.current_time()
-        items: list[OutboxItem] = []
-        for sending in self._sending.values():
-            error = "" if sending.link is not None else sending.last_error
-            for message in sending.core.unsettled.values():
-                items.append(
-                    OutboxItem(
-                        message.id,
-                        message.peer,
-                        message.name,
-                        message.topic,
-                        message.state,
-                        len(message.body),
-                        message.tries,
-                        now - message.created_s,
-                        error,
-                    )
-                )
-        return items
+        sizes = [len(each.core.unsettled) for each in self._sending.values() if each.core.unsettled]
+        most = 2 * max(self._items_max, _LISTED_MIN)
+        return self._first_of_each(most if sum(sizes) <= most else max(1, most // len(sizes)))
 
-    def backlogs(self) -> list[LaneBacklog]:
-        """Return what waits for each reader. For the daemon."""
+    def oldest(self) -> list[OutboxItem]:
+        """List the oldest message of each reader. For the daemon."""
+        return self._first_of_each(1)
+
+    def _first_of_each(self, count: int) -> list[OutboxItem]:
         now = trio.current_time()
         return [
-            LaneBacklog(
-                each.peer,
-                each.lane,
-                first.name,
-                each.backlog,
-                each.size_bytes + each.tail.size_bytes,
-                now - first.created_s,
-                "" if each.link is not None else each.last_error,
+            OutboxItem(
+                id=message.id,
+                peer=message.peer,
+                name=message.name,
+                topic=message.topic,
+                state=message.state,
+                size_bytes=len(message.body),
+                tries=message.tries,
+                age_s=now - message.created_s,
+                last_error="" if lane.link is not None else lane.last_error,
+                backlog=lane.backlog - at,
             )
-            for each in self._sending.values()
-            if (first := next(iter(each.core.unsettled.values()), None)) is not None
+            for lane in self._sending.values()
+            for at, message in enumerate(islice(lane.core.unsettled.values(), count))
         ]
 
     def stats(self) -> DeliveryStats:

@@ -2,8 +2,6 @@
 
 from dataclasses import dataclass
 
-from msgspec import Struct
-
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
@@ -25,19 +23,8 @@ class OutboxItem:
     reason of its end."""
     may_have_been_taken: bool = False
     """Whether it is lost but the receiver's handler may still have handled it, so that a replay may be a duplicate."""
-
-
-class LaneBacklog(Struct, frozen=True):
-    """What waits for one reader."""
-
-    peer: PeerId
-    lane: int
-    name: str
-    """The handler or topic of the oldest message."""
-    items: int
-    size_bytes: int
-    age_s: float
-    last_error: str
+    backlog: int = 0
+    """How many messages wait for the same reader, from this one on. Of a long backlog, only the start is listed."""
 
 
 @dataclass(frozen=True, slots=True)

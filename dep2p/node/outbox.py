@@ -136,4 +136,5 @@ def _summary(item: OutboxItem, realm: str) -> OutboxMessage:
         age_s=round(item.age_s, 3),
         last_error=item.last_error,
         may_have_been_taken=item.may_have_been_taken,
+        backlog=item.backlog,
     )

@@ -447,6 +447,7 @@ class SqliteDeliveryStore:
         self._db.text_factory = _text
         self._bodies = SharedBodies(self._db)
         self.used_bytes: int = 0
+        self._reserve_bytes = reserve_bytes
         try:
             self._prepare()
         except BaseException as error:
@@ -489,7 +490,7 @@ class SqliteDeliveryStore:
         pages, free, size = (
             self._db.execute(f"pragma {each}").fetchone()[0] for each in ("page_count", "freelist_count", "page_size")
         )
-        self.used_bytes = (pages - free) * size
+        self.used_bytes = max(0, (pages - free) * size - self._reserve_bytes)
 
     def _drop_damaged(self, table: str) -> None:
         """Report and drop the damaged rows of all realms: the damage may be in the realm's id.

@@ -120,17 +120,16 @@ async def test_a_reliable_publish_brings_its_headers_by_either_way(autojump_cloc
         a, b = await joined(nodes)
         if not by_pubsub:  # what pub/sub brings is refused as the neighbour's; delivery brings it by itself
             nodes[1].pubsub().block(nodes[0].peer_id)
-        async with b.subscribe() as messages, trio.open_nursery() as nursery:
-            if by_pubsub:
-                published = await a.publish(b"x", headers=HEADERS, reliable=True)
+        async with b.subscribe() as messages:
+            if by_pubsub:  # it is no critical peer
+                published = await a.publish(b"x", headers=HEADERS, reliable=True, critical_peers=[nodes[0].peer_id])
             else:
                 published = await nodes[0].publish_reliably(
                     "chat", b"x", critical_peers=[nodes[1].peer_id], headers=HEADERS
                 )
-            nursery.start_soon(published.wait)
             message = await one(messages)
             assert (message.body, dict(message.headers)) == (b"x", HEADERS)
             with trio.move_on_after(1):
                 await anext(messages)
-            await published.wait()
-            nursery.cancel_scope.cancel()
+            assert published.acknowledged_by == (() if by_pubsub else (nodes[1].peer_id,))
+        assert nodes[1].counters().get("delivery_topic_messages_delivered_direct", 0) == (0 if by_pubsub else 1)

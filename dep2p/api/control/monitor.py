@@ -201,6 +201,8 @@ class ReliableMessageRow(PeerBoundRow, frozen=True, kw_only=True, tag="reliable"
     realm: Annotated[str, _column("Realm")]
     state: Annotated[str, _column("State", "state")]
     age_s: Annotated[float, _column("Age", "age")]
+    backlog: Annotated[int, _column("Backlog", "count")] = 0
+    """How many messages wait for the same reader, from this one on."""
     tries: Annotated[int, _column("Tries", "count")]
     size_bytes: Annotated[int, _column("Size", "bytes")]
     error: Annotated[str, _column("Last error")]

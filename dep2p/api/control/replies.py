@@ -790,6 +790,8 @@ class OutboxMessage(Reply, frozen=True, kw_only=True):
     """The last error on the link to the receiver; for a lost message, the reason why it was lost."""
     may_have_been_taken: bool = False
     """Whether it is lost but the receiver's handler may still have handled it, so that a replay may be a duplicate."""
+    backlog: int = 0
+    """How many messages wait for the same reader, from this one on. Of a long backlog, only the start is listed."""
 
 
 class OutboxList(Reply, frozen=True, kw_only=True):

@@ -8,9 +8,12 @@ from typing import Final
 from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, MemberRow, NodeFigures, TableName
 from dep2p.api.control.replies import StoreCheckSummary
 from dep2p.daemon.api.monitor.store_faults import StoreFault
+from dep2p.delivery.types import OutboxItem
 from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.hosts import HostedQueue
 
+_BEHIND_S: Final = 300.0
+"""A reader whose oldest message has waited longer needs attention."""
 _NAMES_SHOWN: Final = 3
 _FORGET: Final = "If a member is gone for good, run `dep2p realm remove` or `dep2p realm forget`."
 _PROBLEMS_SHOWN: Final = 8
@@ -34,6 +37,8 @@ class NodeCondition:
     hosted: Sequence[HostedQueue] = ()
     copies: Sequence[tuple[str, CopyInfo]] = ()
     """The capturing queues that stay behind another copy."""
+    readers: Sequence[OutboxItem] = ()
+    """The oldest message that waits for each reader."""
     drops: Sequence[Attention] = ()
     """The findings about recent drops, delays and refusals."""
     hub: Sequence[Attention] = ()
@@ -152,6 +157,14 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         text = f"The capturing queue {name} {how} its copy on …{copy.node[-4:]}"
         todo = f"Repair has failed: {copy.problem}" if copy.problem else "Keep both members up until it has caught up."
         yield _warn("delays", text, todo, "queues")
+    if behind := sorted((each for each in node.readers if each.age_s > _BEHIND_S), key=lambda each: -each.age_s):
+        labels = {member.peer: _label(member) for member in node.members}
+        names = [
+            f"{labels.get(each.peer, f'…{each.peer[-4:]}')} ({each.backlog:,} for {each.age_s / 60:,.0f} min)"
+            for each in behind
+        ]
+        todo = "Start these members and their programs, or give the messages up with `dep2p outbox drop --peer`."
+        yield _warn("delays", f"Reliable messages are waiting for {_some(names)}", todo, "outbox")
     if node.figures.failed:
         text = f"{_counted(node.figures.failed, 'reliable message has', 'reliable messages have')} failed"
         yield _warn("failed", text, "Read the errors, then replay or drop the messages.", "failed")

@@ -325,6 +325,7 @@ class NodeMonitor:
                 ),
             ],
             copies=[each for realm in realms for each in node.services(realm.realm_id).captures.lagging()],
+            readers=[each for realm in realms for each in node.delivery(realm.realm_id).oldest()],
             losses=[loss.text for loss in node.losses.unacknowledged],
             store_faults=store_faults(control),
             store_checks=msgspec.convert(node.queue_store.status(), StoreOwnershipSummary).checks,

@@ -345,6 +345,7 @@ def _reliable(at: TableReading, *, failed: bool) -> Iterator[AnyRow]:
             realm=each.realm,
             state=each.state,
             age_s=each.age_s,
+            backlog=each.backlog,
             tries=each.tries,
             size_bytes=each.size_bytes,
             error=each.last_error,
