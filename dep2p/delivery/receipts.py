@@ -7,6 +7,7 @@ from typing import Final, Self
 import trio
 
 from dep2p.api.receipts import BaseTopicPublish
+from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.protocols.delivery.lanes import LANE_SPAN
@@ -24,6 +25,7 @@ _LEFT: Final = WaitQueue()
 """Replaces the waiting tasks once the node has stopped and keeps the message for its next run."""
 
 
+@has_old_names
 class Receipt(Outgoing, eq=False, kw_only=True):
     """A message that was accepted for one receiver. Call `wait` for its outcome, or read `state`."""
 

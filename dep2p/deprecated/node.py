@@ -1,4 +1,4 @@
-"""Members and calls of a node in release 0.1.0, on top of those of today."""
+"""Members and calls of a node in earlier releases, on top of those of today."""
 # pyright: reportPrivateUsage=false
 
 from collections.abc import Awaitable, Mapping, Sequence
@@ -12,8 +12,10 @@ from dep2p.protocols.queues.admin import ReceivedMessage, operation_of
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 
 if TYPE_CHECKING:
+    from dep2p.delivery.receipts import Receipt
     from dep2p.delivery.service import ReliableDelivery
     from dep2p.node.queues_api import NodeQueues
+    from dep2p.pubsub.service import PubSub
     from dep2p.queues.api.queues import Queues
     from dep2p.queues.api.simple_consumer import SimpleConsumer
     from dep2p.testing.memory import MemoryHost
@@ -93,6 +95,25 @@ def keep_connected(host: "MemoryHost", peer: "PeerId", by: None = None) -> None:
     """Keep a connection for the app."""
     warn(f"MemoryHost.keep_connected(by={by})", "by=…, which names who wants the connection")
     host.keep_connected(peer, "app")
+
+
+def is_connected(delivery: "ReliableDelivery", peer: "PeerId") -> bool:
+    """Whether the peer is this node, or has a connection to it."""
+    return peer == delivery.own_peer or bool(delivery._host.connections(peer))
+
+
+def want_confirmation(pubsub: "PubSub", topic: str, message_id: bytes) -> None:
+    """Tell the subscriptions of a topic that a publisher waits until a message is handled."""
+    for subscription in pubsub._local_readers(topic, None):
+        subscription.want_confirmation(message_id)
+
+
+def body_of_try(receipt: "Receipt") -> bytes:
+    """Return the body, which every try carries."""
+    return receipt.body
+
+
+is_whole: property = property(lambda _receipt: True)
 
 
 def _messaging(delivery: "ReliableDelivery") -> object:
