@@ -38,7 +38,7 @@ class MqttConfig:
     """Size of a client's packet; a larger one closes the connection. It is capped at 32 KiB below
     limits.message_bytes_max."""
     backlog_bytes_max: int = 67_108_864
-    """Bytes of the messages that wait for one session or one other site; further ones are dropped."""
+    """Bytes of the messages that wait for one session, or for one site's shared subscriptions; more are dropped."""
     memory_bytes_max: int = 536_870_912
     """Memory for all backlogs, subscriptions and unread packets. Incomplete packets may take a quarter more."""
     session_expiry_max_s: float = 2_592_000.0

@@ -47,6 +47,8 @@ class Arrival(Struct, eq=False):
     index: int = 0
     """Its place in ``signed``."""
     age_s: int = 0
+    gaps: dict[str, int] | None = None
+    """See `RecordBatch.gaps`; set for one message of the frame."""
     is_question: bool = False
     """Whether such a member only asks about a message that pub/sub brings."""
     is_kept: bool = False

@@ -13,6 +13,7 @@ from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.limits import Limits
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.admission import LogAdmission
+from dep2p.delivery.gaps import GapReports
 from dep2p.delivery.journal import Journal
 from dep2p.errors import SealedContentError
 from dep2p.host.interface import ByteStream, Connection
@@ -64,6 +65,7 @@ class DeliveryContext:
     """The size of the waiting messages that are in memory, in all lanes."""
     notes: dict[str, bytes] = field(default_factory=dict[str, bytes])
     """Small values that are stored with the log. Change them by `note`."""
+    gaps: GapReports = field(init=False)
     zstd: Zstd = field(init=False)
     clock: WallClock = field(default_factory=WallClock)
     due: DueTimes = field(default_factory=DueTimes)
@@ -77,6 +79,7 @@ class DeliveryContext:
     """Lines of the log about messages that wait for an app: members choose the names in them."""
 
     def __post_init__(self) -> None:
+        self.gaps = GapReports(self.notes, self.note)
         self.zstd = Zstd(self._frame_bytes_max)
 
     def note(self, key: str, value: bytes | None) -> None:

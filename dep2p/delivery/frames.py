@@ -8,7 +8,7 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.signatures import sign_records
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.records import RECORDS_MAX, decode_topic_record, encode_records
+from dep2p.protocols.delivery.records import RECORDS_MAX, RecordBatch, decode_topic_record, encode_records
 from dep2p.protocols.delivery.wire import encode_batch, fits_batch
 from dep2p.protocols.wire.compression import Compression
 from dep2p.protocols.wire.frame import HEADER, HEADERS, VERSION, FrameType
@@ -33,6 +33,9 @@ class FrameWriter:
         self._takes_records = context.has_lanes(connection)
         self._author = peer_id_bytes(context.gate.rights.own)
         self._sign = context.sign
+        self._roomy_bytes = max(_RECORDS_BYTES, context.limits.message_bytes_max - _RECORDS_BYTES)
+        """A record up to this size leaves room for gaps in its frame."""
+        self._gaps = context.gaps
 
     def encode_direct(self, messages: list[Receipt]) -> list[bytes]:
         """Encode messages that have a head."""
@@ -77,7 +80,8 @@ class FrameWriter:
         signed = sign_records(self._author, records, self._sign)
         if self._takes_records:
             ages_s = [int(now - each.created_s) for each in messages]
-            return encode_records(numbers, records, ages_s, signed.signature, self._compression)
+            gaps = self._gaps.to_send_with(messages) if len(messages[0].body) <= self._roomy_bytes else {}
+            return encode_records(numbers, RecordBatch(signed.signature, records, [], ages_s, gaps), self._compression)
         from dep2p.delivery.single_form import single_form
 
         forms = (single_form(signed, at, messages[0].peer) for at in range(len(records)))

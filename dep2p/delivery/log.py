@@ -28,7 +28,7 @@ from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import LANE_SPAN, MAIN_LANE, UNASKED_LANE, choose_lane, lane_key, split_key
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
-from dep2p.protocols.delivery.sender import DeliveryPolicy
+from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.delivery_store import InboxRow, OutboxRow, SendWindowRow
@@ -305,6 +305,7 @@ class MessageLog:
     def acknowledged(self, lane: PeerSender, receipts: list[Receipt]) -> None:
         """Remove the messages of one acknowledgement."""
         self._counts["messages_acknowledged"] += len(receipts)
+        self.context.gaps.review(lane.peer)
         if self._is_durable:
             self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number for receipt in receipts])
         if self.watchers:
@@ -350,6 +351,8 @@ class MessageLog:
             reason=message.reason,
             may_have_been_taken=message.may_have_been_taken,
         )
+        if message.topic and message.lane != UNASKED_LANE and not (message.was_refused or message.reason == NOT_TAKEN):
+            self.context.gaps.add(message.peer, message.topic)
         forgotten = self.lost.add(lost)
         self._counts["messages_lost_forgotten"] += len(forgotten)
         self._journal.forget_lost(self.context.realm_id, forgotten)

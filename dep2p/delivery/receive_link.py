@@ -388,6 +388,7 @@ class ReceiveLink:
         numbers, batch = decode_records(frame, self._context.zstd_for(self.link.connection))
         self._received = max(self._received, numbers[-1])
         signed, size = SignedRecords(peer_id_bytes(self.peer), batch.records, batch.signature), 0
+        first = len(arrivals)
         for index, record in enumerate(batch.records):
             author, key = self.peer, signed.author
             if record.author or record.served is not None:
@@ -398,6 +399,8 @@ class ReceiveLink:
             size += len(record.data) + len(record.headers) + len(record.topic)
             if self._begin(window, number, len(record.data), frame):
                 arrivals.append(Arrival(self, number, author, message, record, signed, index, batch.ages_s[index]))
+        if batch.gaps and len(arrivals) > first:
+            arrivals[first].gaps = batch.gaps
         return size
 
     def settle(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:

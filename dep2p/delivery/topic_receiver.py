@@ -37,6 +37,7 @@ from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import is_brought_to, mark_of
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
+from dep2p.types import PeerId
 
 _BROKER_NOTE: Final = "broker"
 
@@ -123,7 +124,15 @@ class TopicReceiver:
                 return False
         if is_new:
             self._pubsub.logged.arrived(message, arrival.author)
+        if arrival.gaps and (is_new or arrival.source.peer == self._rights.own):
+            self._report_gaps(arrival.source.peer, arrival.gaps)
         return True
+
+    def _report_gaps(self, sender: PeerId, gaps: dict[str, int]) -> None:
+        for topic, count in gaps.items():
+            if not self._rights.lacks(sender, RightKind.PUBLISH, topic):
+                for subscription in self._pubsub.logged.programs(topic):
+                    subscription.put_missed(count)
 
     def _objection(self, arrival: Arrival) -> str:
         message = arrival.message

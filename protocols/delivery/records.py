@@ -18,6 +18,7 @@ from dep2p.protocols.wire.payload import compressed_body
 
 RECORDS_MAX: Final = 256
 """Records in one frame: as many as share a signature."""
+GAPS_MAX: Final = 16
 RECORD_OVERHEAD_BYTES: Final = 2_048
 """More than a frame adds to the data and headers of its only record."""
 
@@ -51,6 +52,8 @@ class RecordBatch(Struct, array_like=True, omit_defaults=True):
     """The unused numbers after each record but the last; empty if there are none."""
     ages_s: list[_Count] = []
     """How long each record has waited at its sender; empty if none has waited a second."""
+    gaps: Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)] = {}
+    """How many messages of each topic the sender has given up for this receiver."""
 
 
 _encode: Final = msgpack.Encoder().encode
@@ -60,17 +63,12 @@ decode_topic_record: Final = msgpack.Decoder(TopicRecord).decode
 """For this node's own records, which a checksum protects."""
 
 
-def encode_records(
-    numbers: Sequence[int],
-    records: list[TopicRecord],
-    ages_s: list[int],
-    signature: bytes,
-    compression: Compression | None,
-) -> list[bytes]:
-    """Encode records with rising numbers as the pieces of one frame."""
+def encode_records(numbers: Sequence[int], batch: RecordBatch, compression: Compression | None) -> list[bytes]:
+    """Encode records with rising numbers as the pieces of one frame. The numbers replace ``batch.skipped``."""
     is_in_a_row = numbers[-1] - numbers[0] < len(numbers)
     skipped = [] if is_in_a_row else [after - before - 1 for before, after in pairwise(numbers)]
-    payload = _encode(RecordBatch(signature, records, skipped, ages_s if any(ages_s) else []))
+    ages_s = batch.ages_s if any(batch.ages_s) else []
+    payload = _encode(RecordBatch(batch.signature, batch.records, skipped, ages_s, batch.gaps))
     flags, body = compressed_body(compression, payload)
     return [HEADER.pack(VERSION, _ACK_REQUESTS, flags, numbers[0], len(body)), bytes(body)]
 

@@ -16,6 +16,8 @@ from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder
 from dep2p.base.public_keys import parse_public_key
 from dep2p.config.loader import load_config
 from dep2p.daemon.http.connection import RefusedRequestError, scope_of
+from dep2p.delivery.arrival import message_of_record
+from dep2p.delivery.signatures import SignedRecords
 from dep2p.errors import (
     ConfigError,
     ProtocolError,
@@ -41,6 +43,8 @@ from dep2p.host.addresses import parse_address
 from dep2p.host.connections.signed_records import open_signed_record
 from dep2p.host.transports.quic.certificate import verify_certificate
 from dep2p.identity import Identity
+from dep2p.protocols.delivery.records import RecordBatch, TopicRecord, decode_records
+from dep2p.protocols.delivery.records import encode_records as encode_log_records
 from dep2p.protocols.nsq.commands import CommandParser
 from dep2p.protocols.nsq.errors import NsqError
 from dep2p.protocols.nsq.limits import NsqLimits
@@ -52,7 +56,7 @@ from dep2p.protocols.realm.member_record import MemberRecord, check_signature, o
 from dep2p.protocols.realm.messages import decode_members, encode_digest, encode_records, encode_summary, encode_want
 from dep2p.protocols.sessions import wire as session_wire
 from dep2p.protocols.sessions.resume_token import decode_token
-from dep2p.protocols.wire.frame import FrameDecoder, encode_frame
+from dep2p.protocols.wire.frame import Frame, FrameDecoder, FrameType, encode_frame
 from dep2p.protocols.wire.headers import HeaderReader, decode_headers, encode_headers
 from dep2p.realm.credentials import INVITE_PREFIX, Realm
 from dep2p.traces.files import read_events
@@ -88,6 +92,27 @@ def _members(data: bytes) -> None:
                 decode_members(frame)
         if decoder.error is not None:
             return
+
+
+def _records(data: bytes) -> None:
+    with suppress(ProtocolError):
+        numbers, batch = decode_records(Frame(FrameType.ACK_REQUESTS, 0, 7, data), None)
+        [again] = FrameDecoder(len(data) + 64).feed(b"".join(encode_log_records(numbers, batch, None)))
+        assert decode_records(again, None)[0] == numbers == sorted(set(numbers))
+        assert decode_records(again, None)[1].records == batch.records
+        signed = SignedRecords(peer_id_bytes(_OWN.peer_id), batch.records, batch.signature)
+        for index, record in enumerate(batch.records):
+            signed.prove(message_of_record(signed.author, record), index)
+
+
+def _record_seeds() -> list[bytes]:
+    plain = TopicRecord("a.b", bytes(8), b"", b"21.5")
+    other = TopicRecord("a", bytes(8), message_headers({"k": 1}, {}).encoded, b"", True)
+    batches = {
+        (7,): RecordBatch(bytes(64), [plain]),
+        (7, 11): RecordBatch(bytes(64), [plain, other], [], [0, 9], {"a": 2}),
+    }
+    return [encode_log_records(numbers, batch, None)[1] for numbers, batch in batches.items()]
 
 
 def _member_record(data: bytes) -> None:
@@ -376,6 +401,7 @@ TARGETS: dict[str, Target] = {
         ],
         ["protocols/realm/messages.py", "protocols/wire/frame.py", "dep2p/base/encoding/cbor.py"],
     ),
+    "log-records": Target(_records, _record_seeds(), ["protocols/delivery/records.py", "dep2p/delivery/signatures.py"]),
     "member-records": Target(_member_record, _member_seeds(), ["protocols/realm/member_record.py"]),
     "realm-rpcs": Target(
         _rpc(_CODECS["realm"]),

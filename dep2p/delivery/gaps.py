@@ -1,0 +1,55 @@
+"""Tells a member which published messages it will never get. The report travels with its next message."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import Final
+
+from msgspec import msgpack
+
+from dep2p.delivery.receipts import Receipt
+from dep2p.protocols.delivery.records import GAPS_MAX
+from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.types import PeerId
+
+_NOTE: Final = "gaps "
+_TOPICS_MAX: Final = 256
+"""Losses on further topics are counted for the last of these."""
+
+
+class GapReports:
+    """Keeps the counts in the log's notes until a message that carried them is acknowledged."""
+
+    def __init__(self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None]) -> None:
+        self._notes = notes
+        self._note = note
+        self._carried: dict[PeerId, tuple[Receipt, dict[str, int]]] = {}
+
+    def _counts(self, peer: PeerId) -> dict[str, int]:
+        stored = self._notes.get(_NOTE + peer)
+        return msgpack.decode(stored, type=dict[str, int]) if stored else {}
+
+    def add(self, peer: PeerId, topic: str) -> None:
+        """Count a lost message."""
+        counts = self._counts(peer)
+        if topic not in counts and len(counts) >= _TOPICS_MAX:
+            topic = next(reversed(counts))
+        self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + 1}))
+
+    def to_send_with(self, messages: Sequence[Receipt]) -> dict[str, int]:
+        """Return the counts by topic that belong into the frame of these messages."""
+        self.review(peer := messages[0].peer)
+        if _NOTE + peer not in self._notes:
+            return {}
+        if peer not in self._carried:
+            self._carried[peer] = messages[0], dict(islice(self._counts(peer).items(), GAPS_MAX))
+        carrier, counts = self._carried[peer]
+        return counts if carrier in messages else {}
+
+    def review(self, peer: PeerId) -> None:
+        """Forget what the member has been told. If the carrier has failed, another message takes its place."""
+        if peer in self._carried and self._carried[peer][0].has_ended:
+            carrier, counts = self._carried.pop(peer)
+            if carrier.state is DeliveryState.ACKNOWLEDGED:
+                left = dict(Counter(self._counts(peer)) - Counter(counts))
+                self._note(_NOTE + peer, msgpack.encode(left) if left else None)

@@ -1,0 +1,177 @@
+"""The log keeps what it has accepted: in order, through outages and restarts, and in bounded memory."""
+
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import trio
+
+from dep2p import Identity, InviteTerms, Lagged, Limits, Node, Realm
+from dep2p.errors import DeliveryFailedError, DeliveryQueueFullError
+from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.testing import MemoryNetwork, run_seeded
+
+WEEK_S = 7 * 86_400
+
+
+class Fleet:
+    """A hub, and named members that keep their identities and data directories."""
+
+    def __init__(self, folder):
+        self.folder, self.network = folder, MemoryNetwork(latency_s=0.01)
+        self.identities = {"hub": Identity.generate()}
+        self.realm = Realm.governed("fleet", admin=self.identities["hub"].peer_id, authority=Identity.generate())
+        self.invites = {}
+
+    @asynccontextmanager
+    async def running(self, name, *, is_leaf=False, **limits):
+        identity = self.identities.setdefault(name, Identity.generate())
+        if name != "hub" and name not in self.invites:
+            invite = Realm.from_invite(await self.hub.governance().invite(InviteTerms(is_leaf=is_leaf)))
+            self.invites[name] = invite.realm.with_bootstrap(invite.addrs)
+        options = {"host": self.network.host(identity), "identity": identity, "data_dir": self.folder / name}
+        async with Node.open(self.invites.get(name, self.realm), limits=Limits(**limits), **options) as node:
+            await trio.sleep(5)
+            yield node
+
+    async def leave_subscribed(self, name, pattern):
+        async with self.running(name) as node, node.subscribe(pattern):
+            await trio.sleep(5)
+        await trio.sleep(30)
+
+    async def cut(self, *nodes):
+        for other in nodes[1:]:
+            self.network.partition(nodes[0].peer_id, other.peer_id)
+        await trio.sleep(60)
+
+
+def in_a_fleet(test):
+    def run(tmp_path):
+        async def main():
+            fleet = Fleet(tmp_path)
+            async with fleet.running("hub") as fleet.hub:
+                with trio.fail_after(3_600):
+                    await test(fleet)
+
+        run_seeded(main, seed=1)
+
+    return run
+
+
+async def read(subscription, quiet_s=60):
+    found = []
+    with trio.move_on_after(quiet_s) as scope:
+        async for each in subscription:
+            found.append(each if isinstance(each, Lagged) else each.body)
+            scope.deadline = trio.current_time() + quiet_s
+    return found
+
+
+def numbers(count):
+    return [b"%d" % each for each in range(count)]
+
+
+@in_a_fleet
+async def test_a_long_backlog_waits_on_disk_and_arrives_in_order_after_a_restart(fleet):
+    sent = numbers(2_500)
+    async with fleet.running("device") as device:
+        await fleet.leave_subscribed("reader", "a.>")
+        for body in sent[:-1]:
+            await device.publish_reliably("a.b", body, ttl_s=WEEK_S)
+    async with fleet.running("device") as device:
+        last = await device.publish_reliably("a.c", sent[-1], ttl_s=WEEK_S)
+        assert [each.backlog for each in device.delivery().oldest()] == [len(sent)]
+        assert sum(each.items for each in device.delivery().log.lanes.values()) < len(sent) / 2
+        async with fleet.running("reader") as reader, reader.subscribe("a.>") as messages:
+            assert await read(messages) == sent
+        await last.wait()
+        assert not device.delivery().outbox()
+
+
+@in_a_fleet
+async def test_a_body_is_stored_once_for_all_readers(fleet):
+    absent, body = [Identity.generate().peer_id for _ in range(50)], bytes(range(256)) * 1_000
+    store = fleet.hub.delivery().context.journal.store
+    await fleet.hub.publish_reliably("a", b"", absent[:1])
+    before = store.used_bytes
+    await fleet.hub.publish_reliably("a", body, absent)
+    assert len(body) < store.used_bytes - before < 2 * len(body)
+    assert fleet.hub.delivery().drop() == 51
+    await trio.sleep(5)
+    assert store.used_bytes - before < len(body) / 2
+
+
+@in_a_fleet
+async def test_concurrent_publishes_share_their_commits(fleet):
+    async with fleet.running("reader") as reader:
+        await reader.queues.of("fleet").create("history", {"capture": "a"})
+        await trio.sleep(10)
+        counters = fleet.hub.delivery().context.journal.counters
+        before = counters["commits"]
+        async with trio.open_nursery() as nursery:
+            for body in numbers(256):
+                nursery.start_soon(fleet.hub.publish_reliably, "a", body)
+        await fleet.hub.delivery().flush()
+        assert counters["commits"] - before < 10
+        async with reader.subscribe("a", since_s=600) as history:
+            assert sorted(await read(history)) == sorted(numbers(256))
+
+
+@in_a_fleet
+async def test_a_stuck_subscription_delays_no_other_of_its_node(fleet):
+    async with fleet.running("reader") as reader, reader.subscribe("bulk") as bulk, reader.subscribe("alarm") as alarms:
+        await trio.sleep(5)
+        for body in numbers(1_500):
+            await fleet.hub.publish_reliably("bulk", body, ttl_s=WEEK_S)
+        await fleet.hub.publish_reliably("alarm", b"fire")
+        assert await read(alarms, 1) == [b"fire"]
+        assert await read(bulk) == numbers(1_500)
+
+
+@in_a_fleet
+async def test_a_subscriber_hears_once_of_what_expired_before_the_publisher_restarted(fleet):
+    async with fleet.hub.subscribe("a.>") as messages:
+        async with fleet.running("device") as device:
+            await fleet.cut(device, fleet.hub)
+            for body in numbers(3):
+                await device.publish_reliably("a.b", body, ttl_s=1)
+            await trio.sleep(5)
+        fleet.network.heal()
+        for expected in ([Lagged(3), b"next"], [b"next"]):
+            async with fleet.running("device") as device:
+                await device.publish_reliably("a.c", b"next")
+                assert await read(messages) == expected
+
+
+@in_a_fleet
+async def test_a_leaf_without_its_hub_finds_the_readers_later(fleet):
+    async with fleet.running("device", is_leaf=True) as device:
+        await fleet.cut(device, fleet.hub)
+    async with fleet.hub.subscribe("a") as messages:
+        async with fleet.running("device") as device:
+            await device.publish_reliably("a", b"0", ttl_s=WEEK_S)
+        async with fleet.running("device") as device:
+            wanted, unwanted = [await device.publish_reliably(topic, b"1", ttl_s=WEEK_S) for topic in "ab"]
+            fleet.network.heal()
+            assert await read(messages, 120) == numbers(2)
+            await wanted.wait()
+            with pytest.raises(DeliveryFailedError, match="no member subscribes"):
+                await unwanted.wait()
+
+
+@in_a_fleet
+async def test_at_the_bound_an_absent_subscriber_is_skipped_and_a_named_reader_refuses(fleet):
+    async with AsyncExitStack() as stack:
+        device = await stack.enter_async_context(fleet.running("device", delivery_disk_bytes_max=8 << 20))
+        await fleet.leave_subscribed("away", "a")
+        body = bytes(500_000)
+        await device.publish_reliably("a", b"the dial for this one fails")
+        await trio.sleep(30)
+        states = [(await device.publish_reliably("a", body, ttl_s=WEEK_S)).receipts[0].state for _ in range(12)]
+        assert states[0] is not DeliveryState.FAILED is states[-1]
+        with pytest.raises(DeliveryQueueFullError, match="delivery_disk_bytes_max"):
+            for _ in range(12):
+                await device.send(fleet.identities["away"].peer_id, "n", body, reliable=True, wait=False)
+        messages = await stack.enter_async_context(fleet.hub.subscribe("b"))
+        await trio.sleep(5)
+        await device.publish_reliably("b", body)
+        assert await read(messages, 5) == [body]
