@@ -117,7 +117,7 @@ class TopicEntry(LogEntry):
                 marked = with_marks(headers, parts.lanes.ignoring_gossip(audience, lanes))
                 if len(self._data) + marked.size_bytes <= most:
                     return marked
-            parts.pubsub.counters_by_name["messages_dropped_no_room_for_readers"] += 1
+            parts.log.context.counts["messages_dropped_no_room_for_readers"] += 1
         return headers
 
 

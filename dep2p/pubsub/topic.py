@@ -44,6 +44,7 @@ class TopicActivity:
         self.published: int = 0
         self.first_copies: dict[PeerId, int] = {}
         self.taps: dict[object, TopicTap | TopicRecorder] = {}
+        """By their viewers. The recorder of a capture is its own key."""
 
     def note(self, message: RouterMessage, neighbour: PeerId | None, *, is_recorded: bool = True) -> None:
         """Count a message that a neighbour brought first, or with None one of this node.
@@ -61,8 +62,8 @@ class TopicActivity:
                     del self.first_copies[next(iter(self.first_copies))]
                 self.first_copies[neighbour] = 1
         if self.taps:
-            for tap in self.taps.values():
-                if is_recorded or isinstance(tap, deque):
+            for viewer, tap in self.taps.items():
+                if is_recorded or viewer is not tap:
                     tap.append((message, neighbour))
 
     def note_all(self, messages: Sequence[RouterMessage], neighbour: PeerId) -> None:

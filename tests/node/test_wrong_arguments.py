@@ -78,7 +78,7 @@ def register(_: object) -> object:
     return ignore
 
 
-@pytest.mark.filterwarnings(r"ignore:Queues.\w+.ids=.* is deprecated")  # a drawn value may be the valid old form
+@pytest.mark.filterwarnings(r"ignore:Queues.\w+.(ids|channel)=.* is deprecated")  # a drawn value may be an old form
 @settings(
     max_examples=12,
     deadline=None,

@@ -3,6 +3,7 @@
 import itertools
 import threading
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -194,10 +195,24 @@ async def test_the_delivery_store_has_the_same_deadline(freezer, tmp_path):
     store = SqliteDeliveryStore(tmp_path / "delivery.sqlite")
     journal, events = Journal(store), []
 
-    def add(number):
-        row = OutboxRow("realm", "peer", number, 0, "name", "", b"", 0, b"body", 0)
-        calls = [lambda what=what: events.append((number, what)) for what in ("accepted", "refused", "doubted")]
-        return journal.add(row, SendWindowRow(1, 0), *calls).wait()
+    async def add(number):
+        send, outcomes = trio.open_memory_channel(2)
+
+        def report(what, error=None):
+            events.append((number, what))
+            send.send_nowait(error)
+
+        addition = SimpleNamespace(
+            rows=[OutboxRow("realm", "peer", number, 0, "name", "", b"", 0, b"body", 0)],
+            notes={},
+            windows=lambda: {("realm", "peer"): SendWindowRow(bytes(8), number + 1)},
+            accept=partial(report, "accepted"),
+            refuse=partial(report, "refused"),
+            doubt=partial(report, "doubted"),
+        )
+        journal.add(addition)
+        if error := await outcomes.receive():
+            raise error
 
     freezer.hold(store, "commit")
     async with trio.open_nursery() as nursery:

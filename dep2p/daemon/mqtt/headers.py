@@ -102,7 +102,8 @@ def mqtt_topic(name: str) -> bytes:
 def mqtt_message(name: str, body: bytes, headers: MessageHeaders, published_at_s: float) -> MqttMessage:
     """Return a message of the realm as MQTT clients get it. One of a native program has QoS 1."""
     qos, retain, properties, expiry_s = _mqtt_fields(headers)
-    expires_at_s = None if expiry_s is None else published_at_s + expiry_s
+    is_removal = retain and not body  # its expiry of 0 is meant for keepers
+    expires_at_s = None if expiry_s is None or is_removal else published_at_s + expiry_s
     return MqttMessage(mqtt_topic(name), body, qos, retain, properties, expires_at_s)
 
 

@@ -164,6 +164,8 @@ class RealmBroker:
     def _take(self, messages: list[TopicMessage]) -> None:
         dispatch, now = self.broker.dispatch, self.clock()
         headers, author, is_skipped, is_native = None, None, False, False
+        # Where a program subscribes too, its handler confirms the message.
+        read = set(filter(self._joined.pubsub.logged.programs, {each.topic for each in messages}))
         for each in messages:
             if each.headers is not headers or each.sender != author:
                 headers, author = each.headers, each.sender
@@ -171,7 +173,7 @@ class RealmBroker:
                 is_site = author == self.own or author in self.broker.federation.sites
                 is_native = not is_site or OwnHeader.MQTT_QOS not in headers.own
                 is_skipped = comes_by_link(headers) if is_site else leaves_out(headers, author, self.own)
-            if (is_skipped or is_native) and len(self._unconfirmed) < _UNCONFIRMED_MAX:
+            if (is_skipped or is_native) and each.topic not in read and len(self._unconfirmed) < _UNCONFIRMED_MAX:
                 self._unconfirmed.append(each.id)
             if is_skipped:
                 continue

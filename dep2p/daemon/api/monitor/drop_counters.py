@@ -237,7 +237,7 @@ SHOWN: Final = (
         "Stop the daemon and run `dep2p verify`.",
     ),
     ShownCounters(
-        "pubsub_messages_dropped_no_room_for_readers", "drops", "topics",
+        "delivery_messages_dropped_no_room_for_readers", "drops", "topics",
         "Reliable publishes reached only their critical peers, because the list of those did not fit into the message",
         "Leave 6 bytes for each critical peer below limits.message_bytes_max and limits.headers_bytes_max.",
     ),
