@@ -14,6 +14,7 @@ import trio.testing
 
 from dep2p.base.seams import entropy, threads, time
 from dep2p.testing.memory import MemoryConnection
+from dep2p.testing.task_order import seeded_task_order
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -93,8 +94,7 @@ def run_with_clocks(main: Callable[[], Awaitable[T]], seed: int, clocks: Virtual
         stack.callback(time.replace, time.replace(clocks))
         stack.callback(entropy.replace, entropy.replace(Random(f"bytes {seed}")))
         stack.callback(threads.replace, threads.replace(_work_inline))
-        # trio keeps these two hooks for Hypothesis and pytest-trio.
-        stack.enter_context(patch.multiple("trio._core._run", _r=Random(seed), _ALLOW_DETERMINISTIC_SCHEDULING=True))
+        stack.enter_context(seeded_task_order(seed))
         stack.enter_context(patch.object(MemoryConnection, "_ids", itertools.count(1)))
         return trio.run(main, clock=clocks.loop, instruments=[_InheritMachine()])
 

@@ -9,6 +9,11 @@ EXPECTED = (
     ("*loss*: mqtt[12] to [pcd]*", "", "MQTT reaches programs and captures through the outbox, or by gossip."),
     ("disorder: mqtt[12] to program", "", "Gossip overtakes the outbox."),
     ("check stays red: queue_twins", "capture", "Copies that are created at the same moment both claim their name."),
+    ("early receipt: publish to program", "mqtt1 mqtt2 shared", "An MQTT session acknowledges for its whole node."),
+    ("repeat: publish to program", "absence", "A reader forgets what it got by gossip before the outbox sends it."),
+    ("loss without a gap: publish to program", "", "A subscriber is not told what has expired."),
+    ("disagreement: mqtt-watcher", "", "An older retained message can arrive after a newer one."),
+    ("check stays red: delays", "chain", "The keepers at the two ends of a chain try to compare their values."),
     ("*loss: * to shared", "", "The jobs of a shared subscription die with a site."),
 )
 """A pattern for the kind of breach, the faults or options of which a plan needs one (if any), and the cause."""

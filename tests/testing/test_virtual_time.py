@@ -25,6 +25,22 @@ def test_the_seed_decides_the_order_and_the_keys():
     assert first[0] != other[0] and first[1] != other[1]
 
 
+def test_tasks_are_cancelled_in_the_order_of_their_creation():
+    aborted = []
+
+    async def wait(number):
+        await trio.lowlevel.wait_task_rescheduled(lambda _: aborted.append(number) or trio.lowlevel.Abort.SUCCEEDED)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.relative_deadline = 1
+            for number in range(50):
+                nursery.start_soon(wait, number)
+
+    run_seeded(main)
+    assert aborted == list(range(50))
+
+
 def test_a_retained_value_on_disk_expires_in_virtual_time(tmp_path):
     async def counts(folder):
         async with MemoryRealm().client(data_dir=folder) as client:
