@@ -34,4 +34,5 @@ async def run_sync(
     async with limiter or nullcontext():
         with trio.CancelScope(shield=True):
             result: T = await runner(lambda: work(*arguments))
-    return result
+            return result
+    raise AssertionError("a shielded scope was cancelled")
