@@ -49,15 +49,23 @@ def directory_in(realm: Realm) -> Generator[str, None, None]:
 async def ready_daemon(realm: Realm, *options: str) -> AsyncGenerator[tuple[int, str], None]:
     """Run a daemon, and give its process id and data directory when it is ready. Raises WorkerError."""
     with directory_in(realm) as directory:
-        said = str(Path(directory) / "said")
-        with trio.socket.socket(AF_UNIX, SOCK_DGRAM) as listener:
-            await listener.bind(said)
-            command = [sys.executable, "-m", "dep2p", "--data-dir", directory, "daemon", *options]
-            settings = {name: value for name, value in os.environ.items() if not name.startswith("DEP2P_")}
-            async with other_process(command, settings | {"NOTIFY_SOCKET": said}) as process:
-                with trio.move_on_after(_READY_TIMEOUT_S) as waiting:
-                    while b"READY=1" not in await listener.recv(4_096):
-                        pass
-                if waiting.cancelled_caught:
-                    raise WorkerError(f"the daemon was not ready in {_READY_TIMEOUT_S:g} s: {' '.join(command)}")
-                yield process.pid, directory
+        async with daemon_in(directory, *options) as process:
+            yield process.pid, directory
+
+
+@asynccontextmanager
+async def daemon_in(directory: str, *options: str) -> AsyncGenerator[trio.Process, None]:
+    """Run a daemon on a data directory, and give its process when it is ready. Raises WorkerError."""
+    said = str(Path(directory) / "said")
+    await trio.Path(said).unlink(missing_ok=True)
+    with trio.socket.socket(AF_UNIX, SOCK_DGRAM) as listener:
+        await listener.bind(said)
+        command = [sys.executable, "-m", "dep2p", "--data-dir", directory, "daemon", *options]
+        settings = {name: value for name, value in os.environ.items() if not name.startswith("DEP2P_")}
+        async with other_process(command, settings | {"NOTIFY_SOCKET": said}) as process:
+            with trio.move_on_after(_READY_TIMEOUT_S) as waiting:
+                while b"READY=1" not in await listener.recv(4_096):
+                    pass
+            if waiting.cancelled_caught:
+                raise WorkerError(f"the daemon was not ready in {_READY_TIMEOUT_S:g} s: {' '.join(command)}")
+            yield process

@@ -45,13 +45,13 @@ async def _rates(run: Run, name: str, brokers: int, levels: Sequence[int]) -> li
         sides = [await daemons(stack, brokers), mosquittos(stack, brokers)]
         for qos in levels:
             count = round(run.effort.seconds * _MESSAGES_PER_S[qos])
-            flows = [await _open_flow(stack, side, qos) for side in sides]
+            flows = [await open_flow(stack, side, qos) for side in sides]
             ours, theirs = await alternate(run, [partial(each.measure, count) for each in flows])
             results.append(Result(f"mqtt/{name}/qos{qos}", "msg/s", "mosquitto", ours, theirs, target=_TARGETS[qos]))
     return results
 
 
-class _Flow:
+class MqttFlow:
     """The publisher's input, and the file to which the subscriber prints."""
 
     def __init__(self, brokers: list[RunningBroker], lines: trio.abc.SendStream, output: IO[bytes]) -> None:
@@ -64,6 +64,7 @@ class _Flow:
         return sum(process_cpu_s(each.pid) for each in self._brokers)
 
     async def wait_subscribed(self) -> None:
+        """Publish until a message arrives. Raises WorkerError."""
         with trio.move_on_after(_WAIT_S):
             while not self._size():
                 await self._lines.send_all(b"?\n")
@@ -75,6 +76,7 @@ class _Flow:
         raise WorkerError(f"mosquitto_sub got nothing in {_WAIT_S:g} s")
 
     async def measure(self, count: int) -> Sample:
+        """Time so many messages. Raises WorkerError."""
         end, began_s, cpu_s = self._size() + count * len(_LINE), trio.current_time(), self._cpu_s()
         with trio.move_on_after(_WAIT_S):
             await self._lines.send_all(_LINE * count)
@@ -85,7 +87,8 @@ class _Flow:
         return Sample(count / (trio.current_time() - began_s), cpu_us=(self._cpu_s() - cpu_s) / count * 1e6)
 
 
-async def _open_flow(stack: AsyncExitStack, brokers: list[RunningBroker], qos: int) -> _Flow:
+async def open_flow(stack: AsyncExitStack, brokers: list[RunningBroker], qos: int) -> MqttFlow:
+    """Start a publisher at the first broker, and a subscriber at the last."""
     output = stack.enter_context(tempfile.TemporaryFile())
 
     async def start(program: str, broker: RunningBroker, *options: str) -> trio.abc.SendStream:
@@ -97,7 +100,7 @@ async def _open_flow(stack: AsyncExitStack, brokers: list[RunningBroker], qos: i
         return await stack.enter_async_context(process.stdin)
 
     await start("mosquitto_sub", brokers[-1], "-t", f"qos{qos}/+/temp", *(("-c", "-i", "reader") if qos else ()))
-    flow = _Flow(brokers, await start("mosquitto_pub", brokers[0], "-t", f"qos{qos}/hall/temp", "-l"), output)
+    flow = MqttFlow(brokers, await start("mosquitto_pub", brokers[0], "-t", f"qos{qos}/hall/temp", "-l"), output)
     await flow.wait_subscribed()
     return flow
 

@@ -16,6 +16,7 @@ class RunningBroker(NamedTuple):
 
     pid: int
     port: int
+    data_dir: str = ""
 
 
 async def daemons(stack: AsyncExitStack, count: int) -> list[RunningBroker]:
@@ -27,7 +28,7 @@ async def daemons(stack: AsyncExitStack, count: int) -> list[RunningBroker]:
         pid, place = await stack.enter_async_context(ready_daemon(realm, *options))
         async with Client.open(data_dir=place) as client:
             known += ["--bootstrap", (await client.listen_addrs())[0]]
-        brokers.append(RunningBroker(pid, port))
+        brokers.append(RunningBroker(pid, port, place))
     return brokers
 
 

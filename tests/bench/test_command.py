@@ -24,6 +24,8 @@ NAMES = {
         for work in ("request/1", "request/64", "publish", "queue")
     }
     | {f"apps/readings/{work}" for work in ("burst", "typed", "gateway", "awaited", "devices", "readers", "nodes")},
+    "log": {f"log/{work}/{tasks}" for work in ("captured", "accepted") for tasks in (1, 64)}
+    | {"log/mqtt-captured", "log/backlog-memory", "log/backlog-start", "log/lost"},
     "subjects": {"subjects/10"},
     "last-values": {
         f"last-values/{case}" for case in ("batch", "single", "retained-batch", "retained-single", "retained-kept")

@@ -1,0 +1,1 @@
+"""The acknowledged path: from a publisher through its log into another member's capture."""

@@ -1,0 +1,89 @@
+"""log: acknowledged publishes through another member's capture to a durable reader, beside JetStream and Mosquitto.
+
+A round ends when the reader has handled all of it. In `captured`, each publish also waits for the capture's receipt;
+in `accepted`, only for its own daemon's disk. Ours signs and waits for two disks; the peers' defaults do neither.
+"""
+
+import shutil
+import subprocess
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final
+
+import trio
+
+from bench.apps.servers import started_nats
+from bench.harness.compare import Pair, Run, alternate
+from bench.harness.processes import Crew, WorkerError
+from bench.harness.report import Result, Sample
+from bench.harness.servers import missing
+from bench.log.backlog import backlog
+from bench.log.stage import WORKER, create_capture
+from bench.log.worker import BODY_BYTES
+from bench.mqtt.benchmark import open_flow
+from bench.mqtt.brokers import daemons, mosquittos
+
+_TARGETS: Final = {("captured", 64): 0.5, ("captured", 1): 0.25, ("accepted", 64): None, ("accepted", 1): None}
+_MQTT_PER_S: Final = 10_000
+"""The messages of a round for each second of the effort."""
+
+
+async def log(run: Run) -> list[Result]:
+    """Measure all cases. Raises WorkerError."""
+    if shutil.which("mosquitto_pub") is None:
+        raise WorkerError(str(missing("mosquitto-clients")))
+    return [*await _rates(run), *await backlog(run)]
+
+
+async def _rates(run: Run) -> list[Result]:
+    results: list[Result] = []
+    async with AsyncExitStack() as stack, run.crew() as crew:
+        (site, hub), (url, pid) = await daemons(stack, 2), started_nats(stack)
+        await create_capture(hub.data_dir, site.data_dir)
+        pair = await _pair(crew, "daemon", hub.data_dir, site.data_dir, (site.pid, hub.pid))
+        sides = pair, await _pair(crew, "nats", url, url, (pid,))
+        for (call, tasks), target in _TARGETS.items():
+            ours, theirs = await alternate(run, [partial(_measure, each, call, tasks, run) for each in sides])
+            results.append(Result(f"log/{call}/{tasks}", "msg/s", "JetStream", ours, theirs, target=target))
+        count, bridged = round(run.effort.seconds * _MQTT_PER_S), await open_flow(stack, mosquittos(stack, 2), 1)
+        device = await _device(stack, site.port)
+        ours, theirs = await alternate(run, [partial(_mqtt, pair, device, count), partial(bridged.measure, count)])
+        results.append(Result("log/mqtt-captured", "msg/s", "mosquitto", ours, theirs, target=0.5))
+    return results
+
+
+async def _pair(crew: Crew, way: str, reader_at: str, publisher_at: str, pids: tuple[int, ...]) -> Pair:
+    reader, publisher = [await crew.start(way, role, WORKER) for role in ("server", "client")]
+    await reader.call("serve", place=reader_at)
+    await publisher.call("connect", place=publisher_at)
+    return Pair(reader, publisher, pids)
+
+
+async def _device(stack: AsyncExitStack, port: int) -> trio.abc.SendStream:
+    command = ["mosquitto_pub", "-h", "127.0.0.1", "-p", str(port), "-q", "1", "-t", "sensors/hall/temp", "-l"]
+    process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE)
+    assert process.stdin is not None
+    stack.push_async_callback(process.wait)
+    stack.callback(process.kill)
+    return await stack.enter_async_context(process.stdin)
+
+
+async def _reached(pair: Pair, count: int) -> float:
+    done = await pair.server.call("reach", count=count)
+    if done["missing"]:
+        raise WorkerError(f"{done['missing']:.0f} of {count} acknowledged messages did not arrive")
+    return done["ended_s"]
+
+
+async def _measure(pair: Pair, call: str, tasks: int, run: Run) -> Sample:
+    before_s = pair.cpu_s()
+    done = await pair.client.call("repeat", call=call, tasks=tasks, seconds=run.effort.seconds)
+    ended_s = await _reached(pair, count := int(done["count"]))
+    return Sample(count / (ended_s - done["began_s"]), cpu_us=(pair.cpu_s() - before_s) / count * 1e6)
+
+
+async def _mqtt(pair: Pair, device: trio.abc.SendStream, count: int) -> Sample:
+    before_s, began_s = pair.cpu_s(), trio.current_time()
+    await device.send_all((b"x" * BODY_BYTES + b"\n") * count)
+    await _reached(pair, count)
+    return Sample(count / (trio.current_time() - began_s), cpu_us=(pair.cpu_s() - before_s) / count * 1e6)

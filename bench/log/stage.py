@@ -1,0 +1,32 @@
+"""The capture and the MQTT device of the log's benchmarks."""
+
+from typing import Final
+
+import trio
+
+from bench.harness.processes import WorkerError
+from bench.log.worker import BODY_BYTES, PATTERN
+from dep2p.client import Client
+
+WORKER: Final = "bench.log.worker"
+_LINES_MAX: Final = 50_000
+"""`mosquitto_pub` takes all its input at once, and has only 65,535 packet ids."""
+_SPREAD_S: Final = 3.0
+
+
+async def create_capture(hub: str, site: str) -> None:
+    """Have the daemon in the directory ``hub`` capture the readings, and wait until the other one knows that."""
+    async with Client.open(data_dir=hub) as there, Client.open(data_dir=site) as here:
+        await here.connect((await there.listen_addrs())[0])
+        await there.queues.of("bench").create("readings", {"capture": PATTERN})
+    await trio.sleep(_SPREAD_S)
+
+
+async def publish_numbers(port: int, numbers: range) -> None:
+    """Publish at QoS 1, and return when all are acknowledged. Raises WorkerError."""
+    command = ["mosquitto_pub", "-h", "127.0.0.1", "-p", str(port), "-q", "1", "-t", "sensors/hall/temp", "-l"]
+    for start in range(0, len(numbers), _LINES_MAX):
+        lines = b"".join(b"%0*d\n" % (BODY_BYTES, each) for each in numbers[start : start + _LINES_MAX])
+        done = await trio.run_process(command, stdin=lines, capture_stderr=True, check=False)
+        if done.returncode:
+            raise WorkerError(f"mosquitto_pub failed: {done.stderr.decode()}")

@@ -1,0 +1,94 @@
+"""One program of `python -m bench log`, on a daemon or on JetStream, driven by JSON lines."""
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any, Final
+
+from bench.apps.programs import TIMEOUT_S
+from bench.apps.worker import serve_commands
+from dep2p.client import Client, TopicMessage
+
+PATTERN: Final = "sensors.>"
+BODY_BYTES: Final = 100
+
+
+class LogProgram:
+    """The durable reader or the publisher."""
+
+    def __init__(self, *, is_nats: bool) -> None:
+        self._is_nats = is_nats
+        self._stack = AsyncExitStack()
+        self._arrived = self._next = self._misplaced = 0
+        self._calls: dict[str, Callable[[str, bytes], Awaitable[object]]] = {}
+
+    async def hello(self) -> None:
+        """Say that the program has started."""
+
+    async def _jetstream(self, place: str) -> Any:
+        import nats
+
+        return (await nats.connect(place)).jetstream()
+
+    async def _count(self, _message: object) -> None:
+        self._arrived += 1
+
+    async def _check(self, message: TopicMessage) -> None:
+        self._arrived += 1
+        self._misplaced += int(message.body) != self._next
+        self._next = int(message.body) + 1
+
+    async def serve(self, place: str, is_numbered: bool = False) -> None:
+        """Read the history under a durable name."""
+        if self._is_nats:
+            stream = await self._jetstream(place)
+            await stream.add_stream(name="readings", subjects=[PATTERN])
+            await stream.subscribe(PATTERN, durable="database", cb=self._count)
+            return
+        client = await self._stack.enter_async_context(Client.open(data_dir=place))
+        client.on_message(PATTERN, durable="database", since_s=86_400)(self._check if is_numbered else self._count)
+        await client.handlers_ready()
+
+    async def connect(self, place: str) -> None:
+        """Prepare the calls."""
+        if self._is_nats:
+            stream = await self._jetstream(place)
+            self._calls = dict.fromkeys(
+                ("accepted", "captured"), lambda *both: stream.publish(*both, timeout=TIMEOUT_S)
+            )
+            return
+        client = await self._stack.enter_async_context(Client.open(data_dir=place))
+
+        async def captured(topic: str, body: bytes) -> None:
+            await (await client.publish_reliably(topic, body)).wait()
+
+        self._calls = {"accepted": client.publish_reliably, "captured": captured}
+
+    async def repeat(self, call: str, tasks: int, seconds: float) -> dict[str, float]:
+        """Publish again and again, in so many tasks with a topic each."""
+        publish, body, count, began_s = self._calls[call], bytes(range(BODY_BYTES)), 0, time.monotonic()
+
+        async def one_after_another(topic: str) -> None:
+            nonlocal count
+            while time.monotonic() < began_s + seconds or not count:
+                await publish(topic, body)
+                count += 1
+
+        await asyncio.gather(*[one_after_another(f"sensors.{each}.temp") for each in range(tasks)])
+        return {"count": count, "began_s": began_s}
+
+    async def reach(self, count: int) -> dict[str, float]:
+        """Wait until so many further messages have been handled, or none comes any more."""
+        before, quiet_s = -1, 0.0
+        while self._arrived < count and (self._arrived > before or time.monotonic() < quiet_s):
+            if self._arrived > before:
+                before, quiet_s = self._arrived, time.monotonic() + 2 * TIMEOUT_S
+            await asyncio.sleep(0.002)
+        missing, self._arrived = max(0, count - self._arrived), max(0, self._arrived - count)
+        return {"ended_s": time.monotonic(), "missing": missing, "misplaced": self._misplaced}
+
+
+if __name__ == "__main__":
+    asyncio.run(serve_commands(LogProgram(is_nats=sys.argv[1] == "nats")))
