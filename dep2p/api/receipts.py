@@ -57,6 +57,9 @@ class BaseTopicPublish(ABC, Generic[PeerReceiptT]):
 
         With "all", the first one that fails ends the wait; the others are still tried.
         """
+        if len(self.receipts) == 1 and self.wait_for == "all":  # saves a task
+            await self.receipts[0].wait()
+            return
         errors: list[Exception] = []
         needed = needed_of(self.wait_for, len(self.receipts))
 

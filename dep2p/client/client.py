@@ -36,7 +36,6 @@ from dep2p.api.control.replies import (
     BroadcastReply,
     ConnectedPeer,
     DaemonStatus,
-    DeliveryReceipt,
     EventLine,
     InviteReply,
     MemberFields,
@@ -74,7 +73,7 @@ from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.client.admin import ClientAdmin
 from dep2p.client.background import DRAIN_TIMEOUT_S, Background, tasks
 from dep2p.client.blocks import hosted
-from dep2p.client.delivery import FULL_TIMEOUT_S, ClientOutbox, ClientReceipt, ClientTopicPublish
+from dep2p.client.delivery import FULL_TIMEOUT_S, ClientOutbox, ClientReceipt, ClientTopicPublish, decode_receipt
 from dep2p.client.gathers import ClientGathering
 from dep2p.client.governance import ClientGovernance
 from dep2p.client.members import MEMBER_EVENT_TYPES, member_update_of
@@ -115,7 +114,6 @@ _BYTES: Final = Decoder(bytes).decode
 _BYTES_AND_HEADERS: Final = Decoder(tuple[bytes, dict[str, object]]).decode
 _REPLY: Final = Decoder(RequestReply).decode
 _NOTHING: Final = Decoder(None).decode
-_RECEIPT: Final = Decoder(DeliveryReceipt).decode
 
 
 @has_old_names
@@ -572,7 +570,7 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
         op = SendOp(peer, name, body, headers, realm_text(realm), options.get("wait", True), options.get("ttl_s"))
         op.is_optional = is_optional
         return self._transport.perform(
-            op, lambda got: ClientReceipt(self._transport, _RECEIPT(got), name), FULL_TIMEOUT_S
+            op, lambda got: ClientReceipt(self._transport, decode_receipt(got), name), FULL_TIMEOUT_S
         )
 
     # Services

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 import anyio
+from msgspec.msgpack import Decoder
 
 from dep2p.api.control.calls import DropFromOutbox, FlushOutbox, ReplayLost
+from dep2p.api.control.link import RELIABLE_OPS, ReceiptOp
 from dep2p.api.control.replies import (
     DeliveryLine,
     DeliveryReceipt,
@@ -29,6 +31,7 @@ from dep2p.types import PeerId
 if TYPE_CHECKING:
     from dep2p.realm.credentials import RealmChoice
 
+decode_receipt: Final = Decoder(DeliveryReceipt).decode
 _LOOK_TIMEOUT_S: Final = 10.0
 FULL_TIMEOUT_S: Final = 600.0
 """The timeout of a send, which blocks while the outbox is full."""
@@ -86,10 +89,14 @@ class ClientReceipt:
 
         Raises DeliveryUnknownError when the daemon was restarted or has forgotten how the message ended.
         """
-        path = f"/v1/deliveries/{quote(self.id, safe='')}"
+        transport, timeout_s = self._transport, _WAIT_S + _LOOK_TIMEOUT_S
         while not self.has_ended:
-            params, timeout_s = {"wait_s": f"{_WAIT_S:g}"}, _WAIT_S + _LOOK_TIMEOUT_S
-            self._known = await self._transport.ask("GET", path, DeliveryReceipt, params=params, timeout_s=timeout_s)
+            if transport.has(RELIABLE_OPS):
+                op = ReceiptOp(self.id, _WAIT_S)
+                self._known = await transport.perform(op, decode_receipt, timeout_s, repeatable=True)
+            else:
+                path, params = f"/v1/deliveries/{quote(self.id, safe='')}", {"wait_s": f"{_WAIT_S:g}"}
+                self._known = await transport.ask("GET", path, DeliveryReceipt, params=params, timeout_s=timeout_s)
         return self.state
 
     async def wait(self) -> None:

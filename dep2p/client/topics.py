@@ -18,9 +18,10 @@ from msgspec.structs import replace
 from dep2p.api.control.calls import PublishCall, base64_text
 from dep2p.api.control.encoding import decode_headers, encode_headers
 from dep2p.api.control.errors import ControlError
-from dep2p.api.control.link import HANDLER_FEEDS, PublishOp, TopicRow
+from dep2p.api.control.link import HANDLER_FEEDS, RELIABLE_OPS, PublishOp, ReliablePublishOp, TopicRow
 from dep2p.api.control.replies import (
     ConfirmLine,
+    DeliveryReceipt,
     PublishManyReply,
     PublishReply,
     ReliablePublishReply,
@@ -72,6 +73,7 @@ _BACKLOG_DRAIN_S: Final = 1.0
 """How long a durable handler takes further messages once its client stops. The rest waits for its next run."""
 _VALUED_MAX: Final = 200_000
 _QUERY_HEADERS_BYTES_MAX: Final = 8_192
+_ACCEPTED: Final = Decoder(tuple[PublishResult, tuple[DeliveryReceipt, ...]]).decode
 _RESULT: Final = Decoder(PublishResult).decode
 
 
@@ -158,21 +160,33 @@ async def publish_reliably(
     headers: Mapping[str, object] | None,
 ) -> ClientTopicPublish:
     """Publish one message that critical peers must have handled."""
+    fields, critical = encode_headers(headers) if headers else None, tuple(by.critical_peers or ())
+    op = ReliablePublishOp(place.topic, body, wait, fields, place.realm, place.handle, critical, by.wait_for, by.ttl_s)
+    if transport.has(RELIABLE_OPS) or await transport.offers(RELIABLE_OPS):
+        result, accepted = await transport.perform(op, _ACCEPTED, FULL_TIMEOUT_S)
+    else:
+        result, accepted = await _publish_by_route(transport, f"{place.path}/messages", op)
+    receipts = [ClientReceipt(transport, each, place.topic, place.topic) for each in accepted]
+    return ClientTopicPublish(result, receipts, by.wait_for)
+
+
+async def _publish_by_route(
+    transport: Transport, path: str, op: ReliablePublishOp
+) -> tuple[PublishResult, tuple[DeliveryReceipt, ...]]:
+    """Publish through a daemon that lacks the operation."""
     call = PublishCall(
-        data=base64_text(body),
-        realm=place.realm,
-        handle=place.handle,
-        wait=wait,
+        data=base64_text(op.body),
+        realm=op.realm,
+        handle=op.handle,
+        wait=op.wait,
         reliable=True,
-        critical_peers=None if by.critical_peers is None else tuple(by.critical_peers),
-        wait_for=by.wait_for,
-        ttl_s=by.ttl_s,
-        headers=encode_headers(headers) if headers else None,
+        critical_peers=op.critical_peers or None,
+        wait_for=op.wait_for,
+        ttl_s=op.ttl_s,
+        headers=op.headers,
     )
-    path = f"{place.path}/messages"
     done = await transport.ask("POST", path, ReliablePublishReply, call, timeout_s=FULL_TIMEOUT_S)
-    receipts = [ClientReceipt(transport, each, place.topic, place.topic) for each in done.receipts]
-    return ClientTopicPublish(publish_result(done), receipts, by.wait_for)
+    return publish_result(done), done.receipts
 
 
 @checks_every_call

@@ -103,10 +103,6 @@ class TopicPublish(BaseTopicPublish[Receipt]):
     """A reliable publish: the result of pub/sub, and the receipt of each critical peer."""
 
     async def _run_until_true(self, waits: Sequence[Callable[[], Awaitable[bool]]]) -> None:
-        if len(waits) == 1:  # saves a task
-            await waits[0]()
-            return
-
         async def run(wait: Callable[[], Awaitable[bool]]) -> None:
             if await wait():
                 nursery.cancel_scope.cancel()

@@ -4,12 +4,12 @@ Any route of the HTTP API travels as a `RouteOp`. The calls that a program makes
 of their own, which carry bytes as bytes and need no routing. Pure.
 """
 
-from typing import Final, get_args
+from typing import Annotated, Final, get_args
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
-from dep2p.api.control.calls import Fields
-from dep2p.gossipsub.topic_types import OnNoPeers
+from dep2p.api.control.calls import CRITICAL_PEERS_MAX, Fields
+from dep2p.gossipsub.topic_types import OnNoPeers, WaitFor
 from dep2p.types import PeerId
 
 TopicRow = tuple[str, bytes, PeerId | None, int | None, bytes, PeerId | None, bytes, float]
@@ -124,6 +124,27 @@ class PublishOp(Op, tag="publish"):
     expiry_s: float | None = None
 
 
+class ReliablePublishOp(Op, tag="publish_reliably"):
+    """Put a published message into the outbox. The reply is a `PublishResult` and a list of `DeliveryReceipt`."""
+
+    topic: str
+    body: bytes
+    wait: bool = True
+    headers: Fields | None = None
+    realm: str | None = None
+    handle: str | None = None
+    critical_peers: Annotated[tuple[str, ...], Meta(max_length=CRITICAL_PEERS_MAX)] = ()
+    wait_for: WaitFor = "all"
+    ttl_s: float | None = None
+
+
+class ReceiptOp(Op, tag="receipt"):
+    """Wait up to ``wait_s`` for the outcome of a reliable message. The reply is a `DeliveryReceipt`."""
+
+    id: str
+    wait_s: float = 0.0
+
+
 class TopicBodies(Struct, omit_defaults=True, forbid_unknown_fields=True):
     """Consecutive messages with the same options."""
 
@@ -190,10 +211,14 @@ AnyOp = (
     | SendOp
     | ReplyOp
     | PublishOp
+    | ReliablePublishOp
+    | ReceiptOp
     | PublishBatchOp
     | QueuePublishOp
     | FinishOp
 )
+RELIABLE_OPS: Final = "publish_reliably"
+"""Stands for ``receipt`` too."""
 BATCH_TOPICS: Final = "publish_batch.topics"
 OPTIONAL_SEND: Final = "send.is_optional"
 ANSWER_HEADERS: Final = "reply.headers"

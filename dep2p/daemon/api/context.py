@@ -144,7 +144,7 @@ async def open_control(
                 PendingReplies(node, subscriptions, bounds, cancels=config.control.cancel_abandoned_requests),
                 streams,
                 topics,
-                ReceiptTable(),
+                ReceiptTable(config.limits),
                 sessions,
                 nursery,
                 counts,

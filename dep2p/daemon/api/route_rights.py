@@ -51,6 +51,10 @@ class AnyName:
     async def __call__(self, token: IssuedToken, _control: Control, _request: HttpRequest) -> None:
         self.check(token)
 
+    async def check_op(self, token: IssuedToken, _control: Control, _op: Op) -> None:
+        """Check the same call as an operation of the link."""
+        self.check(token)
+
     def check(self, token: IssuedToken) -> None:
         """Check a token without waiting."""
         if not any(map(token.rights.allows_some, self._kinds)):

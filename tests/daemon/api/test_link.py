@@ -16,6 +16,8 @@ from dep2p.api.control.link import (
     PublishBatchOp,
     PublishOp,
     QueuePublishOp,
+    ReceiptOp,
+    ReliablePublishOp,
     ReplyOp,
     RequestAnyOp,
     RequestOp,
@@ -207,6 +209,7 @@ OPERATIONS = [
     SendOp(ANN, "closed", b""),
     ReplyOp("1"),
     PublishOp("closed", b""),
+    ReliablePublishOp("closed", b""),
     PublishBatchOp([TopicBodies("open", [b""]), TopicBodies("closed", [b""])]),
     PublishBatchOp([TopicBodies("open", [b"", b""], topics=["open", "closed"])]),
     QueuePublishOp("closed", b""),
@@ -215,12 +218,19 @@ OPERATIONS = [
 
 
 def test_each_operation_needs_its_right_for_its_name(served):
-    assert {op.__struct_config__.tag for op in OPERATIONS} == {each.partition(".")[0] for each in FEATURES}
+    assert {op.__struct_config__.tag for op in (*OPERATIONS, ReceiptOp)} == {
+        each.partition(".")[0] for each in FEATURES
+    }
     with linked(served, issue(served, "request:open", "publish:open", "queue-publish:open")) as link:
         for op in OPERATIONS:
             assert link.ask(op)["status"] == 403, op
         assert link.ask(RequestOp(ANN, "open", b"ab")) == b"ba"
     assert served.control.counts["token_denied"] == len(OPERATIONS) and not served.node.pubsub().published
+
+
+def test_a_token_that_cannot_send_reads_no_receipt(served):
+    with linked(served, issue(served, "subscribe")) as link:
+        assert link.ask(ReceiptOp(f"{ANN}:1"))["status"] == 403
 
 
 def test_a_revoked_token_ends_its_link_and_opens_no_other(served):

@@ -47,7 +47,7 @@ def operations_of(routes: Iterable[ApiRoute]) -> dict[type[Op], LinkOperation | 
             shortcut, attempt = given[1:] if isinstance(given, WithShortcut) else (None, None)
             perform: Callable[..., Any] = given[0] if isinstance(given, CallJoining | WithShortcut) else given
             label, waits = (route.methods[0], route.path), inspect.iscoroutinefunction(perform)
-            if waits and isinstance(route.rule, NameRule):
+            if waits and isinstance(route.rule, NameRule | AnyName):
                 found[kind] = LinkOperation(label, route.rule.check_op, perform, joining, shortcut, attempt)
             elif not waits and isinstance(route.rule, AnyName):
                 found[kind] = ImmediateOperation(label, route.rule, perform)

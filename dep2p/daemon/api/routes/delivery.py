@@ -4,7 +4,7 @@ import trio
 
 from dep2p.api.control.calls import DropFromOutbox, FlushOutbox, PublishCall, ReplayLost, SendReliably
 from dep2p.api.control.encoding import encode_line
-from dep2p.api.control.link import SendOp
+from dep2p.api.control.link import ReceiptOp, ReliablePublishOp, SendOp
 from dep2p.api.control.replies import (
     DeliveryLine,
     DeliveryReceipt,
@@ -25,13 +25,14 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
+from dep2p.daemon.api.resources.receipts import receipt_reply
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.route_rights import OBSERVE, AnyName, InBody, owner_only
 from dep2p.daemon.api.route_types import REALM_QUERY, Flag, feed_of, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
-from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.receipts import TopicPublish
 from dep2p.delivery.service import TTL_MAX_S
 from dep2p.gossipsub.topic_types import Acknowledgement, Lagged
 from dep2p.protocols.rights.right_set import RightKind
@@ -71,16 +72,15 @@ async def send(control: Control, request: HttpRequest) -> ASGIApp:
     return json_response(await send_reliably(control, op), 202)
 
 
-def receipt_reply(receipt: Receipt) -> DeliveryReceipt:
-    """Return the state of a message as the API shows it."""
-    return DeliveryReceipt(
-        id=receipt.id,
-        peer=receipt.peer,
-        state=receipt.state.value,
-        tries=receipt.tries,
-        reason=receipt.reason,
-        may_have_been_taken=receipt.may_have_been_taken,
-    )
+async def wait_for_receipt(control: Control, op: ReceiptOp) -> DeliveryReceipt:
+    """Return the state of an accepted message, after waiting up to ``wait_s`` for its outcome."""
+    wait_s, receipt = _wait_s(control, op.wait_s), control.receipts.find(op.id)
+    if isinstance(receipt, DeliveryReceipt):
+        return receipt
+    if not receipt.has_ended:
+        with trio.move_on_after(wait_s):
+            await receipt.until_ended()
+    return receipt_reply(receipt)
 
 
 async def look(control: Control, request: HttpRequest) -> ASGIApp:
@@ -90,26 +90,29 @@ async def look(control: Control, request: HttpRequest) -> ASGIApp:
         wait_s = float(query.text("wait_s", "0"))
     except ValueError:
         raise query.wrong("wait_s", "is not a number") from None
-    wait_s = _wait_s(control, wait_s)
     query.finish()
-    receipt = control.receipts.find(path_text(request, "id"))
-    with trio.move_on_after(wait_s):
-        await receipt.until_ended()
-    return json_response(receipt_reply(receipt))
+    return json_response(await wait_for_receipt(control, ReceiptOp(path_text(request, "id"), wait_s)))
+
+
+async def accept_publish(control: Control, op: ReliablePublishOp) -> TopicPublish:
+    """Put a checked message into the outbox."""
+    critical = [await control.find_peer(text, op.realm) for text in op.critical_peers] if op.critical_peers else None
+    topics = control.node.delivery(op.realm).topics
+    assert topics is not None  # every realm has pub/sub
+    headers, origin = headers_of(op.headers), control.topics.handle(op.handle)
+    by = Acknowledgement(critical, op.wait_for, checked_ttl_s(op.ttl_s))
+    with control.lifecycle.work():
+        published = await topics.publish(op.topic, op.body, by, op.wait, origin=origin, headers=headers)
+    control.receipts.add(*published.receipts)
+    return published
 
 
 async def publish_reliably(control: Control, topic: str, data: bytes, call: PublishCall) -> ReliablePublishReply:
-    """Publish reliably."""
-    critical = [await control.find_peer(text, call.realm) for text in call.critical_peers or ()]
-    wait_s = _wait_s(control, call.wait_s)
-    topics = control.node.delivery(call.realm).topics
-    assert topics is not None  # every realm has pub/sub
-    headers, origin = headers_of(call.headers), control.topics.handle(call.handle)
-    by = Acknowledgement(critical or None, call.wait_for or "all", checked_ttl_s(call.ttl_s))
+    """Publish reliably, and wait up to ``wait_s`` for the outcome."""
+    wait_s, by = _wait_s(control, call.wait_s), (call.critical_peers or (), call.wait_for or "all", call.ttl_s)
+    op = ReliablePublishOp(topic, data, call.wait, call.headers, call.realm, call.handle, *by)
     with control.lifecycle.work():
-        published = await topics.publish(topic, data, by, call.wait, origin=origin, headers=headers)
-        for receipt in published.receipts:
-            control.receipts.add(receipt)
+        published = await accept_publish(control, op)
         with trio.move_on_after(wait_s):
             await published.wait()
     result = published.result
@@ -223,6 +226,7 @@ ROUTES: list[ApiRoute] = [
         look,
         AnyName(RightKind.REQUEST, RightKind.PUBLISH, RightKind.QUEUE_PUBLISH, RightKind.OBSERVE),
         returns(DeliveryReceipt, {"wait_s": float}),
+        link={ReceiptOp: wait_for_receipt},
     ),
     ApiRoute("GET", "/v1/outbox", outbox, OBSERVE, returns(OutboxList, {**REALM_QUERY, "failed": Flag})),
     ApiRoute("POST", "/v1/outbox/flush", flush, owner_only, takes(FlushOutbox, OutboxLeft)),

@@ -19,11 +19,12 @@ from dep2p.api.control.gathers import (
     GatherCall,
     GatherResultLine,
 )
-from dep2p.api.control.link import BatchOutcome, PublishBatchOp, PublishOp, TopicBodies
+from dep2p.api.control.link import BatchOutcome, PublishBatchOp, PublishOp, ReliablePublishOp, TopicBodies
 from dep2p.api.control.replies import (
     AcceptedReply,
     CaughtUpLine,
     ConfirmLine,
+    DeliveryReceipt,
     PublishManyReply,
     PublishReply,
     ReliablePublishReply,
@@ -54,6 +55,7 @@ from dep2p.daemon.api.fields import (
 )
 from dep2p.daemon.api.plain_http import asks_for_raw, media_type, read_publish
 from dep2p.daemon.api.resources.gathers import GatherLines
+from dep2p.daemon.api.resources.receipts import receipt_reply
 from dep2p.daemon.api.resources.server_sent_events import TOPIC_EVENTS
 from dep2p.daemon.api.resources.topics import Reading
 from dep2p.daemon.api.route_rights import OBSERVE, TOKEN_KEY, AnyName, InPath
@@ -68,7 +70,7 @@ from dep2p.daemon.api.route_types import (
     returns,
     takes,
 )
-from dep2p.daemon.api.routes.delivery import publish_reliably
+from dep2p.daemon.api.routes.delivery import accept_publish, publish_reliably
 from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.node_interface import PubSubInterface
@@ -180,6 +182,14 @@ def try_publish_one(control: Control, op: PublishOp) -> PublishResult | None:
     return _network(control, op).try_publish(
         op.topic, op.body, op.on_no_peers, control.topics.handle(op.handle), NO_HEADERS if headers is None else headers
     )
+
+
+async def publish_one_reliably(control: Control, op: ReliablePublishOp) -> tuple[PublishResult, list[DeliveryReceipt]]:
+    """Publish one message reliably."""
+    _check_message(control, op.topic, op.body, False)
+    topic_headers(op.headers, control.config.limits)
+    published = await accept_publish(control, op)
+    return published.result, list(map(receipt_reply, published.receipts))
 
 
 async def _retain(control: Control, op: PublishOp, headers: MessageHeaders | None) -> PublishResult:
@@ -555,7 +565,11 @@ ROUTES: list[ApiRoute] = [
             (202,),
             uploads=(ITEMS, LINES),
         ),
-        link={PublishOp: WithShortcut(publish_one, attempt=try_publish_one), PublishBatchOp: publish_batch},
+        link={
+            PublishOp: WithShortcut(publish_one, attempt=try_publish_one),
+            PublishBatchOp: publish_batch,
+            ReliablePublishOp: publish_one_reliably,
+        },
         path_names=("topic",),
     ),
     ApiRoute(

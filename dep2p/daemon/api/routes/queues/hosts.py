@@ -7,9 +7,10 @@ from dep2p.api.control.replies import DeliveryReceipt
 from dep2p.daemon.api.capture_rights import require_captured_topics
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_json
+from dep2p.daemon.api.resources.receipts import receipt_reply
 from dep2p.daemon.api.route_rights import OBSERVE, InPath
 from dep2p.daemon.api.route_types import REALM_QUERY, RouteTypes, returns
-from dep2p.daemon.api.routes.delivery import checked_ttl_s, receipt_reply
+from dep2p.daemon.api.routes.delivery import checked_ttl_s
 from dep2p.daemon.api.routes.queues.publishing import wire_message
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
