@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from dep2p.api.control.calls import PublishCall, base64_text
 from dep2p.api.control.encoding import decode_headers, encode_headers
-from dep2p.api.control.errors import ControlError
+from dep2p.api.control.errors import ControlError, code_of
 from dep2p.api.control.link import HANDLER_FEEDS, RELIABLE_OPS, PublishOp, ReliablePublishOp, TopicRow
 from dep2p.api.control.replies import (
     ConfirmLine,
@@ -45,7 +45,7 @@ from dep2p.client.reconnection.feeds import FeedCall, opened_feed
 from dep2p.client.reconnection.held_connection import HeldConnection
 from dep2p.client.transport import Transport
 from dep2p.client.upload import Batches
-from dep2p.errors import TopicNotFoundError
+from dep2p.errors import Dep2pError, TopicNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, ReplyWanted, decoded_headers, message_headers
 from dep2p.gossipsub.topic_types import (
     Acknowledgement,
@@ -162,10 +162,13 @@ async def publish_reliably(
     """Publish one message that critical peers must have handled."""
     fields, critical = encode_headers(headers) if headers else None, tuple(by.critical_peers or ())
     op = ReliablePublishOp(place.topic, body, wait, fields, place.realm, place.handle, critical, by.wait_for, by.ttl_s)
-    if transport.has(RELIABLE_OPS) or await transport.offers(RELIABLE_OPS):
-        result, accepted = await transport.perform(op, _ACCEPTED, FULL_TIMEOUT_S)
-    else:
-        result, accepted = await _publish_by_route(transport, f"{place.path}/messages", op)
+    try:
+        done = None if transport.lacks(RELIABLE_OPS) else await transport.perform(op, _ACCEPTED, FULL_TIMEOUT_S)
+    except (Dep2pError, ValueError) as error:
+        if code_of(error) != "D1005" or not transport.lacks(RELIABLE_OPS):
+            raise
+        done = None  # the call has opened the link, to a daemon that does not know it
+    result, accepted = done or await _publish_by_route(transport, f"{place.path}/messages", op)
     receipts = [ClientReceipt(transport, each, place.topic, place.topic) for each in accepted]
     return ClientTopicPublish(result, receipts, by.wait_for)
 

@@ -7,7 +7,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote, urlencode
@@ -19,7 +19,7 @@ from msgspec import Struct
 from dep2p._version import __version__
 from dep2p.api.control.encoding import PACKED, ItemSplitter, LineSplitter, fields_of
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError, error_from_problem, unexpected_answer
-from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, RouteAnswer, RouteOp
+from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, ReliablePublishOp, RouteAnswer, RouteOp
 from dep2p.api.control.replies import DaemonStatus
 from dep2p.client.background import runs_in_trio
 from dep2p.client.link.address import DaemonAddress
@@ -41,6 +41,7 @@ _logger = logging.getLogger("dep2p.client")
 LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
 ANSWER_TIMEOUT_S: Final = 60.0
 _LINE_BYTES_MAX: Final = 268_435_456
+_COMMITTING: Final = (QueuePublishOp, ReliablePublishOp)
 _INSTANT_S: Final = 0.001
 _FORKS_MAX: Final = 3
 """A process that forks during this many attempts to connect keeps the next connection in any case."""
@@ -102,6 +103,7 @@ class Transport:
         """The link for new calls; it may still be opening."""
         self._links: list[LinkShell] = []
         """All links that may be open. One that is suspect keeps its feeds, and takes no new calls."""
+        self._unstarted: dict[_UnstartedCall, None] = {}
         self._cut_ids: list[bytes] = []
         """The ids of links whose connection failed. The daemon may not have noticed their end."""
 
@@ -146,6 +148,10 @@ class Transport:
         core = None if self._link is None else self._link.core
         return core is not None and core.error is None and core.welcome is not None and feature in core.welcome.features
 
+    def lacks(self, feature: str) -> bool:
+        """Whether a link is open, to a daemon without this feature."""
+        return not self.has(feature) and self.has("route")
+
     def message_bytes_max(self) -> float:
         """Return the daemon's limit on a message; no limit while no link is open."""
         welcome = None if self._link is None else self._link.core.welcome
@@ -168,8 +174,8 @@ class Transport:
     async def _exchange(self, op: Op, timeout_s: float) -> bytes:
         link = self._link
         due_s: float = getattr(op, "timeout_s", None) or math.inf
-        if link is not None and link.is_ready():
-            exchange = link.start(_encoded(op, link), timeout_s, due_s, type(op) is QueuePublishOp)
+        if link is not None and link.is_ready() and not self._unstarted:
+            exchange = link.start(_encoded(op, link), timeout_s, due_s, type(op) in _COMMITTING)
         else:
             link, exchange = await self._start(op, timeout_s, due_s)
         try:
@@ -189,16 +195,28 @@ class Transport:
 
     async def _start(self, op: Op, timeout_s: float, due_s: float = math.inf) -> tuple[LinkShell, Exchange]:
         """Begin a call as `LinkShell.start` does. The time to open a link counts towards its limits."""
-        link, spent_s = self._link, 0.0
-        if link is None or not link.is_ready():
-            budget = _TimeBudget(min(timeout_s, max(0.0, due_s) + GRACE_S, SILENCE_MAX_S))
-            link = await self._open_link(budget)
-            spent_s = budget.spent_s
+        link, call = self._link, _UnstartedCall(op, timeout_s, due_s)
+        self._unstarted[call] = None
+        try:
+            if link is None or not link.is_ready():
+                link = await self._open_link(call.budget)
+        except BaseException as error:
+            self._unstarted.pop(call, None)
+            if call.started is not None:
+                if isinstance(error, Exception):  # the call has its own outcome
+                    return call.started
+                call.started[0].cancel(call.started[1])
+            raise
         if len(self._links) > 1:
             self._forget_ended()
         while self._cut_ids:
             link.core.end_other(self._cut_ids.pop())
-        return link, link.start(_encoded(op, link), timeout_s - spent_s, due_s - spent_s)
+        # Tasks that waited for the link wake in any order, so the first one starts the calls of all.
+        waiting, self._unstarted = self._unstarted, {}
+        for each in waiting:
+            with suppress(Exception):  # its own task raises that below
+                each.start(link)
+        return call.started or call.start(link)
 
     def _forget_ended(self) -> None:
         for core in (each.core for each in self._links):
@@ -439,6 +457,20 @@ class _TimeBudget:
     @property
     def left_s(self) -> float:
         return max(_INSTANT_S, self._total_s - self.spent_s)
+
+
+class _UnstartedCall:
+    """A call that waits for a link."""
+
+    def __init__(self, op: Op, timeout_s: float, due_s: float) -> None:
+        self._op, self._timeout_s, self._due_s = op, timeout_s, due_s
+        self.budget = _TimeBudget(min(timeout_s, max(0.0, due_s) + GRACE_S, SILENCE_MAX_S))
+        self.started: tuple[LinkShell, Exchange] | None = None
+
+    def start(self, link: LinkShell) -> tuple[LinkShell, Exchange]:
+        spent_s = self.budget.spent_s
+        self.started = link, link.start(_encoded(self._op, link), self._timeout_s - spent_s, self._due_s - spent_s)
+        return self.started
 
 
 def _due_s(body: Mapping[str, object] | bytes | None) -> float:

@@ -123,6 +123,9 @@ class _Bridge:
             if isinstance(op, RouteOp):
                 self._relay(number, call, op)
                 return
+            if number and (name := op.__struct_config__.tag) not in _WELCOME.features:
+                self._put(FrameType.ERROR, number, msgpack.encode({"code": "D1005", "detail": f"no operation {name}"}))
+                return
             reply = self._publish_all(call, op) if isinstance(op, PublishBatchOp) else self._perform(call, op)
             if number:
                 self._put(FrameType.RESPONSE, number, msgpack.encode(reply), FINAL)

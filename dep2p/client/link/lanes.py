@@ -35,6 +35,7 @@ class _Addressing(Struct):
     topic: object = None
     queue: object = None
     consumer: object = None
+    id: object = None
 
 
 _DECODE: Final = msgpack.Decoder(_Addressing).decode
@@ -49,5 +50,6 @@ def lane_of(payload: bytes) -> CallLane:
         kind, destination = f"{call.method} {template}", call.target
     else:
         name = None if call.op in _ORDERED_BY_PEER else call.name or call.topic or call.queue or call.consumer
+        name = str(call.id).rpartition(":")[0] if call.op == "receipt" else name
         kind, destination = call.op, f"{call.realm} {call.peer} {name}"
     return CallLane(kind, destination, kind in _ACKNOWLEDGEMENTS)

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from dep2p._version import __version__
-from dep2p.api.control.link import FEATURES, Op, RouteOp
+from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, RouteOp
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.concurrency.stream_writer import StreamWriter
 from dep2p.base.seams import entropy
@@ -194,6 +194,7 @@ class ControlLink:
         self._calls_bytes_max = max(bounds.link_calls_bytes_max, 2 * self._frame_bytes_max)
         self._decoder = FrameDecoder(self._frame_bytes_max)
         self._workers = Workers()
+        self._loading = trio.Lock()
         self._joined: _JoinedCalls | None = None
         self._calls: dict[int, _Call] = {}
         self._unanswered: dict[int, int] = {}
@@ -386,7 +387,8 @@ class ControlLink:
                 return
             if call.withdraw is not None:
                 return
-        if operation is None or operation.joining is None or (key := operation.joining.key(call.op)) is None:
+        joining = None if operation is None or self._loading.locked() else operation.joining
+        if operation is None or joining is None or (key := joining.key(call.op)) is None:
             self._workers.start(call)
         else:
             self._join(call, operation, key)
@@ -451,8 +453,11 @@ class ControlLink:
             await call.route.run(self._api.routes, self._credentials)
             return
         op = call.op
-        if (operation := self._api.operations.get(type(op))) is None:
-            await self._api.load_operations()
+        if (operation := self._api.operations.get(type(op))) is None or (
+            type(op) is QueuePublishOp and self._loading.locked()
+        ):
+            async with self._loading:  # it keeps the calls in order
+                await self._api.load_operations()
             operation = self._api.operations[type(op)]
         try:
             if isinstance(operation, ImmediateOperation):  # it has only now been loaded
