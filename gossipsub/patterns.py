@@ -39,6 +39,8 @@ def pattern_tokens(name: str) -> tuple[str, ...]:
 
 def matches(subscribed: str, topic: str) -> bool:
     """Whether a subscription to a topic or pattern gets the messages of ``topic``."""
+    if "*" not in subscribed:
+        return topic.startswith(subscribed[:-1]) if subscribed[-2:] in (".>", ">") else subscribed == topic
     wanted, tokens = subscribed.split("."), topic.split(".")
     if wanted[-1] == ">" and len(tokens) >= len(wanted):
         wanted, tokens = wanted[:-1], tokens[: len(wanted) - 1]

@@ -209,9 +209,8 @@ class Journal:
     def _changed(self, *, is_lazy: bool = False) -> DeliveryBatch:
         """Ask for a commit, and return its batch."""
         pending = self._changes.pending
-        due_s = trio.current_time() + _LAZY_S if is_lazy else -math.inf
-        if due_s < pending.due_s:
-            pending.due_s = due_s
+        if pending.due_s == math.inf or not is_lazy:
+            pending.due_s = trio.current_time() + _LAZY_S if is_lazy else -math.inf
             self._commits.kick()
         return pending.batch
 

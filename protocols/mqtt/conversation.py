@@ -40,6 +40,8 @@ class Publications(Struct):
     """Filled by the shell, by index."""
     store_error: MqttError | None = None
     """Set by the shell if the disk failed for a message that awaits its acknowledgement."""
+    logged: int = 0
+    """How many of the messages have waited for a commit of the log."""
     acks: list[tuple[AckPacket, int]] = []
     """The acknowledgements that follow, each with the index of its message or -1."""
 

@@ -22,6 +22,8 @@ READ_BYTES: Final = 65_536
 BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 _BORROWED_PIECE_BYTES: Final = 32_768
 """Each of a thousand clients may hold a piece of the same payload."""
+_BUSY_MESSAGES: Final = 4
+_REFILL_S: Final = 0.002
 _LINGER_S: Final = 2.0
 """The timeout for the last packets of a connection."""
 
@@ -56,7 +58,7 @@ class MqttConnection:
         self._reading = trio.CancelScope()
         self._writing: trio.CancelScope | None = None
         self._reader = Sleeper()
-        self._incomplete_bytes = 0
+        self._incomplete_bytes = self._window_bytes = 0
         self._holder: object = self
         """Whose shares of the pools it uses: its token's, once that is accepted."""
 
@@ -115,7 +117,18 @@ class MqttConnection:
     async def _read_all(self) -> None:
         timeout_s = 1.5 * self._conversation.keep_alive_s or math.inf
         while not self._outlet.is_closed:
-            await self._process(await self._read(trio.current_time() + timeout_s))
+            data = await self._read(trio.current_time() + timeout_s)
+            await self._process(await self._rest_of_window(data) if 0 < len(data) < self._window_bytes else data)
+
+    async def _rest_of_window(self, data: bytes) -> bytes:
+        """Wait briefly for a busy client to fill its window again, so that all of it shares one commit of the log."""
+        with trio.move_on_after(_REFILL_S), suppress(*BROKEN):
+            while len(data) < self._window_bytes:
+                acknowledge_segments(self._stream)
+                if not (more := await self._stream.receive_some(READ_BYTES)):
+                    break
+                data += more
+        return data
 
     async def _read(self, deadline: float) -> bytes:
         """Return the next bytes, or close the connection and return none."""
@@ -130,11 +143,14 @@ class MqttConnection:
 
     async def _process(self, data: bytes) -> None:
         conversation, site = self._conversation, self._site
+        self._window_bytes = 0
         for publications in conversation.receive(data, site.clock()):
             assert conversation.session is not None
             if publications.acks and site.store.commit.is_under_load:
                 acknowledge_segments(self._stream)
             await site.publisher.publish(publications, conversation.session.client_id)
+            if publications.logged >= _BUSY_MESSAGES and isinstance(self._stream, trio.SocketStream | trio.SSLStream):
+                self._window_bytes = min(len(data), READ_BYTES)
         if conversation.refusal is not None:
             self._parts.on_refusal(self.name, conversation.refusal)
             conversation.refusal = None

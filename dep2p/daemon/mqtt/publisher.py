@@ -168,6 +168,7 @@ class RealmPublisher:
         return native_headers(message, client, self._clock(), tags, sites if updated is None else updated)
 
     async def _wait_for_disk(self, batch: Publications, appended: dict[int, TopicEntry], unflushed: list[int]) -> None:
+        batch.logged = len(appended)
         for index, entry in appended.items():
             try:
                 await entry.stored()

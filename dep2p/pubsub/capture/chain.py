@@ -7,12 +7,13 @@ notices when one member's log lacks a message, and asks another.
 
 import zlib
 from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import islice
 from typing import Final, Protocol
 
 from dep2p.base.encoding.shapes import is_list
-from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
+from dep2p.gossipsub.chained_headers import chained_headers
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.types import PeerId, peer_id_bytes
 
@@ -32,6 +33,7 @@ class ChainStore(Protocol):
     def note(self, key: str, value: bytes | None) -> None: ...
 
 
+@lru_cache(maxsize=4_096)
 def mark_of(peer: PeerId) -> bytes:
     """Return the bytes that stand for a member in the list: the end of its public key."""
     return peer_id_bytes(peer)[-_MARK_BYTES:]
@@ -43,6 +45,7 @@ def is_brought_to(headers: MessageHeaders, mark: bytes) -> bool:
     return isinstance(marks, bytes) and mark in marks
 
 
+@lru_cache(maxsize=2)  # a reader asks three times about each message
 def _previous(headers: MessageHeaders, pattern: str) -> tuple[int, int]:
     """Return the author's previous seqnos on the topic and under a captured pattern; 0: not known."""
     value = headers.own.get(OwnHeader.PREVIOUS)
@@ -85,16 +88,7 @@ class Chain:
         previous = [self._seqnos.get(topic, 0)]
         for pattern in patterns[:_PATTERNS_MAX]:
             previous += (zlib.crc32(pattern.encode()), self._seqnos.get(pattern, 0))
-        marks = b"".join(map(mark_of, members))
-        return message_headers(
-            given,
-            {
-                **given.own,
-                OwnHeader.CAPTURED_BY: marks,
-                OwnHeader.PREVIOUS: previous,
-                OwnHeader.PUBLISHED_US: self._now_us(),
-            },
-        )
+        return chained_headers(given, b"".join(map(mark_of, members)), previous, self._now_us())
 
     def published(self, topic: str, patterns: Sequence[str], seqno: int) -> None:
         """Note a publish."""

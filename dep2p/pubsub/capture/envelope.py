@@ -13,8 +13,9 @@ from typing import Final
 from dep2p.base.concurrency.two_cores import all_pass
 from dep2p.base.encoding.cbor import BYTES, MAP, TEXT, encode_bytes, encode_text, head
 from dep2p.errors import HeadersTooLargeError, ProtocolError
+from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.codecs.realm_batch import AUTHOR_PREFIX, signed_bytes
-from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader, decoded_headers
+from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.signing.merkle_batch import is_proof
 from dep2p.protocols.capture.wire import Row
@@ -73,7 +74,7 @@ def message_of(envelope: bytes, data: bytes) -> RpcMessage:
     message_id = hashlib.sha256(author + seqno).digest()[:16]
     message = RpcMessage(message_id, author, seqno, topic, data, signature, b"", b"", proof)
     if end < len(envelope):
-        message.headers = decoded_headers(envelope[end:])
+        message.headers = decoded_chained_headers(envelope[end:])
     if seqno[0] and topic_size < len(_TEXT_HEADS) and len(data) < len(_BYTES_HEADS):  # the same, in half the time
         heads = _TEXT_HEADS[int(topic_size)], _BYTES_HEADS[len(data)]
         parts: tuple[bytes, ...] = (
@@ -106,7 +107,9 @@ def attributes_of(message: RpcMessage, stored_us: int = 0) -> bytes:
     copies: list[bytes] = []
     if stored_us and len(dated := REPAIRED_KEY + encode_canonical(stored_us)) <= room:
         copies, room = [dated], room - len(dated)
-    if 0 < message.headers.size_bytes <= room:  # for consumers and filters; subscribers read the envelope
+    if (
+        0 < message.headers.size_bytes <= room and message.headers
+    ):  # for consumers and filters; subscribers read the envelope
         named = [each for each in message.headers.items() if each[0] not in CAPTURE_HEADERS]
         copies += [encode_text(name) + encode_canonical(value) for name, value in named]
     return b"".join((HEADERS_FIRST, head(MAP, 2 + len(copies)), own, *copies, key))
@@ -156,7 +159,7 @@ def identify(envelope: bytes) -> tuple[bytes, int, str]:
 def headers_in(envelope: bytes) -> MessageHeaders:
     """Return the headers of an envelope from `envelope_in`; none if they are malformed."""
     try:
-        return decoded_headers(envelope[_FRONT.size + sum(_FRONT.unpack_from(envelope)[3:]) :])
+        return decoded_chained_headers(envelope[_FRONT.size + sum(_FRONT.unpack_from(envelope)[3:]) :])
     except ProtocolError:
         return NO_HEADERS
 

@@ -11,6 +11,8 @@ from dep2p.realm.membership import Membership
 _TOLERANCE_MS: Final = 2_000
 """A smaller offset may be only the delay of the network."""
 _REVIEW_S: Final = 1.0
+_UNKNOWN_S: Final = 0.005
+"""The interval while no member has reported its clock."""
 
 
 class RealmClock:
@@ -29,5 +31,5 @@ class RealmClock:
             ordered = sorted(offsets if offsets and self._membership.topology.is_leaf else [0, *offsets])
             median = ordered[len(ordered) // 2]
             self._offset_ms = median if _TOLERANCE_MS < abs(median) < 2**48 else 0
-            self._review_at_s = trio.current_time() + (_REVIEW_S if offsets else 0)
+            self._review_at_s = trio.current_time() + (_REVIEW_S if offsets else _UNKNOWN_S)
         return time.time_ns() // 1_000 + self._offset_ms * 1_000

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -308,8 +308,8 @@ class Captures:
 
     def of_topic(self, topic: str) -> tuple[list[PeerId], list[str]]:
         """Return the members that capture a topic, also absent ones and this node, and their patterns."""
-        sources = self._sources(lambda pattern: matches(pattern, topic))
-        return list({each.peer: None for each in sources}), list({each.capture.pattern: None for each in sources})
+        found = self._captures(lambda pattern: matches(pattern, topic))
+        return list({each[0]: None for each in found}), list({each[1]: None for each in found})
 
     def without_programs(self, topic: str) -> list[PeerId]:
         """Return the members that capture a topic, and on which no program subscribes to it."""
@@ -447,15 +447,20 @@ class Captures:
         self._nursery.start_soon(run_contained, reader.run, "a subscription that reads history")
 
     def _sources(self, is_wanted: Callable[[str], bool]) -> list[CaptureSource]:
-        found = [
-            CaptureSource(self._own, _capture_of(each)) for each in self._running if is_wanted(each.options.capture)
-        ]
+        return [CaptureSource(peer, Capture(pattern, last)) for peer, pattern, last in self._captures(is_wanted)]
+
+    def _captures(self, is_wanted: Callable[[str], bool]) -> dict[tuple[PeerId, str, bool], None]:
+        """Return the member and pattern of each capture, and whether it keeps only last values."""
+        found: dict[tuple[PeerId, str, bool], None] = {}
+        for own in map(_capture_of, self._running):
+            if is_wanted(own.pattern):
+                found[self._own, own.pattern, own.is_last_only] = None
         for is_last_only, kind in CAPTURE_KINDS.items():
             for pattern, peers in self._membership.announced(kind).items():
-                if is_wanted(pattern):
-                    able = filter(partial(self._may_capture, pattern), peers)
-                    found += [CaptureSource(peer, Capture(pattern, is_last_only)) for peer in able]
-        return list(dict.fromkeys(found))
+                for peer in peers if is_wanted(pattern) else ():
+                    if self._may_capture(pattern, peer):
+                        found[peer, pattern, is_last_only] = None
+        return found
 
     def _may_capture(self, pattern: str, peer: PeerId) -> bool:
         rights = self._membership.rights.of(peer)

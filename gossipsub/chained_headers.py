@@ -1,0 +1,67 @@
+"""The headers of an author's captured messages differ only in three numbers, so they are made and read by template.
+
+The general codec makes and checks each template, and handles every message that fits none.
+"""
+
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final, cast
+
+from dep2p.errors import ProtocolError
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, decoded_headers, message_headers
+
+_HOLE: Final = bytes.fromhex("7ac1d2e3f4a5b697")
+_HOLE_NUMBER: Final = int.from_bytes(_HOLE)
+_LONG: Final = range(1 << 32, 1 << 63)
+"""The numbers that take eight bytes."""
+_BYTES_MAX: Final = 512
+_NUMBER: Final = rb"((?!\0{4})[\0-\x7f].{7})"
+_SHAPE: Final = re.compile(
+    rb"(.\x08[\x46\x4c\x52].{6,18}?\x09\x83\x1b)%b(\x1a.{4}\x1b)%b(.*?\x10\x1b)%b(.*)" % (_NUMBER, _NUMBER, _NUMBER),
+    re.DOTALL,
+)
+_MARKS, _PREVIOUS, _TIME = int(OwnHeader.CAPTURED_BY), int(OwnHeader.PREVIOUS), int(OwnHeader.PUBLISHED_US)
+
+
+def _general(given: MessageHeaders, marks: bytes, previous: Sequence[int], at_us: int) -> MessageHeaders:
+    return message_headers(given, {**given.own, _MARKS: marks, _PREVIOUS: previous, _TIME: at_us})
+
+
+@lru_cache(maxsize=1_024)
+def _template_for(given: MessageHeaders, marks: bytes, pattern: int) -> tuple[MessageHeaders, list[bytes]]:
+    made = _general(given, marks, [_HOLE_NUMBER, pattern, _HOLE_NUMBER], _HOLE_NUMBER)
+    return made, made.encoded.split(_HOLE)
+
+
+def chained_headers(given: MessageHeaders, marks: bytes, previous: list[int], at_us: int) -> MessageHeaders:
+    """Add CAPTURED_BY, PREVIOUS and PUBLISHED_US. Raises ``ValueError`` when the headers become too large."""
+    if len(previous) == 3 and given.size_bytes <= _BYTES_MAX:
+        on_topic, pattern, in_pattern = previous
+        if on_topic in _LONG and in_pattern in _LONG and at_us in _LONG:
+            template, parts = _template_for(given, marks, pattern)
+            if len(parts) == 4:
+                front = parts[0] + on_topic.to_bytes(8) + parts[1] + in_pattern.to_bytes(8) + parts[2]
+                own = {**template.own, _PREVIOUS: previous, _TIME: at_us}
+                return MessageHeaders(template, own, front + at_us.to_bytes(8) + parts[3])
+    return _general(given, marks, previous, at_us)
+
+
+@lru_cache(maxsize=1_024)
+def _template_of(parts: tuple[bytes, ...]) -> MessageHeaders | None:
+    """Return None if the shape has matched other bytes than those of the three numbers."""
+    try:
+        made = decoded_headers(encoded := _HOLE.join(parts))
+    except ProtocolError:
+        return None
+    expected = [_HOLE_NUMBER, int.from_bytes(parts[1][1:5]), _HOLE_NUMBER], _HOLE_NUMBER
+    return made if encoded.count(_HOLE) == 3 and (made.own.get(_PREVIOUS), made.own.get(_TIME)) == expected else None
+
+
+def decoded_chained_headers(encoded: bytes) -> MessageHeaders:
+    """Do `decoded_headers` for a message that is likely to be captured. Raises ProtocolError."""
+    found = _SHAPE.fullmatch(encoded) if len(encoded) <= _BYTES_MAX else None
+    if found is None or (template := _template_of(found.group(1, 3, 5, 7))) is None:
+        return decoded_headers(encoded)
+    previous = [int.from_bytes(found[2]), cast("list[int]", template.own[_PREVIOUS])[1], int.from_bytes(found[4])]
+    return MessageHeaders(template, {**template.own, _PREVIOUS: previous, _TIME: int.from_bytes(found[6])}, encoded)

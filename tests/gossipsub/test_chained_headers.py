@@ -1,0 +1,29 @@
+"""The templates give what the general codec gives."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dep2p.errors import ProtocolError
+from dep2p.gossipsub.chained_headers import _HOLE, chained_headers, decoded_chained_headers
+from dep2p.gossipsub.headers import decoded_headers, message_headers
+
+NUMBERS = st.integers(2**32 - 1, 2**63 - 1) | st.just(int.from_bytes(_HOLE))
+DECOYS = st.sampled_from([b"", _HOLE, b"\x10\x1b" + b"1" * 8, b"\x10\x1b"])
+
+
+def outcome(decode, encoded):
+    try:
+        headers = decode(encoded)
+    except ProtocolError:
+        return None
+    return dict(headers), headers.own, headers.encoded
+
+
+@given(st.tuples(NUMBERS, st.integers(65_535, 2**32 - 1), NUMBERS).map(list), NUMBERS, DECOYS, st.data())
+def test_both_codecs_agree_also_on_damaged_headers(previous, at_us, decoy, data):
+    made = chained_headers(message_headers({"unit": "K"}, {13: decoy}), b"member", previous, at_us)
+    assert made == message_headers({"unit": "K"}, {8: b"member", 9: previous, 13: decoy, 16: at_us})
+    assert outcome(decoded_chained_headers, made.encoded) == (dict(made), made.own, made.encoded)
+    damaged = bytearray(made.encoded)
+    damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
+    assert outcome(decoded_chained_headers, bytes(damaged)) == outcome(decoded_headers, bytes(damaged))
