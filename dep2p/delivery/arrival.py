@@ -6,7 +6,7 @@ from typing import Literal, Protocol
 from msgspec import Struct
 
 from dep2p.delivery.signatures import SignedRecords
-from dep2p.gossipsub.headers import decoded_headers
+from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import TopicRecord
@@ -47,8 +47,6 @@ class Arrival(Struct, eq=False):
     index: int = 0
     """Its place in ``signed``."""
     age_s: int = 0
-    gaps: dict[str, int] | None = None
-    """See `RecordBatch.gaps`; set for one message of the frame."""
     is_question: bool = False
     """Whether such a member only asks about a message that pub/sub brings."""
     is_kept: bool = False
@@ -76,5 +74,5 @@ class Arrival(Struct, eq=False):
 
 def message_of_record(author: bytes, record: TopicRecord) -> RpcMessage:
     """Return a record as pub/sub knows it, without a signature. Raises ProtocolError."""
-    seqno, headers = record.seqno, decoded_headers(record.headers)
+    seqno, headers = record.seqno, decoded_chained_headers(record.headers)
     return RpcMessage(sha256(author + seqno).digest()[:16], author, seqno, record.topic, record.data, headers=headers)

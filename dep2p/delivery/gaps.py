@@ -36,15 +36,15 @@ class GapReports:
             topic = next(reversed(counts))
         self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + 1}))
 
-    def to_send_with(self, messages: Sequence[Receipt]) -> dict[str, int]:
-        """Return the counts by topic that belong into the frame of these messages."""
+    def to_send_with(self, messages: Sequence[Receipt]) -> tuple[dict[str, int], int]:
+        """Return the counts by topic that belong into the frame of these messages, and their id."""
         self.review(peer := messages[0].peer)
         if _NOTE + peer not in self._notes:
-            return {}
+            return {}, 0
         if peer not in self._carried:
             self._carried[peer] = messages[0], dict(islice(self._counts(peer).items(), GAPS_MAX))
         carrier, counts = self._carried[peer]
-        return counts if carrier in messages else {}
+        return (counts, carrier.number) if carrier in messages else ({}, 0)
 
     def review(self, peer: PeerId) -> None:
         """Forget what the member has been told. If the carrier has failed, another message takes its place."""

@@ -75,6 +75,7 @@ class ReceiveWindows(Protocol):
     """The receive window of each sender. It outlives the sender's links."""
 
     receive_topics: Callable[[list[Arrival]], Awaitable[None]]
+    report_gaps: Callable[[PeerId, dict[str, int]], bool]
 
     def window(self, peer: PeerId, lane: int, epoch: bytes) -> ReceiveWindow | None: ...
 
@@ -388,7 +389,6 @@ class ReceiveLink:
         numbers, batch = decode_records(frame, self._context.zstd_for(self.link.connection))
         self._received = max(self._received, numbers[-1])
         signed, size = SignedRecords(peer_id_bytes(self.peer), batch.records, batch.signature), 0
-        first = len(arrivals)
         for index, record in enumerate(batch.records):
             author, key = self.peer, signed.author
             if record.author or record.served is not None:
@@ -399,8 +399,8 @@ class ReceiveLink:
             size += len(record.data) + len(record.headers) + len(record.topic)
             if self._begin(window, number, len(record.data), frame):
                 arrivals.append(Arrival(self, number, author, message, record, signed, index, batch.ages_s[index]))
-        if batch.gaps and len(arrivals) > first:
-            arrivals[first].gaps = batch.gaps
+        if batch.gaps_id not in (0, window.gaps_id) and self._windows.report_gaps(self.peer, batch.gaps):
+            window.gaps_id = batch.gaps_id
         return size
 
     def settle(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:

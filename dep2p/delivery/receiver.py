@@ -23,6 +23,7 @@ class DeliveryInbound:
 
     receive_topics: Callable[[list[Arrival]], Awaitable[None]]
     """Takes the next published messages of one link. Raises ProtocolError."""
+    report_gaps: Callable[[PeerId, dict[str, int]], bool]
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context

@@ -104,6 +104,14 @@ class TopicReceiver:
         while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
 
+    def report_gaps(self, sender: PeerId, gaps: dict[str, int]) -> bool:
+        """Tell subscriptions how many messages of each topic a sender has given up; return whether there was one."""
+        allowed = [topic for topic in gaps if not self._rights.lacks(sender, RightKind.PUBLISH, topic)]
+        told = [(one, gaps[topic]) for topic in allowed for one in self._pubsub.logged.programs(topic)]
+        for subscription, count in told:
+            subscription.put_missed(count)
+        return bool(told)
+
     # Checks
 
     async def _admit(self, arrival: Arrival) -> bool:
@@ -124,15 +132,7 @@ class TopicReceiver:
                 return False
         if is_new:
             self._pubsub.logged.arrived(message, arrival.author)
-        if arrival.gaps and (is_new or arrival.source.peer == self._rights.own):
-            self._report_gaps(arrival.source.peer, arrival.gaps)
         return True
-
-    def _report_gaps(self, sender: PeerId, gaps: dict[str, int]) -> None:
-        for topic, count in gaps.items():
-            if not self._rights.lacks(sender, RightKind.PUBLISH, topic):
-                for subscription in self._pubsub.logged.programs(topic):
-                    subscription.put_missed(count)
 
     def _objection(self, arrival: Arrival) -> str:
         message = arrival.message

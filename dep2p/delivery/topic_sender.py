@@ -151,6 +151,7 @@ class DeliveryTopics:
         """The publishes that are looking for their readers. They append in the order of their starts."""
         pubsub.reliable = delivery.topics = self
         delivery.inbound.receive_topics = self.receiver.receive
+        delivery.inbound.report_gaps = self.receiver.report_gaps
 
     # Life
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Annotated, Final
 
-from msgspec import DecodeError, Meta, Struct, msgpack
+from msgspec import DecodeError, Meta, Struct, msgpack, structs
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.delivery.wire import NUMBER_MAX
@@ -54,6 +54,8 @@ class RecordBatch(Struct, array_like=True, omit_defaults=True):
     """How long each record has waited at its sender; empty if none has waited a second."""
     gaps: Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)] = {}
     """How many messages of each topic the sender has given up for this receiver."""
+    gaps_id: _Count = 0
+    """The same in each repetition of these gaps."""
 
 
 _encode: Final = msgpack.Encoder().encode
@@ -68,7 +70,7 @@ def encode_records(numbers: Sequence[int], batch: RecordBatch, compression: Comp
     is_in_a_row = numbers[-1] - numbers[0] < len(numbers)
     skipped = [] if is_in_a_row else [after - before - 1 for before, after in pairwise(numbers)]
     ages_s = batch.ages_s if any(batch.ages_s) else []
-    payload = _encode(RecordBatch(batch.signature, batch.records, skipped, ages_s, batch.gaps))
+    payload = _encode(structs.replace(batch, skipped=skipped, ages_s=ages_s))
     flags, body = compressed_body(compression, payload)
     return [HEADER.pack(VERSION, _ACK_REQUESTS, flags, numbers[0], len(body)), bytes(body)]
 
