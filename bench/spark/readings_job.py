@@ -19,6 +19,7 @@ def _run(spark: SparkSession, root: Path, batch_rows: int, side: str, name: str)
     if side == "dep2p":
         readings = (
             spark.readStream.format("dep2p")
+            .option("minPartitions", FILES_PER_BATCH)
             .load(queue="readings", startingOffsets="earliest", maxOffsetsPerTrigger=batch_rows, **daemon)
             .select("topic", sql.from_json(sql.col("value").cast("string"), fields).alias("reading"))
             .select("topic", "reading.*")

@@ -25,23 +25,20 @@ def register(spark: "SparkSession") -> None:
 
 
 def read(spark: "SparkSession", **options: object) -> "DataFrame":
-    """Return the messages that a queue stores now, with the options and columns of ``spark.read.format("dep2p")``.
+    """Return the messages that a queue stores, with the options and columns of ``spark.read.format("dep2p")``.
 
     It also works on Spark 3.5. Raises ConfigError for a wrong option, and the errors of a call to the queue.
     """
     _require_arrow()
-    from dep2p.spark.batches import record_batches, schema_of
+    from dep2p.spark.batches import schema_of, task_batches
     from dep2p.spark.options import BatchReadOptions, parse_options
-    from dep2p.spark.planning import batch_slices
+    from dep2p.spark.planning import batch_tasks
 
     chosen = parse_options(BatchReadOptions, options)
-    slices = batch_slices(chosen)
+    slices = batch_tasks(chosen)
     return spark.range(len(slices), numPartitions=max(1, len(slices))).mapInArrow(
         lambda tasks: (
-            batch
-            for each in tasks
-            for index in each["id"].to_pylist()
-            for batch in record_batches(chosen, slices[index])
+            batch for each in tasks for index in each["id"].to_pylist() for batch in task_batches(chosen, slices[index])
         ),
         schema_of(chosen.include_headers),
     )

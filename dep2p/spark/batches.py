@@ -18,8 +18,8 @@ from dep2p.protocols.queues.attributes import (
 )
 from dep2p.protocols.queues.operations.offsets import FindOffsets, MessageColumns, ReadColumns
 from dep2p.spark.connection import QueueConnection
-from dep2p.spark.options import SourceOptions
-from dep2p.spark.planning import LogSlice, report_loss
+from dep2p.spark.options import BatchReadOptions, SourceOptions
+from dep2p.spark.planning import BatchTask, LogSlice, present_slices, report_loss
 
 HEADERS_TYPE: Final = "array<struct<key:string,value:binary>>"
 _HEADERS: Final = pa.list_(pa.field("element", pa.struct([("key", pa.string()), ("value", pa.binary())])))
@@ -43,6 +43,12 @@ def schema_of(include_headers: bool) -> str:
         "key binary, value binary, topic string, partition int, offset bigint, timestamp timestamp, timestampType int, "
         "sender string" + (f", headers {HEADERS_TYPE}" if include_headers else "")
     )
+
+
+def task_batches(options: BatchReadOptions, task: BatchTask) -> Iterator[pa.RecordBatch]:
+    """Yield the rows that a task of a batch read has at this moment."""
+    for part in present_slices(options, task):
+        yield from record_batches(options, part)
 
 
 def record_batches(options: SourceOptions, part: LogSlice) -> Iterator[pa.RecordBatch]:

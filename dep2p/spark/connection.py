@@ -1,4 +1,4 @@
-"""Blocking calls about one queue, retried while its daemon or broker is away."""
+"""Blocking calls about one queue or to topics, retried while its daemon or broker is away."""
 
 import logging
 import time
@@ -7,14 +7,24 @@ from typing import Final, TypeVar
 
 from msgspec import Struct
 
+from dep2p.api.control.calls import PublishCall, base64_text
+from dep2p.api.control.encoding import encode_headers
 from dep2p.api.control.errors import DaemonUnreachableError, code_of
 from dep2p.base.encoding.structs import S
 from dep2p.client.link.blocking_shell import BlockingLink, run_blocking
 from dep2p.client.opening import target_of, transport_for
 from dep2p.client.queues.calls import BrokerCalls, queue_path
 from dep2p.client.reconnection.outages import NOT_NOW
+from dep2p.client.topics import TopicPlace
 from dep2p.config.target import TargetArguments
-from dep2p.errors import Dep2pError, PartitionMovedError, QueueFullError, RateLimitedError
+from dep2p.errors import (
+    Dep2pError,
+    NoPeersSubscribedError,
+    PartitionMovedError,
+    PeerNotFoundError,
+    QueueFullError,
+    RateLimitedError,
+)
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.queues.admin import AdminRequest, R
 from dep2p.protocols.queues.wire.admin import reply_fields
@@ -25,6 +35,10 @@ _logger = logging.getLogger("dep2p.spark")
 _PAUSE_S: Final = 0.25
 
 T = TypeVar("T")
+
+
+class _TopicAnswer(Struct):
+    """The sink needs no field of the answer to a publish."""
 
 
 class QueueConnection:
@@ -46,6 +60,7 @@ class QueueConnection:
         self._calls = BrokerCalls(self._transport, {name: each for name, each in broker.items() if each is not None})
         self._options = options
         self._is_first = is_first
+        self._has_met_unread_topic = False
         self._may_need_tls = bool(options.tcp) and not (options.fingerprint or options.ca_file)
 
     def close(self) -> None:
@@ -60,6 +75,19 @@ class QueueConnection:
         """Call a route below the queue's path."""
         path, fields = f"{queue_path(self._options.queue)}/{route}", reply_fields(body)
         return self._retried(lambda: self._calls.ask(reply, "POST", path, fields), QueueFullError, RateLimitedError)
+
+    def publish(self, topic: str, body: bytes, headers: dict[str, object], *, retain: bool) -> None:
+        """Publish to a topic; return when the daemon's outbox or a keeper has the message. A retry may repeat it."""
+        realm, fields = self._options.realm, encode_headers(headers) if headers else None
+        call = PublishCall(data=base64_text(body), realm=realm, headers=fields, retain=retain, reliable=not retain)
+        path = f"{TopicPlace(topic=topic, realm=realm, public=False).path}/messages"
+        passing = (QueueFullError, PeerNotFoundError, RateLimitedError)
+        try:
+            self._retried(lambda: self._transport.ask("POST", path, _TopicAnswer, call), *passing)
+        except NoPeersSubscribedError:
+            if not self._has_met_unread_topic:
+                _logger.warning("nobody gets the rows for the topic %r: capture it, or set retain, to keep them", topic)
+            self._has_met_unread_topic = True
 
     def pause(self, started_s: float, error: Dep2pError) -> None:
         """Wait before a retry, or raise ``error`` if the time for retries is over."""
@@ -84,7 +112,8 @@ class QueueConnection:
                 self.pause(started_s, error)
                 if not has_warned:
                     has_warned = True
-                    _logger.warning("retrying a call to the queue %r: %s", self._options.queue, one_line(str(error)))
+                    target = f"the queue {self._options.queue!r}" if self._options.queue else "a topic"
+                    _logger.warning("retrying a call to %s: %s", target, one_line(str(error)))
             else:
                 self._may_need_tls = False
                 return answer

@@ -4,16 +4,17 @@
 import gc
 import os
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.util import find_spec
-from typing import Final
+from typing import Any, Final
 
 import pyarrow as pa
 from pyspark import TaskContext
-from pyspark.sql import Row
+from pyspark.sql import Row, datasource
 from pyspark.sql.datasource import (
     DataSource,
+    DataSourceArrowWriter,
     DataSourceReader,
     DataSourceStreamReader,
     DataSourceStreamWriter,
@@ -24,10 +25,10 @@ from pyspark.sql.datasource import (
 from pyspark.sql.types import StructType
 
 from dep2p.errors import ConfigError
-from dep2p.spark.batches import HEADERS_TYPE, record_batches, schema_of
-from dep2p.spark.options import BatchReadOptions, ConnectorOptions, StreamReadOptions, includes_headers, parse_options
-from dep2p.spark.planning import batch_slices
-from dep2p.spark.publishing import SinkRow, publish_rows, sink_row
+from dep2p.spark.batches import HEADERS_TYPE, record_batches, schema_of, task_batches
+from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, includes_headers, parse_options
+from dep2p.spark.planning import batch_tasks
+from dep2p.spark.sink import Cells, HandedRows, SinkTask, commit_tasks, write_task
 from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
 
 _HAS_READ_LIMITS: Final = find_spec("pyspark.sql.streaming.datasource") is not None
@@ -37,7 +38,7 @@ _SINK_TYPES: Final = {
     "headers": (HEADERS_TYPE,),
     "order": ("bigint", "int"),
 }
-"""The sink's columns, in the order of the arguments of `sink_row`."""
+"""The sink's columns, in the order of `Cells`."""
 
 if os.environ.get("SPARK_REUSE_WORKER"):
     # Such a worker collects all garbage after each task and planning step. Walking the modules costs more than a
@@ -72,10 +73,13 @@ class QueueDataSource(DataSource):
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         if overwrite:
             raise ConfigError('a queue cannot be overwritten: use mode("append")')
-        return _QueueWriter(parse_options(ConnectorOptions, self.options), schema, uuid.uuid4().hex)
+        return _BatchWriter(parse_options(WriteOptions, self.options), schema, uuid.uuid4().hex)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:
-        return _QueueWriter(parse_options(ConnectorOptions, self.options), schema, None)
+        options = parse_options(WriteOptions, self.options)
+        if options.txn_app_id:
+            raise ConfigError("txnAppId is for batch writes, as in foreachBatch: a stream has its checkpoint instead")
+        return _StreamWriter(options, schema, None)
 
     def _require_own(self, schema: StructType) -> None:
         if ", ".join(f"{each.name} {each.dataType.simpleString()}" for each in schema) != self.schema():
@@ -87,12 +91,12 @@ class _QueueBatchReader(DataSourceReader):
         self._options = options
 
     def partitions(self) -> list[InputPartition]:
-        return [InputPartition(each) for each in batch_slices(self._options)]
+        return [InputPartition(each) for each in batch_tasks(self._options)]
 
     def read(self, partition: InputPartition | None) -> Iterator[pa.RecordBatch]:
         """If there are no partitions, Spark passes None or a partition without a value, depending on its version."""
         if partition is not None and partition.value is not None:
-            yield from record_batches(self._options, partition.value)
+            yield from task_batches(self._options, partition.value)
 
 
 class _QueueStreamReader(DataSourceStreamReader):
@@ -118,6 +122,9 @@ class _UnlimitedStreamReader(_QueueStreamReader):
     def latestOffset(self) -> Mapping[str, object]:
         return self._stream.last_offset()
 
+    def commit(self, end: Mapping[str, object]) -> None:
+        self._stream.report_position(end)
+
 
 if _HAS_READ_LIMITS:
     from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
@@ -127,6 +134,9 @@ if _HAS_READ_LIMITS:
             rows_max = self._stream.options.max_offsets_per_trigger
             return ReadMaxRows(rows_max) if rows_max else ReadAllAvailable()
 
+        def reportLatestOffset(self) -> Mapping[str, object] | None:
+            return self._stream.latest_offset()
+
         def prepareForTriggerAvailableNow(self) -> None:
             self._stream.end_here()
 
@@ -135,40 +145,70 @@ if _HAS_READ_LIMITS:
 
 
 @dataclass
-class _TaskRows(WriterCommitMessage):
+class _TaskResult(WriterCommitMessage):
     query_id: str
-    rows: list[SinkRow] = field(repr=False)
+    handed: HandedRows | None = field(repr=False)
 
 
-class _QueueWriter(DataSourceWriter, DataSourceStreamWriter):
-    """Tasks only convert their rows, so one that fails or runs twice publishes nothing."""
+class _SinkWriter:
+    """What the writers of batches and of streams have in common."""
 
-    def __init__(self, options: ConnectorOptions, schema: StructType, write_id: str | None) -> None:
+    def __init__(self, options: WriteOptions, schema: StructType, write_id: str | None) -> None:
         """``write_id`` stands for the query's id in a batch write."""
         names = [each.lower() for each in schema.fieldNames()]
         if "value" not in names:
             raise ConfigError(
                 "the rows have no column value: make one, as in selectExpr('to_json(struct(*)) AS value')"
             )
+        topic = options.topic_column.lower()
+        if topic and topic not in names:
+            raise ConfigError(f"the rows have no column {topic}, which the option topicColumn names: select it")
+        if "order" in names and not options.queue:
+            raise ConfigError("the column order is for queues: drop it, since a task publishes to topics in its order")
+        types = _SINK_TYPES | {topic: ("string",)}
         for name, column in zip(names, schema, strict=True):
-            if name in _SINK_TYPES and names.count(name) > 1:
+            if name in types and names.count(name) > 1:
                 raise ConfigError(f"the rows have several columns {name}: keep one")
-            if name in _SINK_TYPES and (kind := column.dataType.simpleString()) not in _SINK_TYPES[name]:
-                raise ConfigError(f"the column {name} has the type {kind}: cast it to {_SINK_TYPES[name][0]}")
+            if name in types and (kind := column.dataType.simpleString()) not in types[name]:
+                raise ConfigError(f"the column {name} has the type {kind}: cast it to {types[name][0]}")
         self._options = options
-        self._write_id = write_id
-        self._columns = [names.index(each) if each in names else None for each in _SINK_TYPES]
+        self._write_id = f"app {options.txn_app_id!r}" if options.txn_app_id else write_id
+        self._has_order = "order" in names
+        self._columns = [names.index(each) if each in names else None for each in (*_SINK_TYPES, topic)]
 
-    def write(self, iterator: Iterator[Row]) -> WriterCommitMessage:
-        query_id = self._write_id or TaskContext.get().getLocalProperty("sql.streaming.queryId")
-        if not query_id:
-            raise ConfigError("this Spark does not tell tasks the query's id, which the sink needs: use foreachBatch")
-        cells = ([None if each is None else row[each] for each in self._columns] for row in iterator)
-        return _TaskRows(query_id, [sink_row(*each) for each in cells])
+    def write(self, iterator: Iterator[pa.RecordBatch | Row]) -> WriterCommitMessage:
+        context, query_id, batch_id = TaskContext.get(), self._write_id, self._options.txn_version or 0
+        if query_id is None:
+            query_id, batch_id = map(context.getLocalProperty, ("sql.streaming.queryId", "streaming.sql.batchId"))
+        if not query_id or batch_id is None:
+            raise ConfigError("this Spark does not tell tasks their query and batch: use foreachBatch with txnAppId")
+        task = SinkTask(query_id, int(batch_id), context.partitionId(), self._has_order)
+        cells = (row for each in iterator for row in self._cells(each))
+        return _TaskResult(query_id, write_task(self._options, task, cells))
 
-    def commit(self, messages: Sequence[_TaskRows], batchId: int = 0) -> None:
-        if rows := [row for each in messages for row in each.rows]:
-            publish_rows(self._options, messages[0].query_id, batchId, rows)
+    def _cells(self, rows: pa.RecordBatch | Row) -> Iterable[Cells]:
+        if isinstance(rows, Row):
+            return [[None if each is None else rows[each] for each in self._columns]]
+        value, key, headers, order, topic = (
+            [None] * len(rows) if each is None else rows.column(each).to_pylist() for each in self._columns
+        )
+        pairs = (each and [(header["key"], header["value"]) for header in each] for each in headers)
+        return zip(value, key, pairs, order, topic, strict=True)
 
-    def abort(self, messages: Sequence[_TaskRows | None], batchId: int = 0) -> None:
-        """Keep what `commit` has published: the next attempt resumes after it."""
+    def commit(self, messages: Sequence[_TaskResult], batchId: int = 0) -> None:
+        if handed := [each.handed for each in messages if each.handed]:
+            commit_tasks(self._options, messages[0].query_id, handed)
+
+    def abort(self, messages: Sequence[_TaskResult | None], batchId: int = 0) -> None:
+        """Keep what is published: the next attempt resumes after it."""
+
+
+class _BatchWriter(_SinkWriter, DataSourceArrowWriter):
+    pass
+
+
+_StreamWriterBase: Any = getattr(datasource, "DataSourceStreamArrowWriter", DataSourceStreamWriter)
+
+
+class _StreamWriter(_SinkWriter, _StreamWriterBase):
+    """It gets single rows from Spark 4.0, and Arrow batches from later versions."""

@@ -1,5 +1,6 @@
 """The options of the source and the sink. Spark passes them as text, and ignores the case of their names."""
 
+import re
 from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Annotated, Final, TypeVar
@@ -9,6 +10,7 @@ from msgspec import Meta, Struct
 
 from dep2p.errors import ConfigError
 from dep2p.protocols.queues.names import check_name
+from dep2p.protocols.queues.operations.offsets import READER_NAME
 
 EARLIEST: Final = -2
 LATEST: Final = -1
@@ -20,12 +22,12 @@ _Offset = Annotated[int, Meta(ge=EARLIEST, le=2**53)]
 _SPARKS_OWN: Final = ("checkpointlocation", "queryname")
 _KAFKA_NAMES: Final = {
     **dict.fromkeys(("subscribe", "subscribepattern", "assign", "topic", "path"), "queue"),
+    **dict.fromkeys(("kafka.group.id", "groupidprefix"), "groupid"),
     "kafka.bootstrap.servers": "tcp",
     "startingoffsetsbytimestamp": "startingtimestamp",
     "endingoffsetsbytimestamp": "endingtimestamp",
 }
 _KAFKA_REMEDIES: Final = {
-    **dict.fromkeys(("kafka.group.id", "groupidprefix"), "leave it out, since the checkpoint keeps the position"),
     **dict.fromkeys(("minoffsetspertrigger", "maxtriggerdelay"), "for larger batches, use trigger(processingTime=...)"),
 }
 _UNIX_SECONDS: Final = range(10**9, 10**10)
@@ -33,7 +35,7 @@ _UNIX_SECONDS: Final = range(10**9, 10**10)
 
 
 class ConnectorOptions(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The options of every read and write. The sink has no others."""
+    """The options of every read and write."""
 
     queue: str = ""
     realm: str | None = None
@@ -61,6 +63,29 @@ class ConnectorOptions(Struct, frozen=True, kw_only=True, rename="camel"):
     def __repr__(self) -> str:
         """Leave out the token."""
         return f"{type(self).__name__}(queue={self.queue!r})"
+
+
+class WriteOptions(ConnectorOptions, frozen=True, kw_only=True):
+    """The options of the sink. The last two have the names that Delta Lake's sink gives them."""
+
+    topic: str = ""
+    topic_column: str = ""
+    retain: bool = False
+    txn_app_id: str = ""
+    txn_version: Annotated[int, Meta(ge=0, lt=2**32)] | None = None
+
+    def __post_init__(self) -> None:
+        targets = [each for each in (self.queue, self.topic, self.topic_column) if each]
+        if self.queue or not targets:
+            ConnectorOptions.__post_init__(self)
+        for is_wrong, text in (
+            (len(targets) > 1, "give only one of the options queue, topic and topicColumn"),
+            (self.queue and self.retain, "the option retain is for topics: leave it out, or give topic for queue"),
+            (not self.queue and (self.peer or self.txn_app_id), "the options peer and txnAppId need the option queue"),
+            (bool(self.txn_app_id) != (self.txn_version is not None), "give both txnAppId and txnVersion, or neither"),
+        ):
+            if is_wrong:
+                raise ConfigError(text)
 
 
 class SourceOptions(ConnectorOptions, frozen=True, kw_only=True):
@@ -100,12 +125,18 @@ class StreamReadOptions(SourceOptions, frozen=True, kw_only=True):
     """The options of ``spark.readStream``."""
 
     max_offsets_per_trigger: _Positive | None = None
+    group_id: str = ""
+
+    def __post_init__(self) -> None:
+        ConnectorOptions.__post_init__(self)
+        if not re.match(READER_NAME, self.group_id):
+            raise ConfigError(f"the option groupId is {self.group_id!r:.80}: give up to 64 letters, digits, _, . or -")
 
 
 Boundary = int | float | dict[int, int]
 """`EARLIEST` or `LATEST`, Unix seconds as a float, or an offset for each partition."""
 _Options = TypeVar("_Options", bound=ConnectorOptions)
-_USES: Final = {ConnectorOptions: "a write", BatchReadOptions: "a batch read", StreamReadOptions: "a streaming read"}
+_USES: Final = {WriteOptions: "a write", BatchReadOptions: "a batch read", StreamReadOptions: "a streaming read"}
 
 
 def parse_options(kind: type[_Options], given: Mapping[str, object]) -> _Options:
@@ -127,6 +158,7 @@ def parse_options(kind: type[_Options], given: Mapping[str, object]) -> _Options
             values[field.encode_name] = text if is_text else msgspec.convert(text.strip(), field.type, strict=False)
         except msgspec.ValidationError:
             number = "milliseconds as a whole number" if "time" in plain else "a whole number above 0"
+            number = "the batch's id, from 0 to 4294967295" if plain == "txnversion" else number
             wanted = "true or false" if field.type is bool else number
             raise ConfigError(f"the option {field.encode_name} is {text!r:.60}: give {wanted}") from None
     return msgspec.convert(values, kind)

@@ -1,11 +1,13 @@
-"""Decides on the driver which messages a batch has, and divides them among tasks."""
+"""Decides which messages a batch has, and divides them among tasks."""
 
 import logging
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import pairwise
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.errors import ConfigError, QueueMessageNotFoundError
 from dep2p.errors.outside_text import one_line
@@ -17,7 +19,6 @@ from dep2p.spark.options import EARLIEST, LATEST, BatchReadOptions, Boundary, So
 _logger = logging.getLogger("dep2p.spark")
 
 _ALL: Final = 2**53
-_TASK_ROWS: Final = 125_000
 _LOSSES: Final = {
     "removed": "messages were removed before they were read, by retention, a TTL or `dep2p queue empty`. "
     "Keep them longer with `dep2p queue retain`",
@@ -37,6 +38,17 @@ class LogSlice(Struct, frozen=True):
     count: int
 
 
+class BatchTask(Struct, frozen=True):
+    """A task of a batch read. Spark plans a view only once, so each query's tasks look for the present ends."""
+
+    partition: int
+    after: ReadMark | None
+    """None for the first task of a partition."""
+    until: ReadMark | None
+    """None for the last."""
+    takes_new_partitions: bool = False
+
+
 def report_loss(options: SourceOptions, partition: int, cause: str) -> None:
     """Raise QueueMessageNotFoundError, or log a warning if the options accept losses."""
     text = f"data loss in partition {partition} of the queue {options.queue!r}: {cause}"
@@ -48,9 +60,11 @@ def report_loss(options: SourceOptions, partition: int, cause: str) -> None:
 class ReadPlanner:
     """Plans the reads of one queue. A position in the queue is a list with a mark for each partition."""
 
-    def __init__(self, options: SourceOptions) -> None:
+    def __init__(self, options: SourceOptions, *, is_first: bool = True) -> None:
         self._options = options
-        self._connection = QueueConnection(options, is_first=True)
+        self._connection = QueueConnection(options, is_first=is_first)
+        self.latest: dict[int, int] = {}
+        """The offset after the last one that each partition has reported."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -117,8 +131,29 @@ class ReadPlanner:
             if found.count and found.until.log == end[partition].log:
                 ranges[partition] = found
         total = sum(each.count for each in ranges.values())
-        task_rows = min(_TASK_ROWS, -(-total // self._options.min_partitions))
+        task_rows = -(-total // self._options.min_partitions)
         return [each for partition, found in ranges.items() for each in self._divided(partition, found, task_rows)]
+
+    def present(self, task: BatchTask, first: Boundary, last: Boundary) -> list[LogSlice]:
+        """Return what a task has to read now, within the boundaries of the options."""
+        partition = task.partition
+        low, high = (
+            mark or self._locate(partition, each[partition] if isinstance(each, dict) else each)
+            for mark, each in ((task.after, first), (task.until, last))
+        )
+        if task.until:
+            self._checked(partition, self._range(partition, task.until, 0))
+        found = self._checked(partition, self._range(partition, low, _ALL, high.offset))
+        slices = [LogSlice(partition, found.after, found.until, found.count)]
+        if task.takes_new_partitions and partition + 1 < found.partitions and not isinstance(last, dict):
+            start = EARLIEST if isinstance(first, dict) else first
+            slices += self.present(BatchTask(partition + 1, None, None, True), start, last)
+        return slices
+
+    def report_position(self, reader: str, marks: Sequence[ReadMark]) -> None:
+        """Tell the queue how far a job has come, for `dep2p queue info`."""
+        for partition, mark in enumerate(marks):
+            self._connection.ask(FindOffsets(queue=self._options.queue, partition=partition, after=mark, reader=reader))
 
     def _divided(self, partition: int, whole: OffsetRange, task_rows: int) -> list[LogSlice]:
         """The last slice expects all that the others lack, so its task notices a removal during these calls."""
@@ -138,11 +173,13 @@ class ReadPlanner:
         return [first, *map(of, range(1, min(first.partitions, len(end) if end else _ALL)))]
 
     def _range(self, partition: int, after: ReadMark | int, count: int, offset_max: int | None = None) -> OffsetRange:
-        return self._connection.ask(
+        found = self._connection.ask(
             FindOffsets(
                 queue=self._options.queue, partition=partition, after=after, items_max=count, offset_max=offset_max
             )
         )
+        self.latest[partition] = found.until.end + 1
+        return found
 
     def _checked(self, partition: int, found: OffsetRange) -> OffsetRange:
         if found.loss and not (found.loss == "removed" and self._options.reads_what_remains):
@@ -155,7 +192,7 @@ def _position(marks: Sequence[ReadMark], partition: int) -> ReadMark | int:
     return marks[partition] if partition < len(marks) else 0
 
 
-def batch_slices(options: BatchReadOptions) -> list[LogSlice]:
+def batch_tasks(options: BatchReadOptions) -> list[BatchTask]:
     """Plan a batch read. Raises ConfigError, and the errors of a call to the queue."""
     first, last = options.start(EARLIEST), options.end()
     if first == LATEST or last == EARLIEST:
@@ -164,4 +201,15 @@ def batch_slices(options: BatchReadOptions) -> list[LogSlice]:
         start, end = planner.locate(first), planner.locate(last)
         if any(low.offset > high.offset for low, high in zip(start, end, strict=False)):
             raise ConfigError("the read ends before it starts: check its starting and ending options")
-        return planner.slices(start, end)
+        slices = planner.slices(start, end)
+    tasks: list[BatchTask] = []
+    for partition in range(len(end)):
+        cuts = [each.until for each in slices if each.partition == partition][:-1]
+        tasks += [BatchTask(partition, after, until) for after, until in pairwise([None, *cuts, None])]
+    return [*tasks[:-1], replace(tasks[-1], takes_new_partitions=True)]
+
+
+def present_slices(options: BatchReadOptions, task: BatchTask) -> list[LogSlice]:
+    """Return what a task has to read now. Raises as `report_loss`, and the errors of a call to the queue."""
+    with closing(ReadPlanner(options, is_first=False)) as planner:
+        return planner.present(task, options.start(EARLIEST), options.end())

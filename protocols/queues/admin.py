@@ -147,6 +147,14 @@ class CopyInfo(Struct, frozen=True, kw_only=True):
     """Why the last comparison failed."""
 
 
+class ReaderLag(Struct, frozen=True, kw_only=True):
+    """How far behind a job is that keeps its own position, as Spark does."""
+
+    name: str
+    lag: Whole
+    """The stored messages after the position that it reported last."""
+
+
 class QueueInfo(QueueSummary, frozen=True, kw_only=True):
     """A queue with its options, access and channels."""
 
@@ -158,6 +166,8 @@ class QueueInfo(QueueSummary, frozen=True, kw_only=True):
     limits: QueueLimits = NO_QUEUE_LIMITS
     copies: tuple[CopyInfo, ...] = ()
     """The other members that capture the same topics."""
+    readers: tuple[ReaderLag, ...] = ()
+    """The named jobs that read the queue by offset."""
 
     def max_attempts_of(self, channel: str) -> int:
         """Return the limit on deliveries of a message in that channel, which need not exist yet; 0: no limit."""

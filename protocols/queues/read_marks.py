@@ -6,21 +6,40 @@ log, and the highest offset that each run of the broker has reported; a restored
 """
 
 import struct
+from collections import Counter
+from collections.abc import Iterable
 from typing import Final
 
+from dep2p.protocols.queues.admin import ReaderLag
 from dep2p.protocols.queues.operations.offsets import Loss, OffsetRange, ReadMark
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
 
 _ID_BYTES: Final = 8
 _RUN: Final = struct.Struct(">QQ")
+_READER: Final = struct.Struct(">65pQ")
 _RUNS_MAX: Final = 256
 _NOTE_PREFIX: Final = "reported-"
+_READERS_MAX: Final = 16
 
 
 def is_read_by_offset(queue: Queue) -> bool:
     """Whether a reader without a channel has ever asked for the queue's offsets."""
     return any(name.startswith(_NOTE_PREFIX) for name in queue.notes)
+
+
+def reader_lags(queue: Queue) -> tuple[ReaderLag, ...]:
+    """Return the lag of each job that has reported its position."""
+    logs = queue.logs.values() if is_read_by_offset(queue) else ()
+    return summed_lags(each for log in logs for each in ReadMarks(queue, log).lags())
+
+
+def summed_lags(of_partitions: Iterable[ReaderLag]) -> tuple[ReaderLag, ...]:
+    """Add up the lags of each job."""
+    sums: Counter[str] = Counter()
+    for each in of_partitions:
+        sums[each.name] += each.lag
+    return tuple(ReaderLag(name=name, lag=lag) for name, lag in sorted(sums.items()))
 
 
 class ReadMarks:
@@ -57,6 +76,21 @@ class ReadMarks:
         run = self._report_end(random_id)
         until = ReadMark(offset=last, end=log.visible, ahead=self._count(last, log.visible), log=self._id, run=run)
         return OffsetRange(after=after, until=until, count=count - left, loss=loss, partitions=len(self._queue.logs))
+
+    def note_reader(self, name: str, offset: int) -> None:
+        """Store a job's position. The partition keeps those that were reported last. Raises PartitionMovedError."""
+        self._queue.require_unfrozen()
+        readers = [*(each for each in self._readers() if each[0] != name.encode()), (name.encode(), offset)]
+        self._queue.set_note(f"{self._name}-readers", b"".join(_READER.pack(*each) for each in readers[-_READERS_MAX:]))
+
+    def lags(self) -> list[ReaderLag]:
+        """Return the lag of each job in this partition."""
+        end = self._log.visible
+        return [ReaderLag(name=name.decode(errors="replace"), lag=self._count(at, end)) for name, at in self._readers()]
+
+    def _readers(self) -> list[tuple[bytes, int]]:
+        note = self._queue.notes.get(f"{self._name}-readers", b"")
+        return [] if len(note) % _READER.size else list(_READER.iter_unpack(note))
 
     def _resume(self, position: ReadMark | int) -> tuple[int, Loss]:
         log = self._log

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,11 +22,12 @@ from dep2p import Realm
 from dep2p.api.control.errors import DaemonUnreachableError
 from dep2p.errors import AccessDeniedError, ConfigError, MessageTooLargeError, QueueMessageNotFoundError
 from dep2p.spark import publishing
-from dep2p.spark.batches import record_batches
+from dep2p.spark.batches import record_batches, task_batches
 from dep2p.spark.connection import QueueConnection
-from dep2p.spark.options import BatchReadOptions, ConnectorOptions, StreamReadOptions, parse_options
-from dep2p.spark.planning import batch_slices
-from dep2p.spark.publishing import publish_rows, sink_row
+from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, parse_options
+from dep2p.spark.planning import batch_tasks
+from dep2p.spark.publishing import sink_row
+from dep2p.spark.sink import HandedRows, SinkTask, commit_tasks, write_task
 from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
 from dep2p.sync import Client
 from tests.cli.conftest import cli, home
@@ -77,7 +78,7 @@ class Hub:
 
     def read(self, queue, **more):
         options = self.options(BatchReadOptions, queue, **more)
-        return rows_of(options, batch_slices(options))
+        return rows_of(options, batch_tasks(options), task_batches)
 
     def put(self, queue, numbers, **options):
         self.queues.publish_many(queue, [b"%d" % each for each in numbers], **options)
@@ -100,8 +101,32 @@ def registered(spark):
     return spark
 
 
-def rows_of(options, slices):
-    return [row for each in slices for batch in record_batches(options, each) for row in batch.to_pylist()]
+def rows_of(options, slices, read=record_batches):
+    return [row for each in slices for batch in read(options, each) for row in batch.to_pylist()]
+
+
+def publish_rows(options, query_id, batch_id, rows):
+    commit_tasks(options, query_id, [HandedRows(query_id, batch_id, rows)])
+
+
+def write(options, pairs, number=0, has_order=False):
+    cells = ((str(value), key, None, None, key) for key, value in pairs)
+    return write_task(options, SinkTask("query", 3, number, has_order), cells)
+
+
+@contextmanager
+def dying_after(chunks):
+    publish, calls = publishing._publish, []
+
+    def publish_and_die(*arguments):
+        calls.append(publish(*arguments))
+        if len(calls) == chunks:
+            raise InterruptedError
+        return calls[-1]
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr(publishing, "_publish", publish_and_die)
+        yield
 
 
 def numbers(rows):
@@ -243,20 +268,13 @@ def test_last_values_are_read_only_if_losses_are_accepted(hub):
 
 @pytest.mark.parametrize("nodes", [[], ["self"]], ids=["plain", "distributed"])
 def test_a_batch_that_is_cut_off_and_comes_in_another_order_is_published_once(hub, nodes, monkeypatch):
-    name, publish, calls = f"sink{len(nodes)}", publishing._publish, []
+    name = f"sink{len(nodes)}"
     hub.queues.create(name, {"partitions": 2}, nodes=nodes)
-    options = hub.options(ConnectorOptions, name)
+    options = hub.options(WriteOptions, name)
     rows = [sink_row(str(each // 2), f"k{each // 2 % 9}", None, each // 2) for each in range(200)]
 
-    def publish_and_die(*arguments):
-        calls.append(publish(*arguments))
-        if len(calls) == 70:  # more publishes than a queue remembers
-            raise InterruptedError
-        return calls[-1]
-
-    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+    with monkeypatch.context() as patch, dying_after(70):  # more publishes than a queue remembers
         patch.setattr(publishing, "_CHUNK_ROWS", 2)
-        patch.setattr(publishing, "_publish", publish_and_die)
         publish_rows(options, "query", 5, rows)
     hub.restart()
     hub.queues.expand(name, 3)
@@ -274,13 +292,104 @@ def test_a_batch_that_is_cut_off_and_comes_in_another_order_is_published_once(hu
     assert len(hub.read(name)) == 202
 
 
+@pytest.mark.parametrize("nodes", [[], ["self"]], ids=["plain", "distributed"])
+def test_a_task_that_dies_after_each_chunk_publishes_each_row_once_in_the_order_of_its_key(hub, nodes, monkeypatch):
+    hub.queues.create(name := f"task{len(nodes)}", {"partitions": 2}, nodes=nodes)
+    monkeypatch.setattr(publishing, "_CHUNK_ROWS", 4)
+    options = hub.options(WriteOptions, name)
+    long = [("valve", each) for each in range(99, 89, -1)]
+    shuffled = [(f"k{each // 3}" if each < 18 else None, each) for each in range(27)]
+    while len(hub.read(name)) < 37:
+        random.Random(1).shuffle(shuffled)
+        with dying_after(1):
+            write(options, shuffled[:9] + long + shuffled[9:])
+    assert write(options, long[::-1] + shuffled) is None, "a finished task may come again in any order"
+    stored = hub.read(name)
+    assert sorted(numbers(stored)) == [*range(27), *range(90, 100)]
+    assert numbers(row for row in stored if row["key"] == b"valve") == list(range(99, 89, -1))
+
+
+def test_a_task_that_cannot_tell_which_rows_are_published_says_so(hub, monkeypatch):
+    hub.queues.create("unsure")
+    monkeypatch.setattr(publishing, "_CHUNK_ROWS", 2)
+    options, rows = hub.options(WriteOptions, "unsure"), [("a", each) for each in range(5)]
+    with dying_after(1):
+        write(options, rows)
+    for other in (rows[::-1], [("b", value) for _, value in rows]):
+        with pytest.raises(ConfigError, match="other keys or another order"):
+            write(options, other)
+
+
+def test_the_driver_finishes_a_batch_that_it_has_begun_and_serves_tasks_beyond_the_producers(hub, monkeypatch):
+    monkeypatch.setattr(publishing, "_CHUNK_ROWS", 2)
+    rows = [("a", each) for each in (3, 1, 2)]
+    begun, many = (hub.options(WriteOptions, hub.queues.create(name).name) for name in ("begun", "many"))
+    with dying_after(1):
+        commit_tasks(begun, "query", [write(begun, rows, has_order=True)])
+    for _ in range(2):
+        commit_tasks(begun, "query", [write(begun, rows)])
+        commit_tasks(many, "query", [write(many, rows, number=512)])
+    assert (numbers(hub.read("begun")), numbers(hub.read("many"))) == ([1, 2, 3], [3, 1, 2])
+
+
+def test_rows_go_to_topics_and_become_their_values(hub):
+    rows = [("out.a", 2), ("out.b", 3), ("out.a", 1)]
+    write(hub.options(WriteOptions, None, topic="nobody.listens"), rows)
+    write(hub.options(WriteOptions, None, topicColumn="topic", retain=True), rows)
+    assert {each.topic: each.body for each in hub.client.retained("out.>")} == {"out.a": b"1", "out.b": b"3"}
+    with hub.client.subscribe("results") as messages:
+        write(hub.options(WriteOptions, None, topic="results"), rows)
+        assert [int(next(messages).body) for _ in rows] == [2, 3, 1]
+
+
+@pytest.mark.parametrize(
+    ("given", "words"),
+    [
+        ({"topic": "t"}, "only one"),
+        ({"retain": True}, "for topics"),
+        ({"txnAppId": "a"}, "both"),
+        ({"txnVersion": -1}, "from 0"),
+    ],
+)
+def test_options_of_a_write_that_do_not_go_together_are_refused(given, words):
+    with pytest.raises(ConfigError, match=words):
+        parse_options(WriteOptions, {"queue": "q", **given})
+
+
+@pytest.mark.parametrize("first", [0, 9])
+def test_a_view_that_was_planned_once_shows_what_the_queue_stores_at_each_query(hub, first):
+    hub.queues.create(name := f"view{first}", {"partitions": 2})
+    for each in range(first):
+        hub.put(name, [each])
+    tasks = batch_tasks(options := hub.options(BatchReadOptions, name, minPartitions=5))
+    assert sorted(numbers(rows_of(options, tasks, task_batches))) == list(range(first))
+    hub.queues.empty_all(name)
+    hub.queues.expand(name, 4)
+    for each in range(20):
+        hub.put(name, [each], key=str(each))
+    assert sorted(numbers(rows_of(options, tasks, task_batches))) == list(range(20))
+
+
+@pytest.mark.parametrize("nodes", [[], ["self"]], ids=["plain", "distributed"])
+def test_a_queue_shows_the_lag_of_a_named_job_whose_checkpoint_overrides_its_start(hub, nodes):
+    hub.queues.create(name := f"lag{len(nodes)}", {"partitions": 2}, nodes=nodes)
+    for each in range(10):
+        hub.put(name, [each], key=str(each))
+    end, _ = step(hub.stream(name, startingOffsets="earliest"), INITIAL_OFFSET, 3)
+    again = hub.stream(name, groupId="job", startingOffsets=json.dumps({name: {"0": 2**50}}))
+    assert len(step(again, end)[1]) == len(rows_of(again.options, again.slices(end, again.last_offset()))) == 7
+    assert [(each.name, each.lag) for each in hub.queues.info(name).readers] == [("job", 7)]
+    with pytest.raises(ConfigError, match="has 0 to 1"):
+        again.slices(INITIAL_OFFSET, again.last_offset())
+
+
 @pytest.mark.parametrize("again", [[1, 2, 5, 6], [1]], ids=["more", "fewer"])
 def test_a_batch_that_comes_again_with_other_rows_loses_none(hub, again, caplog):
     hub.queues.create(name := f"changed{len(again)}")
 
     def write(batch_id, values, **more):
         rows = [sink_row(str(each), None, None, None) for each in values]
-        publish_rows(hub.options(ConnectorOptions, name, **more), "query", batch_id, rows)
+        publish_rows(hub.options(WriteOptions, name, **more), "query", batch_id, rows)
 
     write(0, [5, 6])
     with pytest.raises(ConfigError, match=r"another number of rows.*failOnDataLoss"):
@@ -318,7 +427,8 @@ def test_a_row_that_no_queue_takes_fails_in_its_task_before_anything_is_publishe
         ({"startingOffsets": {"q": {"0": 1}}}, "as JSON text"),
         ({"startingOffsetsByTimestamp": "{}"}, "use startingTimestamp"),
         ({"minOffsetsPerTrigger": 5}, "processingTime"),
-        ({"kafka.group.id": "job"}, "leave it out"),
+        ({"kafka.group.id": "job"}, "use groupId"),
+        ({"groupId": "my job"}, "letters, digits"),
         ({"queue": "sensors.>"}, "--capture"),
         ({"queue": "a,b"}, "Name one queue"),
     ],
@@ -343,7 +453,7 @@ def test_a_write_logs_once_why_it_retries(hub, monkeypatch, caplog):
     pauses = iter(range(3))
     monkeypatch.setattr(QueueConnection, "pause", lambda *_: next(pauses))
     with pytest.raises(StopIteration):
-        publish_rows(hub.options(ConnectorOptions, "q", tcp=hub.tls, token="x" * 32), "query", 0, [])
+        publish_rows(hub.options(WriteOptions, "q", tcp=hub.tls, token="x" * 32), "query", 0, [])
     (line,) = (each.getMessage() for each in caplog.records if each.name == "dep2p.spark")
     assert "retrying a call to the queue 'q'" in line and "fingerprint or caFile" in line
 
@@ -368,23 +478,25 @@ def test_spark_copies_a_queue_once_although_it_replays_a_batch_and_shows_no_toke
     token = hub.client.admin.create_token("copy", ["queue-consume:from", "queue-publish:to"]).secret
     way = hub.over_tcp(token)
 
-    def copy():
-        source = registered.readStream.format("dep2p").options(startingOffsets="earliest", maxOffsetsPerTrigger=4)
-        rows = source.load(queue="from", includeHeaders=True, **way).withColumnRenamed("offset", "order")
+    def copy(start):
+        source = registered.readStream.format("dep2p").options(startingOffsets=start, maxOffsetsPerTrigger=4)
+        rows = source.load(queue="from", includeHeaders=True, groupId="copy", **way)
         writer = rows.writeStream.format("dep2p").queryName("copy").trigger(availableNow=True)
         query = writer.start(queue="to", checkpointLocation=str(tmp_path), **way)
         query.awaitTermination()
         rows.explain(True)
         query.explain(True)
         assert token not in capsys.readouterr().out + str(query.recentProgress)
+        assert "from" in query.lastProgress["sources"][0]["latestOffset"]
+        assert [each.lag for each in hub.queues.info("from").readers] == [0]
         return [each["numInputRows"] for each in query.recentProgress]
 
     hub.put("from", range(3), key="k", headers={"unit": "°C"})
-    assert copy() == [3]
+    assert copy("earliest") == [3]
     for path in (tmp_path / "commits").iterdir():
         path.unlink()
     hub.put("from", range(3, 8), key="k")
-    assert copy() == [3, 4, 1]
+    assert copy('{"from": {"7": 1}}') == [3, 4, 1], "the checkpoint overrides the option"
     stored = hub.queues.peek("to", count=99)
     assert [int(each.body) for each in stored] == list(range(8))
     assert (stored[0].key, stored[0].headers) == ("k", {"unit": "°C"})
@@ -400,12 +512,16 @@ def test_spark_writes_and_reads_a_batch(hub, registered, capsys):
     for column, words in (("id", "no column value"), ("id AS value", "cast it to string")):
         with pytest.raises(Exception, match=words):
             registered.range(1).selectExpr(column).write.format("dep2p").mode("append").save(**way)
-    registered.range(5).selectExpr("string(id) AS value").write.format("dep2p").mode("append").save(**way)
+    writer = registered.range(5).selectExpr("string(id) AS value").write.format("dep2p").mode("append")
+    for _ in range(2):
+        writer.save(txnAppId="job", txnVersion=0, **way)
     frame = registered.read.format("dep2p").load(minPartitions=2, **way)
     frame.explain(True)
     rows = frame.collect()
-    assert numbers(rows) == list(range(5)) and token not in capsys.readouterr().out
+    assert sorted(numbers(rows)) == list(range(5)) and token not in capsys.readouterr().out
     assert dep2p.spark.read(registered, **way).collect() == rows
+    hub.put("batch", [5])
+    assert frame.count() == 6
 
 
 @pytest.mark.long
@@ -415,9 +531,10 @@ def test_the_example_of_the_howto_runs(hub, registered, cli, tmp_path, monkeypat
     monkeypatch.setenv("DEP2P_DATA_DIR", str(hub.folder))
     monkeypatch.chdir(tmp_path)
     HowtoReader("spark", cli).finish()
+    hub.client.publish("sensors.wrong", {"at": "2126-01-01T00:00:00Z", "celsius": 0})
     for minute, celsius in ((0, 20), (0, 23), (9, 0)):
         hub.client.publish("sensors.a", {"at": f"2026-01-01T00:0{minute}:00Z", "celsius": celsius})
-    hub.until_kept("readings", 3)
+    hub.until_kept("readings", 4)
     names = {"spark": registered}
     exec(code.replace('realm="team"', f"**{hub.way}"), names)
     try:

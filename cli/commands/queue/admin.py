@@ -325,6 +325,8 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
         aligned = "not caught up yet" if copy.aligned_age_s is None else f"caught up {copy.aligned_age_s:,.0f} s ago"
         state = "; ".join(filter(None, (f"{copy.behind:,} messages to fetch", aligned, copy.problem)))
         run.print(printable(f"other copy  {name_or_id(copy.node)}: {state}"))
+    for reader in found.readers:
+        run.print(printable(f"job         {reader.name}: {reader.lag:,} messages behind"))
     _warn_of_missing_partitions(run, found)
     if not found.channels:
         run.say("no channels yet: the first one gets all messages; `dep2p queue consume QUEUE CHANNEL` creates one")

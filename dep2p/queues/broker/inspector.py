@@ -23,6 +23,7 @@ from dep2p.protocols.queues.message import QueuedMessage, damaged, decode_row, i
 from dep2p.protocols.queues.ordering.assignment import Strategy, assign_partitions
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.read_marks import reader_lags
 from dep2p.protocols.queues.records import MessageRow
 from dep2p.queues.broker.interfaces import EngineCore
 
@@ -79,7 +80,13 @@ class QueueInspector:
         captures = self._engine.captures.get(namespace)
         copies = () if captures is None else captures.copies_of(name)
         return QueueInfo(
-            **numbers, options=queue.options, access=access, channels=channels, limits=queue.pace.limits, copies=copies
+            **numbers,
+            options=queue.options,
+            access=access,
+            channels=channels,
+            limits=queue.pace.limits,
+            copies=copies,
+            readers=reader_lags(queue),
         )
 
     async def _numbers(self, namespace: str, name: str) -> "_Numbers":

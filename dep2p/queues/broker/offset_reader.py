@@ -19,8 +19,11 @@ async def find_offsets(engine: QueueEngine, queue: Queue, request: FindOffsets) 
     log, position = queue.logs[queue.partition_at(request.partition)], request.after
     if position is None:
         position = max(await LogReader(engine.inspector, queue).before(log, request.start), log.trimmed)
-    found = ReadMarks(queue, log).range_after(position, request.items_max, request.offset_max, 1 + entropy.randbits(52))
-    if found.until != position:
+    marks = ReadMarks(queue, log)
+    found = marks.range_after(position, request.items_max, request.offset_max, 1 + entropy.randbits(52))
+    if request.reader:
+        marks.note_reader(request.reader, found.after)
+    if request.reader or found.until != position:
         await engine.flush()
     return found
 

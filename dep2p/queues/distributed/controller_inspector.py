@@ -23,6 +23,7 @@ from dep2p.protocols.queues.admin import (
 )
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.read_marks import summed_lags
 from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient, all_locations, lost
 
 S = TypeVar("S", bound=QueueSummary)
@@ -94,6 +95,7 @@ class ControllerInspector:
         total = _added(local, list(found.values()), _QUEUE_SUMS)
         changed: dict[str, object] = {"away": tuple(sorted(each for each in locations if each not in found))}
         if isinstance(local, QueueInfo):
+            changed["readers"] = summed_lags(each for shard in found.values() for each in shard.readers)
             parts = [channel for shard in found.values() for channel in shard.channels]
             changed["channels"] = tuple(
                 _added(own, [each for each in parts if each.name == own.name], _CHANNEL_SUMS) for own in local.channels

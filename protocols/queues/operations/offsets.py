@@ -3,13 +3,14 @@
 An offset is a message's number in its partition. Partitions count from 0, in the order in which they were added.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
 from dep2p.protocols.queues.admin import AdminReply, LogPosition, Partition, QueueRequest, Whole
 
 Loss = Literal["", "removed", "restored", "replaced"]
+READER_NAME: Final = "^[A-Za-z0-9_.-]{0,64}$"
 
 
 class ReadMark(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -51,6 +52,8 @@ class FindOffsets(QueueRequest[OffsetRange], frozen=True, kw_only=True, tag="off
     """A mark or an offset, in place of ``start``."""
     items_max: Whole = 0
     offset_max: Whole | None = None
+    reader: Annotated[str, Meta(pattern=READER_NAME)] = ""
+    """The name of a job that has finished all before the position. The queue's description then has its lag."""
 
 
 class MessageColumns(AdminReply, frozen=True, kw_only=True):
