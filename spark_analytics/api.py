@@ -9,6 +9,7 @@ Example::
 
 import contextlib
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
@@ -63,15 +64,22 @@ def analyze(
 
 
 def pipeline(
-    *places: str | Path, engine: AnalysisEngine, out: str | Path = "report", once: bool = False, every_s: float = 10.0
+    *places: str | Path,
+    engine: AnalysisEngine,
+    out: str | Path = "report",
+    once: bool = False,
+    every_s: float = 10.0,
+    delta: str | None = None,
+    groups: Sequence[str] = (),
 ) -> None:
     """Do what ``dep2p trace pipeline`` does: add new trace files to the table in ``out``, and update its report.
 
     It runs until ``KeyboardInterrupt``; with ``once``, until the files that are there have been read.
-    Arguments and errors are those of `analyze`.
+    ``delta`` and ``groups`` are its ``--delta`` and ``--group``. Other arguments and errors are those of `analyze`.
     """
     given = [str(place) for place in places]
-    options, following = ReportOptions(title=f"Traces in {', '.join(given)}"), FollowOptions(once, 2_000, every_s)
+    options = ReportOptions(AnalysisOptions(groups=groups), f"Traces in {', '.join(given)}")
+    following = FollowOptions(once, 2_000, every_s, delta=delta)
     with claimed(Path(out)):
         follow(engine, given, Path(out), options, following)
 

@@ -36,16 +36,48 @@ class FollowOptions:
     files_per_batch: int = 200
     report_every_s: float = 30.0
     keep_days: int = 0
+    delta: str | None = None
+    """The place of a Delta table that gets the events."""
 
 
 class _Follower:
     """The rounds of one call of `follow`."""
 
     def __init__(
-        self, table: TableWriter, listing: TraceListing, options: ReportOptions, following: FollowOptions
+        self,
+        engine: AnalysisEngine,
+        table: TableWriter,
+        listing: TraceListing,
+        options: ReportOptions,
+        following: FollowOptions,
     ) -> None:
         self._table, self._listing, self._options, self._following = table, listing, options, following
+        self._engine = engine
         self._is_first = True
+        self._publish: Callable[[Sequence[str]], None] = lambda places: None
+        self._is_published = False
+        if following.delta is not None:
+            from dep2p.spark_analytics.table.delta import DeltaPublisher
+
+            self._publish = DeltaPublisher(following.delta, table.ledger.state.reader).publish
+        table.complete_surveys(engine)
+        self._update_delta(True)
+
+    def _update_delta(self, has_changed: bool) -> None:
+        """Bring the Delta table up to date. An outage of its store does not stop the reports."""
+        if has_changed or not self._is_published:
+            try:
+                self._publish(self._table.places)
+                self._is_published = True
+            except OSError as error:
+                if self._following.once:
+                    raise
+                self._is_published = False
+                self._options.say(f"{error}; will retry")
+
+    def _compact(self, *, finished: bool) -> None:
+        if self._is_published:  # a commit that both merges and adds would stop Delta's streaming readers
+            self._update_delta(self._table.compact(self._engine, finished=finished))
 
     def round(self, write_batch: WriteBatch, make_report: Callable[[], None]) -> float:
         """Bring the table and the report up to date. Return the seconds from this round's start to the next."""
@@ -60,9 +92,11 @@ class _Follower:
         if self._is_first and table.lacks_space():  # otherwise later, as new events tell which nodes still run
             table.expire(following.keep_days, self._options.survey)
         self._listing.acknowledge(table.add(pieces, write_batch, following.files_per_batch))
-        has_changed = table.expire(following.keep_days, self._options.survey) or bool(pieces) or self._is_first
+        self._update_delta(bool(pieces) or self._is_first)
+        self._update_delta(has_expired := table.expire(following.keep_days, self._options.survey))
+        has_changed = has_expired or bool(pieces) or self._is_first
         self._is_first, pause_s = False, min(_IDLE_S, following.report_every_s)
-        table.compact(finished=True)
+        self._compact(finished=True)
         if has_changed and table.places:
             pause_s = following.report_every_s
             say(f"{table.ledger.state.commits} batches read")
@@ -72,7 +106,7 @@ class _Follower:
                 if following.once:
                     raise
                 say(f"{error}: waiting for more files")
-        table.compact(finished=False)  # the live report does not wait for this
+        self._compact(finished=False)  # the live report does not wait for this
         return pause_s
 
 
@@ -122,7 +156,7 @@ def follow(
     try:
         with open_table(out, partial(engine.sizes, places), options.say) as table:
             listing, state = TraceListing(engine, places, table.ledger, out, options.say), table.ledger.state
-            follower = _Follower(table, listing, options, following)
+            follower = _Follower(engine, table, listing, options, following)
             while True:
                 last = state.commits + _STREAM_BATCHES_MAX
                 with engine.follow(table.stream) as write_batch:

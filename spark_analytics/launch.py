@@ -43,6 +43,7 @@ def launch(request: AnalysisRequest, say: Callable[[str], None], on_report: Call
         correct_clocks=not request.no_clocks,
         selection=request.selection(),
         rows_max=request.rows_max,
+        groups=request.group,
     )
     title = request.title or f"Traces in {', '.join(request.places)}"
     options = ReportOptions(analysed, title, say, request.csv, queries=request.queries())
@@ -68,7 +69,9 @@ def launch(request: AnalysisRequest, say: Callable[[str], None], on_report: Call
                 result = make_report(engine, request.places, request.out, options, request.silver, file_errors)
                 deliver(result)
                 return result
-            following = FollowOptions(request.once, request.files_per_batch, request.every, request.keep_days)
+            following = FollowOptions(
+                request.once, request.files_per_batch, request.every, request.keep_days, request.delta
+            )
             last = follow(engine, request.places, request.out, options, following, on_report=deliver)
             if last is None:
                 raise InputError(f"no report: the job ended before it had read a trace in {', '.join(request.places)}")
@@ -181,11 +184,11 @@ def _in_words(error: BaseException, request: AnalysisRequest) -> JobError | None
         return JobError(str(error), "D7004", advice)
     if isinstance(error, PlaceError):
         return JobError(str(error), "D1001")
-    if isinstance(error, OSError) and "AWS Error" in str(error):
+    if isinstance(error, OSError) and "AWS Error" in str(error) and "Delta table" not in str(error):
         return JobError(f"cannot read {', '.join(request.places)}", "D7001", _STORE_ADVICE, cause=str(error))
     full = [text for text in map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)) if text in str(error)]
     if isinstance(error, OSError) or (full and is_of_spark(error)):
-        places = " or ".join(str(place) for place in (request.out, request.silver) if place)
+        places = " or ".join(str(place) for place in (request.out, request.silver, request.delta) if place)
         return JobError(f"the analysis cannot write to {places}", "D7011", cause=full[0] if full else str(error))
     if not is_of_spark(error):
         return None

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from dep2p.errors.pickling import reduce_error
-from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, parse_time
+from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, parse_time, pattern_regex
 
 if TYPE_CHECKING:  # `dep2p --help` loads this module
     from dep2p.spark_analytics.compare import FailRule
@@ -70,6 +70,9 @@ class AnalysisRequest:
     places: Sequence[str]
     out: Path = _option(Path("report"), "The directory to write the report to.", "DIR", short="-o")  # noqa: RUF009  a field
     topic: Sequence[str] = _option((), "Only this topic (may be repeated).", "NAME")
+    group: Sequence[str] = _option(
+        (), "Report the topics that match this pattern as one, such as 'sensors.>' (may be repeated).", "PATTERN"
+    )
     node: Sequence[str] = _option((), "Only events at this node; part of its id is enough.", "ID")
     peer: Sequence[str] = _option((), "Only events that name this peer.", "ID")
     since: str | None = _option(
@@ -106,6 +109,9 @@ class AnalysisRequest:
     every: float = _option(30.0, "When following: seconds between reports.", lowest=1)
     files_per_batch: int = _option(200, "When following: how many files to commit in one batch.", lowest=1)
     keep_days: int = _option(0, "When following: days of events to keep in the table; 0 keeps all.", "DAYS", lowest=0)
+    delta: str | None = _option(
+        None, "When following: keep the events as a Delta Lake table in a directory or s3://BUCKET/PREFIX.", "PLACE"
+    )
     upload: str | None = _option(None, "Copy each report to s3://BUCKET/PREFIX, or to a directory.", "URL")
     rows_max: int = _option(
         ROWS_MAX, "The maximum rows per table to hold in memory; the report lists truncated tables."
@@ -140,6 +146,17 @@ class AnalysisRequest:
                 "leave it out",
             ),
             (self.keep_days and not self.follow, "--keep-days requires --follow", "leave it out"),
+            (self.delta is not None and not self.follow, "--delta requires --follow", "add --follow --once"),
+            (
+                self.delta and self._overlaps_out(Path(self.delta).expanduser().resolve()),
+                "--delta needs a directory that the report does not use",
+                f"--delta {self.out / 'delta'}",
+            ),
+            (
+                not all(map(pattern_regex, self.group)),
+                "--group expects a pattern, with * for a word or > for the last words",
+                "--group 'sensors.>'",
+            ),
             (self.keep_days < 0, "--keep-days must be 0 or more", "--keep-days 30"),
             (self.follow and self.fail_on and not self.once, "--fail-on needs a run that ends", "add --once"),
             (
@@ -168,6 +185,11 @@ class AnalysisRequest:
             self.rules()
         except ValueError as error:
             raise JobError(str(error), "D1001") from None
+
+    def _overlaps_out(self, path: Path) -> bool:
+        out = self.out.resolve()
+        used = (out / name for name in ("silver", "checkpoint", "stream", "tables"))
+        return out.is_relative_to(path) or any(map(path.is_relative_to, used))
 
     def needs_spark(self) -> str:
         """Return the first option or place that only Spark can serve, or ""."""

@@ -18,6 +18,7 @@ from dep2p.client.reconnection.outages import NOT_NOW
 from dep2p.client.topics import TopicPlace
 from dep2p.config.target import TargetArguments
 from dep2p.errors import (
+    DeliveryQueueFullError,
     Dep2pError,
     NoPeersSubscribedError,
     PartitionMovedError,
@@ -81,7 +82,7 @@ class QueueConnection:
         realm, fields = self._options.realm, encode_headers(headers) if headers else None
         call = PublishCall(data=base64_text(body), realm=realm, headers=fields, retain=retain, reliable=not retain)
         path = f"{TopicPlace(topic=topic, realm=realm, public=False).path}/messages"
-        passing = (QueueFullError, PeerNotFoundError, RateLimitedError)
+        passing = (DeliveryQueueFullError, PeerNotFoundError, RateLimitedError)
         try:
             self._retried(lambda: self._transport.ask("POST", path, _TopicAnswer, call), *passing)
         except NoPeersSubscribedError:

@@ -151,7 +151,8 @@ def _upwards(folder: str) -> list[str]:
     return [folder, *map(str, PurePosixPath(folder).parents[:-1])]
 
 
-def _endpoint() -> SplitResult:
+def store_endpoint() -> SplitResult:
+    """Return the server of the object store; without a host for AWS."""
     endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL") or ""
     return urlsplit(endpoint if "://" in endpoint else f"https://{endpoint}")
 
@@ -185,7 +186,7 @@ class S3Place:
             from pyarrow.fs import S3FileSystem
 
             # Not `from_uri`: it asks AWS for the bucket's region, even when the bucket is elsewhere.
-            url = _endpoint()
+            url = store_endpoint()
             self._system = S3FileSystem(
                 endpoint_override=url.netloc or None,
                 scheme=url.scheme,
@@ -209,7 +210,7 @@ class S3Place:
                 proxies={},  # these two make it reach the server that pyarrow reads from
                 ignore_configured_endpoint_urls=True,
             )
-            url = _endpoint()
+            url = store_endpoint()
             endpoint = f"{url.scheme}://{url.netloc}" if url.netloc else None
             self._client = Session().create_client("s3", _region(), endpoint_url=endpoint, config=config)
         return self._client

@@ -63,7 +63,7 @@ def writer(layout: Layout, scratch: str) -> Callable[[Iterator[pa.RecordBatch]],
             split = SilverSplit(files_of, schema)
             names.append(survey_path(names[0]))
             Path(scratch, names[-1]).parent.mkdir(exist_ok=True)
-            write_survey(split, os.path.join(scratch, names[-1]))
+            write_survey(split, os.path.join(scratch, names[-1]), with_hours="batch=" in os.path.basename(scratch))
         yield pa.RecordBatch.from_pydict({"file": pa.array(names, pa.string())})
 
     return write

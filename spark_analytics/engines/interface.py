@@ -50,6 +50,10 @@ class AnalysisEngine(Protocol):
         """Run a pass over these places of silver, and return its merged results; none when they have no files."""
         ...
 
+    def each(self, call: Callable[[Sequence[str]], str], tasks: Sequence[Sequence[str]]) -> list[str]:
+        """Call a kernel on the workers with each list of files, at least once; return one result for each."""
+        ...
+
     def follow(self, stream: FileStream) -> AbstractContextManager[WriteBatch]:
         """Start turning the batches of a stream into silver."""
         ...

@@ -82,6 +82,10 @@ class LocalEngine:
         _each(map_split, range(len(splits)))
         return merged(itertools.chain.from_iterable(_each(work.reduce, partitions)), work.rows_max)
 
+    def each(self, call: Callable[[Sequence[str]], str], tasks: Sequence[Sequence[str]]) -> list[str]:
+        """Call a kernel with each list of files."""
+        return _each(call, tasks)
+
     def follow(self, stream: FileStream) -> contextlib.AbstractContextManager[WriteBatch]:
         """Write each batch in the calling thread."""
         return contextlib.nullcontext(

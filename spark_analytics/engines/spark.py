@@ -8,7 +8,7 @@ import queue
 import shutil
 import sys
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final
 
 import pyarrow as pa
@@ -17,8 +17,9 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from dep2p.base.system import files as system_files
 from dep2p.spark_analytics import kernels
-from dep2p.spark_analytics.engines import compact, fetch
+from dep2p.spark_analytics.engines import compact, fetch, merge
 from dep2p.spark_analytics.engines.compact import WRITTEN_DDL, finisher, foreign_in, foreign_of, scratch_of, writer
 from dep2p.spark_analytics.engines.interface import FileStream, WriteBatch
 from dep2p.spark_analytics.engines.local import LocalEngine
@@ -57,7 +58,19 @@ class SparkEngine:
         self._source = TraceSource(session)
         self._unsurveyed: set[str] = set()
         # Each job carries these modules, so that a cluster needs no dep2p on its nodes.
-        for module in (compact, dates, decode, fetch, keys, screen, kernels, merged_pieces, stores):
+        for module in (
+            compact,
+            dates,
+            decode,
+            fetch,
+            keys,
+            screen,
+            kernels,
+            merge,
+            merged_pieces,
+            stores,
+            system_files,
+        ):
             cloudpickle.register_pickle_by_value(module)
 
     def describe(self) -> str:
@@ -133,6 +146,16 @@ class SparkEngine:
             rows = rows.withColumn("partition", F.spark_partition_id() % tasks)
             rows = _shuffled(rows, tasks).mapInArrow(reduce_stage(work), DDL)
         return merged(unpacked(_collected(rows)), work.rows_max)
+
+    def each(self, call: Callable[[Sequence[str]], str], tasks: Sequence[Sequence[str]]) -> list[str]:
+        """Call a kernel in a task for each list of files."""
+
+        def run(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+            for batch in batches:
+                yield pa.record_batch({"file": [call(tasks[number]) for number in batch["id"].to_pylist()]})
+
+        numbers = self.session.range(0, len(tasks), 1, max(1, len(tasks)))
+        return [row["file"] for row in numbers.mapInArrow(run, WRITTEN_DDL).collect()] if tasks else []
 
     @contextlib.contextmanager
     def follow(self, stream: FileStream) -> Generator[WriteBatch]:

@@ -1,6 +1,7 @@
 """Findings about nodes, meshes and deliveries."""
 
 import itertools
+from collections import Counter
 from typing import Final
 
 import pandas as pd
@@ -13,6 +14,7 @@ from dep2p.traces.schema import HEARTBEAT_S, MQTT_CLIENT
 
 SILENT_S: Final = 10.0
 _RELIABLE: Final = 0.999
+_TOPICS_MAX: Final = 500
 
 
 def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
@@ -30,7 +32,16 @@ def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
         *_without_witness(figures),
         *_drops(found, figures),
         *_scores(found),
+        *_many_topics(figures),
     ]
+
+
+def _many_topics(figures: Figures) -> list[Finding]:
+    if (count := len(figures["topics"])) <= _TOPICS_MAX:
+        return []
+    ((word, _),) = Counter(each["topic"].partition(".")[0] for each in figures["topics"]).most_common(1)
+    text = f"{count:,} topics make the report slow and its files large: combine them, as with --group '{word}.>'"
+    return [Finding("note", "many-topics", text, evidence={"topics": count})]
 
 
 def _runs(found: Analysis) -> list[Finding]:

@@ -12,7 +12,7 @@ from dep2p.spark_analytics.ingest.silver import KIND_CODES
 from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
-from dep2p.spark_analytics.metrics.topics import pattern_regex
+from dep2p.spark_analytics.metrics.selection import pattern_regex
 
 _LATE_US: Final = 100_000
 """A hop is late when it exceeds three times its message's median hop by this much."""

@@ -7,6 +7,7 @@ from datetime import date, timedelta
 import numpy as np
 import pyarrow as pa
 
+HOUR_US = 3_600_000_000
 DAY_US = 86_400_000_000
 
 

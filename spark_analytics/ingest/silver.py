@@ -5,7 +5,7 @@ Silver of 0.2.0 has no date directories, and is still read.
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -32,6 +32,9 @@ CORRUPT: Final = "_corrupt"
 GLOB: Final = "*.ndjson.zst"
 SILVER_GLOB: Final = "*.{parquet,kept}"
 """The files of silver, for Spark. Those of ``part=kept`` repeat expired events, so ``*.parquet`` must not find them."""
+DELTA_LOG: Final = "_delta_log"
+DELTA_SUFFIX: Final = ".delta.parquet"
+"""Marks the files of a Delta table, of which only its log says whether they count."""
 
 COMMON: Final = (
     *("k", "v", "node_id", "peer_id", "topic_id", "msg_id", "seq", "t", "run", "source_id", "source"),
@@ -118,8 +121,25 @@ def pattern_of(place: str) -> str:
 
 def silver_files(places: Sequence[str]) -> list[str]:
     """List the Parquet files in local places of silver. Like Spark, skip hidden files, such as the ``._*`` of macOS."""
-    paths = (path for place in places for path in Path(place).glob("part=*/**/[!.]*.*"))
+    paths = (path for place in places for path in _paths_in(place))
     return sorted(os.path.abspath(path) for path in paths if path.suffix in (".parquet", ".kept"))
+
+
+def is_delta(place: str) -> bool:
+    """Whether a place is a Delta table in a directory."""
+    return os.path.isdir(os.path.join(place, DELTA_LOG))
+
+
+def _paths_in(place: str) -> Iterable[Path]:
+    if not is_delta(place):
+        return Path(place).glob("part=*/**/[!.]*.*")
+    from deltalake import DeltaTable
+    from deltalake.exceptions import DeltaError
+
+    try:
+        return [Path(place, name) for name in DeltaTable(place).get_add_actions().column("path").to_pylist()]
+    except DeltaError as error:
+        raise OSError(f"cannot read the Delta table {place}: {error}") from None
 
 
 def silver_ddl() -> str:

@@ -1,7 +1,7 @@
 """All that the second pass knows before it begins: the clocks, the files that count, the step, and the selection."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
@@ -104,6 +104,9 @@ class PassScope:
     cuts: Cuts
     shared_topics: Sequence[int] = ()
     period: PassPeriod | None = None
+    groups: Sequence[str] = ()
+    group_of: Mapping[int, int] = field(default_factory=dict)
+    """The topics whose results count for one of the patterns ``groups``, each with that pattern's key."""
 
     def read(self, split: SilverSplit, part: str, names: str) -> pa.Table:
         """Read the events of the selected topics, with their corrected ``t``, ``k``, three ids, and these columns."""

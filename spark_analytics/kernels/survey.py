@@ -4,6 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from dep2p.spark_analytics.ingest.dates import HOUR_US
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.screen import T_END_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, PARTS
@@ -49,9 +50,20 @@ def survey(changes_max: int, split: SilverSplit) -> Tables:
     return tables | {"changes": lowest(tables["changes"], changes_max)}
 
 
-def write_survey(split: SilverSplit, path: str) -> None:
-    """Store the first pass over a split, which depends on no option, so that reports read its events only once."""
-    write_tables(_survey(split), path)
+def write_survey(split: SilverSplit, path: str, *, with_hours: bool) -> None:
+    """Store the first pass over a split, which depends on no option, so that reports read its events only once.
+
+    ``with_hours``: add what the roll-up of a pipeline needs.
+    """
+    write_tables(_survey(split) | ({"hours": hours_of(split)} if with_hours else {}), path)
+
+
+def hours_of(split: SilverSplit) -> pa.Table:
+    """Sum up the events of each run in each hour of its clock. This does not depend on which files hold them."""
+    rows = pa.concat_tables(split.read(part, "node_id run seq t") for part in PARTS)
+    hour, rest = np.divmod(numbers(rows, "t"), HOUR_US)
+    ends = {f"{end}_{name}": (how, name) for name in ("seq", "t") for end, how in (("first", "min"), ("last", "max"))}
+    return grouped(with_columns(rows, hour=hour), "node_id run hour", events=COUNT, digest=("sum", rest), **ends)
 
 
 def _stored(split: SilverSplit) -> Tables | None:

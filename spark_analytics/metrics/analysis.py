@@ -28,7 +28,7 @@ from dep2p.spark_analytics.metrics.loss_periods import loss_periods
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
 from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, matching, short
-from dep2p.spark_analytics.metrics.topics import TopicCatalogue, catalogue, due_spans, realm_labels
+from dep2p.spark_analytics.metrics.topics import TopicCatalogue, catalogue, due_spans, groups_of, realm_labels
 from dep2p.spark_analytics.queries import QueryAnswer
 
 _Frames = dict[str, pd.DataFrame]
@@ -65,6 +65,8 @@ class AnalysisOptions:
     rows_max: int = ROWS_MAX
     is_live: bool = False
     """Whether more files are expected, so that a trace that ends early is no sign of a crash."""
+    groups: Sequence[str] = ()
+    """Patterns. The topics that match one are reported together, under its name."""
 
 
 class RunningSurvey:
@@ -238,6 +240,10 @@ def analyse(
     say("finding runs and clocks")
     found, first, tables, names, topics, clocks, excluded = known = surveyed(engine, silver, options, earlier)
     scope = _scope(first | tables, topics, clocks, excluded, options, found, names)
+    if scope.group_of:
+        routes = tables["routes"]
+        keys = [scope.group_of.get(topic, topic) for topic in routes["topic_id"].tolist()]
+        tables["routes"] = routes.assign(topic_id=keys).drop_duplicates()
     between = time.perf_counter()
 
     say("walking the trees of the messages, counting deliveries, queues and the rest")
@@ -386,6 +392,8 @@ def _scope(
         window=window,
         cuts={series: rows.to_numpy() for series, rows in tables["cuts"].groupby("series")["position"]},
         shared_topics=known.shared,
+        groups=options.groups,
+        group_of=groups_of(options.groups, known.keyed(tables["message_topics"])["topic_id"], names),
     )
 
 

@@ -1,6 +1,7 @@
 """The part of a trace that a report is about."""
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -95,3 +96,12 @@ def matching(what: str, wanted: Sequence[str], names: Mapping[int, str]) -> list
             raise SelectionError(f"{len(keys) or 'no'} {what}s in the trace match {text}; it has, for example: {some}")
         found += keys
     return found
+
+
+def pattern_regex(name: str) -> str | None:
+    """Return the expression for the topics that a pattern matches; None for a plain name."""
+    tokens = name.split(".")
+    if "*" not in tokens and tokens[-1] != ">":
+        return None
+    parts = ["[^.]*" if token == "*" else re.escape(token) for token in tokens]
+    return r"\.".join([*parts[:-1], "(?s:.*)" if tokens[-1] == ">" else parts[-1]])

@@ -1,7 +1,9 @@
 """From tables to the figures of a run, topic by topic and in total: what JSON output and `compare` work on."""
 
 import math
+from collections import defaultdict
 
+import numpy as np
 import pandas as pd
 
 from dep2p.spark_analytics.ingest.screen import OUTLIER
@@ -29,6 +31,7 @@ LISTED_MAX = 100
 """Depths and round trips in the summary; the tables have all."""
 SCHEMA = 1
 """Version of the JSON that `summary` gives."""
+_Columns = dict[str, np.ndarray]
 
 
 def ratio(part: float, whole: float) -> float | None:
@@ -36,11 +39,11 @@ def ratio(part: float, whole: float) -> float | None:
     return round(part / whole, 6) if whole else None
 
 
-def histogram(table: pd.DataFrame, value: str, count: str) -> Histogram | None:
+def histogram(table: pd.DataFrame | _Columns, value: str, count: str) -> Histogram | None:
     """n, p50, p90, p99 and max of a histogram in µs, as ms; None when it is empty."""
     if not len(table) or not table[count].sum():
         return None
-    values, counts = table[value].to_numpy(), table[count].to_numpy()
+    values, counts = np.asarray(table[value]), np.asarray(table[count])
     quantiles = {f"p{share}": quantile_of(values, counts, share / 100) / 1000 for share in (50, 90, 99)}
     return {"n": int(counts.sum()), **quantiles, "max": float(values.max()) / 1000}
 
@@ -50,6 +53,17 @@ def has_rpcs(found: Analysis) -> bool:
     return bool((found.tables["rpcs"]["k"] != KIND_CODES["drop_rpc"]).any())
 
 
+def _by_topic(table: pd.DataFrame) -> dict[str, _Columns]:
+    """Return the rows of each topic as arrays. With a DataFrame for each, a fleet's topics would take many seconds."""
+    columns = {name: values.to_numpy() for name, values in table.items()}
+    found = {topic: _rows(columns, at) for topic, at in table.groupby("topic").indices.items()}
+    return defaultdict(lambda: _rows(columns, slice(0)), found)
+
+
+def _rows(columns: _Columns, at: np.ndarray | slice) -> _Columns:
+    return {name: values[at] for name, values in columns.items()}
+
+
 def topic_figures(found: Analysis) -> list[TopicFigures]:
     """One object for each topic, those with most deliveries first."""
     tables = found.tables
@@ -57,26 +71,23 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
     copies = tables["copies"].groupby("topic")[summed].sum()
     recovered = dict(tables["recovered"].itertuples(index=False, name=None))
     realms = dict(tables["topic_realms"].itertuples(index=False, name=None))
-    spread_of, coverage_of, validation_of = (
-        dict(tuple(tables[name].groupby("topic"))) for name in ("topic_sums", "coverage", "validation")
+    spread_of, coverage_of, validation_of, latency_of, hops_of = (
+        _by_topic(tables[name]) for name in ("topic_sums", "coverage", "validation", "latency", "hops")
     )
-    latency_of = dict(tuple(tables["latency"].groupby("topic")))
-    hops_of = dict(tuple(tables["hops"].groupby("topic")))
+    knows_rpcs = has_rpcs(found)
     figures: list[TopicFigures] = []
-    for topic, row in copies.sort_values("firsts", ascending=False, kind="stable").iterrows():
-        spread = spread_of.get(topic, tables["topic_sums"].head(0))
-        coverage = coverage_of.get(topic, tables["coverage"].head(0))
-        known = spread[spread["published"] == 1]
+    for topic, row in copies.sort_values("firsts", ascending=False, kind="stable").to_dict("index").items():
+        spread, coverage = spread_of[topic], coverage_of[topic]
+        known = _rows(spread, spread["published"] == 1)
         messages, published = int(spread["messages"].sum()), int(known["messages"].sum())
         delivered = int(known["delivered"].sum())
-        latency = histogram(latency_of.get(topic, tables["latency"].head(0)), "latency_us", "deliveries")
+        latency = histogram(latency_of[topic], "latency_us", "deliveries")
         if latency is not None:
             latency |= {
                 "max": int(known["last_us"].max()) / 1000,
                 "mean": int(known["latency_sum"].sum()) / delivered / 1000,
             }
-        hops = hops_of.get(topic, tables["hops"].head(0))
-        reachable = hops[hops["hops"] > 0]
+        reachable = _rows(hops_of[topic], hops_of[topic]["hops"] > 0)
         counted = int(reachable["deliveries"].sum())
         receivers = int(spread["delivered"].sum()) + published
         figures.append(
@@ -96,18 +107,16 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
                 "latency_ms": latency,
                 "coverage_ms": {name: _coverage(coverage, name) for name in ("t50", "t90", "t99", "t100")},
                 "hops_mean": ratio(int((reachable["hops"] * reachable["deliveries"]).sum()), counted),
-                "hops_max": int(reachable["hops"].max()) if len(reachable) else None,
+                "hops_max": int(reachable["hops"].max()) if counted else None,
                 "hops_unknown": int(spread["unreached"].sum()),
                 "last_delivery_hops_mean": ratio(int(known["last_hops"].sum()), int(known["with_last_hops"].sum())),
                 "branching": ratio(int(spread["delivered"].sum()), int(spread["parents"].sum())),
                 "duplicates_per_delivery": ratio(int(row["duplicates"]), int(spread["delivered"].sum())),
                 "rmr": _rmr(int(spread["delivered"].sum() + row["duplicates"]), receivers, published),
                 "iwant_recovered": ratio(int(recovered.get(topic, 0)), int(spread["delivered"].sum()))
-                if has_rpcs(found)
+                if knows_rpcs
                 else None,
-                "validation_ms": histogram(
-                    validation_of.get(topic, tables["validation"].head(0)), "time_us", "messages"
-                ),
+                "validation_ms": histogram(validation_of[topic], "time_us", "messages"),
                 "rejects": int(row["rejects"]),
                 "duplicate_bytes": int(row["duplicate_bytes"]),
             }
@@ -120,15 +129,15 @@ def _rmr(copies: int, receivers: int, messages: int) -> float | None:
     return round(copies / (receivers - messages) - 1, 6) if receivers > messages else None
 
 
-def _worst(known: pd.DataFrame) -> float | None:
-    due = known[known["eligible"] > 0]
-    return round(float(due["worst"].min()), 6) if len(due) else None
+def _worst(known: _Columns) -> float | None:
+    due = known["worst"][known["eligible"] > 0]
+    return round(float(due.min()), 6) if len(due) else None
 
 
-def _coverage(coverage: pd.DataFrame, name: str) -> float | None:
+def _coverage(coverage: _Columns, name: str) -> float | None:
     """The median over messages of the time until the share had it; messages that never got there do not count."""
-    times = histogram(coverage[coverage["share"] == name], "time_us", "messages")
-    return times["p50"] if times else None
+    at = coverage["share"] == name
+    return quantile_of(coverage["time_us"][at], coverage["messages"][at], 0.5) / 1000 if at.any() else None
 
 
 def rpc_figures(found: Analysis) -> RpcFigures | None:
@@ -168,14 +177,11 @@ def mesh_figures(found: Analysis) -> list[MeshFigures]:
     """The mesh of each topic: degree, one-way links, churn, islands, how long links last."""
     tables = found.tables
     minutes = max(1e-9, (found.last_t - found.first_t) / 60e6)
-    sessions_of = dict(tuple(tables["mesh_sessions"].groupby("topic")))
+    others = [_by_topic(tables[name]) for name in ("symmetry", "churn", "islands", "mesh_sessions", "mesh_snapshots")]
     figures: list[MeshFigures] = []
-    for topic, degree in tables["degree"].groupby("topic"):
-        sides = tables["symmetry"][tables["symmetry"]["topic"] == topic]
-        churn = tables["churn"][tables["churn"]["topic"] == topic]
-        parts = tables["islands"][tables["islands"]["topic"] == topic]
-        sessions = sessions_of.get(topic, tables["mesh_sessions"].head(0))
-        agrees = tables["mesh_snapshots"].loc[tables["mesh_snapshots"]["topic"] == topic, "agrees"]
+    for topic, degree in sorted(_by_topic(tables["degree"]).items()):
+        sides, churn, parts, sessions, snapshots = (each[topic] for each in others)
+        agrees = snapshots["agrees"]
         lengths = (sessions["end"] - sessions["begin"]) / 1e6
         figures.append(
             {
@@ -183,16 +189,16 @@ def mesh_figures(found: Analysis) -> list[MeshFigures]:
                 "degree_mean": round(float((degree["mean"] * degree["nodes"]).sum() / degree["nodes"].sum()), 6),
                 "degree_lowest": int(degree["lowest"].min()),
                 "degree_highest": int(degree["highest"].max()),
-                "one_way": ratio(int(sides["one_way"].sum()), int(sides["links"].sum())) if len(sides) else None,
+                "one_way": ratio(int(sides["one_way"].sum()), int(sides["links"].sum())),
                 "changes_per_node_minute": round(
-                    float((churn["grafts"] + churn["prunes"]).sum() / max(1, len(churn)) / minutes), 6
+                    float((churn["grafts"] + churn["prunes"]).sum() / max(1, len(churn["topic"])) / minutes), 6
                 ),
-                "session_s": {f"p{q}": float(lengths.quantile(q / 100)) for q in (10, 50, 90)}
+                "session_s": {f"p{q}": float(np.quantile(lengths, q / 100)) for q in (10, 50, 90)}
                 if len(lengths)
                 else None,
                 "snapshots": len(agrees),
                 "snapshots_differing": int((~agrees).sum()),
-                "islands_most": int(parts["parts"].max()) if len(parts) else None,
+                "islands_most": int(parts["parts"].max()) if len(parts["topic"]) else None,
             }
         )
     return figures

@@ -1,7 +1,7 @@
 """Topics: in which realm each is, which patterns match it, and at which nodes its messages are due."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,6 +12,7 @@ import pyarrow as pa
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
 from dep2p.spark_analytics.kernels.scope import topic_keys
+from dep2p.spark_analytics.metrics.selection import pattern_regex
 from dep2p.traces.schema import PUBLIC_REALM
 
 SETUP_US: Final = 5_000_000
@@ -82,13 +83,15 @@ def realm_labels(realms: pd.DataFrame) -> dict[int, str]:
     return {_PUBLIC: PUBLIC_REALM, **dict(zip(latest["realm_id"].tolist(), labels, strict=True))}
 
 
-def pattern_regex(name: str) -> str | None:
-    """Return the expression for the topics that a pattern matches; None for a plain name."""
-    tokens = name.split(".")
-    if "*" not in tokens and tokens[-1] != ">":
-        return None
-    parts = ["[^.]*" if token == "*" else re.escape(token) for token in tokens]
-    return r"\.".join([*parts[:-1], "(?s:.*)" if tokens[-1] == ">" else parts[-1]])
+def groups_of(patterns: Sequence[str], topics: pd.Series, names: dict[int, str]) -> dict[int, int]:
+    """Return, by topic, the key of the first of these patterns that matches it. Adds the patterns to ``names``."""
+    found: dict[int, int] = {}
+    for pattern in reversed(patterns):
+        key = keys_of(pa.array([pattern]))[0].as_py()
+        regex = re.compile(rf"{pattern_regex(pattern)}( \(.*\))?")  # a name that realms share ends in its realm
+        found |= {topic: key for topic in topics.tolist() if regex.fullmatch(names.get(topic, ""))}
+        names[key] = pattern
+    return found
 
 
 def _matches(joined: pd.DataFrame, topics: pd.DataFrame) -> Iterable[np.ndarray]:

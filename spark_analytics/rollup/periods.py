@@ -8,26 +8,14 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
-import pyarrow as pa
 
-from dep2p.spark_analytics.ingest.dates import DAY_US
-from dep2p.spark_analytics.ingest.silver import PARTS
-from dep2p.spark_analytics.kernels.partials import COUNT, grouped, mixed, numbers, with_columns
+from dep2p.spark_analytics.ingest.dates import DAY_US, HOUR_US
+from dep2p.spark_analytics.kernels.partials import mixed
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX, ClockPiece, Clocks, PassPeriod, PassScope, whole_minutes
 from dep2p.spark_analytics.kernels.skew import OPEN_END
-from dep2p.spark_analytics.kernels.stages import SilverSplit
 
-HOUR_US: Final = 3_600_000_000
 LATE_US: Final = 900_000_000
 """An hour is stored when the newest event is this far beyond its end. Events that come later make it stale."""
-
-
-def hours_of(split: SilverSplit) -> pa.Table:
-    """Sum up the events of each run in each hour of its clock. This does not depend on which files hold them."""
-    rows = pa.concat_tables(split.read(part, "node_id run seq t") for part in PARTS)
-    hour, rest = np.divmod(numbers(rows, "t"), HOUR_US)
-    ends = {f"{end}_{name}": (how, name) for name in ("seq", "t") for end, how in (("first", "min"), ("last", "max"))}
-    return grouped(with_columns(rows, hour=hour), "node_id run hour", events=COUNT, digest=("sum", rest), **ends)
 
 
 class PeriodInput(NamedTuple):
@@ -86,6 +74,7 @@ class PeriodPlan:
             np.unique(source[(first_t <= high) & (last_t >= low)]).tolist(),
             scope.window and np.clip(scope.window, *near).tolist(),
             (scope.settle_us, scope.message, scope.topics, scope.nodes, scope.peers, scope.shared_topics),
+            list(scope.groups),
         )
         ahead = np.bincount(node, self._ahead[mine] * events) / np.maximum(1, np.bincount(node, events))
         return PeriodInput(

@@ -18,19 +18,19 @@ import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
-from dep2p.spark_analytics.ingest.dates import DAY_US
+from dep2p.spark_analytics.ingest.dates import DAY_US, HOUR_US
 from dep2p.spark_analytics.ingest.silver import layout, silver_files
 from dep2p.spark_analytics.kernels.carry import CARRIED, carried_digest, reduce_period, resumed
 from dep2p.spark_analytics.kernels.partials import Tables, merged, numbers, remerged, with_columns
 from dep2p.spark_analytics.kernels.scope import PassScope
 from dep2p.spark_analytics.kernels.skew import OPEN_END
 from dep2p.spark_analytics.kernels.stages import SilverSplit, SplitFiles, location_of, splits_of
-from dep2p.spark_analytics.kernels.survey import survey
+from dep2p.spark_analytics.kernels.survey import hours_of, survey
 from dep2p.spark_analytics.metrics.analysis import STEPS_S, RunningSurvey, Survey, second_pass
 from dep2p.spark_analytics.metrics.clocks import TRAFFIC_FLOOR_US
 from dep2p.spark_analytics.metrics.runs import sources_of
 from dep2p.spark_analytics.metrics.selection import ROWS_MAX
-from dep2p.spark_analytics.rollup.periods import HOUR_US, PeriodInput, PeriodPlan, hours_of
+from dep2p.spark_analytics.rollup.periods import PeriodInput, PeriodPlan
 from dep2p.spark_analytics.rollup.sources import run_keys, with_joined_sources
 from dep2p.spark_analytics.rollup.store import (
     DamagedRollup,
@@ -119,7 +119,9 @@ class Rollup(RunningSurvey):
     def _stored_split(self, name: str, files: SplitFiles) -> StoredSplit:
         """The workers have surveyed the split already, so a job of Spark would cost more than what is left."""
         index, split = self._store.index, SilverSplit(files, layout().schema(encoded=True))
-        tables = with_joined_sources(survey(index.rows_max, split), index.apart) | {"hours": hours_of(split)}
+        tables = with_joined_sources(survey(index.rows_max, split), index.apart)
+        if "hours" not in tables:  # the stored survey is damaged
+            tables["hours"] = hours_of(split)
         return StoredSplit(self._store.write(tables), name, np.unique(numbers(tables["hours"], "hour")).tolist())
 
     def _measured(self, engine: AnalysisEngine, first: Survey, scope: PassScope) -> Tables:

@@ -12,6 +12,8 @@ from typing import Final
 import pyarrow.parquet as pq
 
 from dep2p.spark_analytics.engines.compact import sync
+from dep2p.spark_analytics.engines.local import LocalEngine
+from dep2p.spark_analytics.engines.merge import last_day
 from dep2p.spark_analytics.engines.pieces import FilePiece, read_pieces
 from dep2p.spark_analytics.ingest.dates import date_of
 from dep2p.spark_analytics.ingest.decode import file_of
@@ -21,7 +23,7 @@ from dep2p.spark_analytics.table.compaction import write_merged
 from dep2p.spark_analytics.table.files import TableScratch, files_in, link_or_copy, mirror, remove_tree
 from dep2p.spark_analytics.table.places import CHECKPOINT, SILVER, batch_place, check_batches, committed, mark_version
 from dep2p.spark_analytics.table.readers import StreamFeed
-from dep2p.spark_analytics.table.splits import SplitPaths, batch_day, last_day, splits_in, store_surveys
+from dep2p.spark_analytics.table.splits import SplitPaths, batch_day, splits_in, store_surveys
 from dep2p.traces.merged import is_piece
 
 _LISTS: Final = f"{CHECKPOINT}/read"
@@ -81,7 +83,7 @@ def migrate(out: Path, scratch: TableScratch) -> None:
     for directory in feed.glob("**/"):
         sync(directory)
     for batch, splits in days.items():
-        write_merged(splits, new / batch)
+        write_merged(LocalEngine(), splits, new / batch, scratch)
     foreign = (
         file for file in files_in(table) if not file.relative_to(table).parts[0].lstrip(".").startswith("batch=")
     )

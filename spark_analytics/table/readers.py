@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.base.system.locks import lock_file
+from dep2p.spark_analytics.engines.merge import MERGED
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table.files import files_in, link_or_copy, mirror, remove_tree
 from dep2p.spark_analytics.table.places import CHECKPOINT, LOCK, is_managed, places_in
-from dep2p.spark_analytics.table.splits import MERGED
 
 SNAPSHOT_S: Final = 6 * 3600
 """How long a snapshot stays after it was last opened."""

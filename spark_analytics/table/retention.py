@@ -16,6 +16,7 @@ import pyarrow.parquet as pq
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_bytes
 from dep2p.spark_analytics.engines.compact import parquet_writer, sync
 from dep2p.spark_analytics.engines.local import LocalEngine
+from dep2p.spark_analytics.engines.merge import last_day
 from dep2p.spark_analytics.ingest.dates import DAY_US, date_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, PARTS, layout, silver_files
 from dep2p.spark_analytics.kernels.partials import mixed, numbers
@@ -24,7 +25,7 @@ from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, RunningSurve
 from dep2p.spark_analytics.metrics.runs import by_common_clock
 from dep2p.spark_analytics.table.files import write_durably
 from dep2p.spark_analytics.table.places import places_in, table_root
-from dep2p.spark_analytics.table.splits import last_day, store_surveys
+from dep2p.spark_analytics.table.splits import store_surveys
 
 _STATE_KINDS: Final = ("node_start", "realm", "join", "leave")
 """A node writes these once, and they still hold after their date has expired."""

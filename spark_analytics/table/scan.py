@@ -13,17 +13,26 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from dep2p.spark_analytics.engines.local import LocalEngine
+from dep2p.spark_analytics.engines.merge import MERGED
 from dep2p.spark_analytics.engines.spark import SparkEngine
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.decode import local_path
-from dep2p.spark_analytics.ingest.silver import KIND_CODES, PARTS, is_local, pattern_of, silver_ddl, silver_files
+from dep2p.spark_analytics.ingest.silver import (
+    DELTA_SUFFIX,
+    KIND_CODES,
+    PARTS,
+    is_delta,
+    is_local,
+    pattern_of,
+    silver_ddl,
+    silver_files,
+)
 from dep2p.spark_analytics.kernels.stages import location_of
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, RunningSurvey
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table.catalog import CLOCKS_DDL, NODES_DDL, Catalog, Rows, catalog_of
 from dep2p.spark_analytics.table.places import SILVER, is_managed, table_root
 from dep2p.spark_analytics.table.readers import StreamFeed, lasting_places
-from dep2p.spark_analytics.table.splits import MERGED
 
 _PARTITIONS: Final = "`part` STRING, `date` STRING, "
 _FILE_DDL: Final = silver_ddl().removeprefix(_PARTITIONS)
@@ -52,6 +61,10 @@ class TraceTable:
         table = cls.of_places(spark, places, options)
         if not streaming:
             return table
+        if is_delta(root):
+            raise InputError(
+                f"{path} is a Delta table: stream it with Delta's own source, or give the pipeline's --out"
+            )
         # By default Spark silently skips files that are a week older than the newest. Retention may remove a file.
         reader = spark.readStream.options(recursiveFileLookup="true", maxFileAge="36500d", ignoreMissingFiles="true")
         if is_local(root) and is_managed(Path(root)):
@@ -144,7 +157,8 @@ def _read(spark: SparkSession, files: Sequence[str]) -> DataFrame:
     undated = {at.place for at in locations if not at.date}
     dated: dict[str, list[str]] = {}
     for place in sorted({at.place for at in locations} - undated):
-        dated.setdefault(_parent(place), []).append(pattern_of(place))
+        listed = [file for file in files if file.startswith(place)] if is_delta(place) else [place]
+        dated.setdefault(_parent(place), []).extend(map(pattern_of, listed))
     frames = [
         spark.read.schema(f"{_FILE_DDL}, `part` STRING, `date` DATE")
         .option("basePath", f"file:{parent}" if is_local(parent) else parent)
@@ -178,5 +192,8 @@ def _files_behind(spark: SparkSession, urls: Sequence[str]) -> list[str]:
 
 def places_behind(spark: SparkSession, url: str) -> list[str]:
     """Return the places of silver below a URL; of a follower's directory, only its batches."""
-    places = sorted({location_of(file).place.rstrip("/") for file in _files_behind(spark, [url])})
+    files = _files_behind(spark, [url])
+    places = sorted({location_of(file).place.rstrip("/") for file in files if not file.endswith(DELTA_SUFFIX)})
+    if files and not places:
+        raise InputError(f"{url} is a Delta table: read it with Delta's own reader, or give it as a directory")
     return [place for place in places if re.search(r"/silver/batch=[^/]*$", place)] or places

@@ -2,20 +2,15 @@
 
 import os
 from collections.abc import Iterable, Sequence
-from datetime import date
 from pathlib import Path
-from typing import Final
 
 import pyarrow.parquet as pq
 
-from dep2p.spark_analytics.ingest.dates import DAY_US
+from dep2p.spark_analytics.engines.merge import last_day, survey_files
 from dep2p.spark_analytics.ingest.decode import FILE_FAULT
 from dep2p.spark_analytics.ingest.silver import CORRUPT, PARTS, layout, silver_files
-from dep2p.spark_analytics.kernels.stages import SilverSplit, location_of, splits_of, survey_path
-from dep2p.spark_analytics.kernels.survey import write_survey
+from dep2p.spark_analytics.kernels.stages import location_of, splits_of, survey_path
 
-MERGED: Final = "merged-"
-"""The start of the name of a split whose rows were in other files before."""
 SplitPaths = Sequence[str]
 
 
@@ -32,18 +27,6 @@ def batch_day(split: SplitPaths) -> int:
     return max(map(last_day, [file for file in split if location_of(file).part in PARTS] or split))
 
 
-def last_day(file: str) -> int:
-    """Return the date of a file's last event, in days since 1970. Silver of 0.2.0 has it only in the footer."""
-    at = location_of(file)
-    if at.date:
-        return (date.fromisoformat(at.date) - date(1970, 1, 1)).days
-    footer = pq.read_metadata(file)
-    column = footer.schema.names.index("t")
-    groups = (footer.row_group(number).column(column).statistics for number in range(footer.num_row_groups))
-    times = [int(group.max) for group in groups if at.part in PARTS and group is not None and group.has_min_max]
-    return max(times, default=os.stat(file).st_mtime_ns // 1000) // DAY_US
-
-
 def unreadable_in(place: str) -> dict[str, str]:
     """Return the trace files that the decoder could not read into a place, each with its error."""
     files = (file for file in silver_files([place]) if location_of(file).part not in PARTS)
@@ -55,6 +38,4 @@ def unreadable_in(place: str) -> dict[str, str]:
 def store_surveys(files: Iterable[str]) -> None:
     """Write the surveys of the splits that these files make up."""
     for split in splits_of((file, file) for file in files):
-        path = survey_path(str(next(iter(split.values()))[0]))
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        write_survey(SilverSplit(split, layout().schema(encoded=True)), path)
+        survey_files(layout().schema(encoded=True), [str(file) for of_part in split.values() for file in of_part])

@@ -12,15 +12,17 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from dep2p.spark_analytics.engines.compact import sync
-from dep2p.spark_analytics.engines.interface import FileStream, WriteBatch
+from dep2p.spark_analytics.engines.interface import AnalysisEngine, FileStream, WriteBatch
+from dep2p.spark_analytics.engines.merge import survey_files
 from dep2p.spark_analytics.engines.pieces import FilePiece, write_pieces
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.decode import local_path
-from dep2p.spark_analytics.ingest.silver import silver_files
+from dep2p.spark_analytics.ingest.silver import layout, silver_files
 from dep2p.spark_analytics.kernels.stages import survey_path
 from dep2p.spark_analytics.ledger import OffsetLedger, open_ledger
 from dep2p.spark_analytics.metrics.analysis import RunningSurvey
@@ -174,8 +176,16 @@ class TableWriter:
             for day in empty:
                 remove_tree(Path(batch_place(self._out, day)))
 
-    def compact(self, *, finished: bool) -> None:
-        """Merge the small files of the days that are ``finished``, or of the others."""
+    def complete_surveys(self, engine: AnalysisEngine) -> None:
+        """Store the surveys that are missing, as after an upgrade. Each query would read those splits' events."""
+        splits = [split for split in splits_in(map(Path, self.places)) if not os.path.exists(survey_path(split[0]))]
+        for path in map(Path, engine.each(partial(survey_files, layout().schema(encoded=True)), splits)):
+            for outdated in set(path.parent.glob(f"{path.name.partition('.')[0]}.*")) - {path}:
+                outdated.unlink()
+
+    def compact(self, engine: AnalysisEngine, *, finished: bool) -> bool:
+        """Merge the small files of the days that are ``finished``, or of the others. Return whether any were."""
+        has_merged = False
         today = max((day for day in self._state.days if day <= _today()), default=0)
         for day in sorted(day for day in self._state.unsettled if (day < today) == finished):
             batch = Path(batch_place(self._out, day))
@@ -184,11 +194,13 @@ class TableWriter:
                     if not is_alone:
                         break
                     self._feed.add(batch)
-                    compact_batch(batch, splits, self._scratch)
+                    compact_batch(engine, batch, splits, self._scratch)
+                    has_merged = True
             if finished:
                 self._state.unsettled.remove(day)
                 self.ledger.save()
         self._scratch.clear()
+        return has_merged
 
     @contextlib.contextmanager
     def _alone(self) -> Generator[bool]:

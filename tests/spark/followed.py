@@ -42,8 +42,8 @@ def rounds(traces, out, *, keep_days=0, files_per_batch=1, engine=None, say=lamb
         while True:
             listing.acknowledge(table.add(listing.unread(), write, files_per_batch))
             table.expire(keep_days, None)
-            table.compact(finished=True)
-            table.compact(finished=False)
+            table.compact(engine, finished=True)
+            table.compact(engine, finished=False)
             table.ledger.save()
             yield
 

@@ -1,6 +1,8 @@
 """Both engines give the same tables, however the work is split; the driver gets no more from a longer trace."""
 
 import shutil
+import subprocess
+import sys
 import zlib
 from pathlib import Path
 from typing import Any
@@ -8,11 +10,15 @@ from typing import Any
 import pandas as pd
 import pyarrow.parquet as pq
 import pytest
+from pyspark import cloudpickle
 
 from dep2p.spark_analytics.api import TraceReport, analyze
+from dep2p.spark_analytics.engines import compact, merge
 from dep2p.spark_analytics.engines import spark as on_spark
 from dep2p.spark_analytics.engines.local import LocalEngine
+from dep2p.spark_analytics.engines.spark import SparkEngine
 from dep2p.spark_analytics.ingest.sample import write_sample
+from dep2p.spark_analytics.ingest.silver import layout
 from dep2p.spark_analytics.kernels import delivery_trees, exchange, survey
 from dep2p.spark_analytics.launch import run_tasks
 from dep2p.spark_analytics.metrics.analysis import analyse
@@ -140,3 +146,11 @@ def test_spark_needs_no_call_that_is_newer_than_3_5_and_no_file_that_it_listed(
     assert [item.subject for item in made.findings if item.kind == "unreadable"] == [str(removed)]
     hashed = ", ".join(f"pmod(hash({key}), 7)" for key in on_spark.partition_keys(7))
     assert list(spark_engine.session.sql(f"select {hashed}").first()) == list(range(7))
+
+
+def test_workers_write_and_merge_files_without_dep2p(monkeypatch):
+    monkeypatch.setattr("dep2p.spark_analytics.engines.spark.TraceSource", lambda session: None)
+    SparkEngine(None)
+    shipped = cloudpickle.dumps([compact.writer(layout(), "a"), compact.finisher("a", "b", set()), merge.merge_files])
+    code = "import pickle, sys; sys.modules['dep2p'] = None; pickle.load(sys.stdin.buffer)"
+    subprocess.run([sys.executable, "-c", code], input=shipped, check=True, timeout=100)

@@ -44,7 +44,7 @@ def analyze(run: Invocation, /, places: PlacesArgument, **given: object) -> int:
 
 @request_options(
     *("out", "topic", "since", "fail_on", "master", "memory", "conf", "title", "once", "every", "upload"),
-    *("query", "keep_days", "files_per_batch", "verbose"),
+    *("query", "group", "delta", "keep_days", "files_per_batch", "verbose"),
     every=10.0,
     files_per_batch=2_000,
 )

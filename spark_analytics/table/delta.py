@@ -1,0 +1,134 @@
+"""Publishes a pipeline's events as a Delta Lake table, in a directory or a bucket.
+
+The table has the Parquet files that the workers wrote; on one file system they are hard links. Each commit is the
+difference between the pipeline's files and the table's, so the next one repairs whatever a crash or an outage left out.
+"""
+
+import contextlib
+import json
+import os
+import time
+from collections import Counter
+from collections.abc import Generator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from deltalake import DeltaTable
+from deltalake.exceptions import DeltaError
+from deltalake.transaction import AddAction, RemoveAction
+
+from dep2p.base.files.bounded_files import read_bytes
+from dep2p.spark_analytics.engines.compact import sync
+from dep2p.spark_analytics.ingest.silver import DELTA_LOG, DELTA_SUFFIX, layout, silver_files
+from dep2p.spark_analytics.kernels.stages import damaged_file, location_of
+from dep2p.spark_analytics.request import InputError
+from dep2p.spark_analytics.table.files import link_or_copy
+from dep2p.traces.places import DirectoryPlace, open_place, store_endpoint
+
+_PARTITIONS: Final = ["part", "date"]
+_PROPERTIES: Final = {
+    "delta.deletedFileRetentionDuration": "interval 6 hours",
+    "delta.logRetentionDuration": "interval 1 days",
+}
+"""A pipeline commits every few seconds, so Delta's defaults of a week and a month would keep very many files."""
+_VACUUM_EVERY_S: Final = 3600.0
+
+
+class DeltaPublisher:
+    """The one writer of a Delta table. Its methods raise ``OSError``."""
+
+    def __init__(self, url: str, pipeline_id: str) -> None:
+        """Open or create the table. Raises `InputError` if the place holds anything else, and `PlaceError`."""
+        place = self._place = open_place(url)
+        owner, options = f"Trace events of the dep2p pipeline {pipeline_id}", dict[str, str]()
+        if not isinstance(place, DirectoryPlace) and (endpoint := store_endpoint()).netloc:
+            options = {"endpoint": endpoint.geturl(), "allow_http": str(endpoint.scheme == "http").lower()}
+        with self._explained():
+            if any(name.endswith(".json") for name in place.sizes(DELTA_LOG)):
+                self._table = DeltaTable(str(place), storage_options=options)
+            elif any(not name.startswith(DELTA_LOG) for name in place.sizes()):
+                raise InputError(f"{place} holds other files, and a Delta table needs a place of its own")
+            else:
+                self._table = DeltaTable.create(
+                    str(place),
+                    pa.schema([*layout().schema(), ("part", pa.string()), ("date", pa.date32())]),
+                    partition_by=_PARTITIONS,
+                    description=owner,
+                    configuration=_PROPERTIES,
+                    storage_options=options,
+                )
+        if self._table.metadata().description != owner:
+            raise InputError(
+                f"the Delta table {place} belongs to another pipeline or program, and its rows would be replaced: give "
+                "--delta another place, or remove that table"
+            )
+        self._vacuum_s = 0.0
+
+    def publish(self, places: Sequence[str]) -> None:
+        """Give the table the files of these places, in one commit."""
+        wanted = {_name_of(file): file for file in silver_files(places) if file.endswith(".parquet")}
+        with self._explained():
+            self._table.update_incremental()
+            listed = pa.table(self._table.get_add_actions()).select(["path", "num_records"])
+            present = dict(zip(*listed.to_pydict().values(), strict=True))
+            gone = {name: rows or 0 for name, rows in present.items() if name not in wanted}
+            new = {name: file for name, file in wanted.items() if name not in present}
+            if new or gone:
+                self._commit(new, gone)
+            if time.monotonic() >= self._vacuum_s:
+                self._table.vacuum(dry_run=False, full=True)
+                self._vacuum_s = time.monotonic() + _VACUUM_EVERY_S
+
+    def _commit(self, new: Mapping[str, str], gone: Mapping[str, int]) -> None:
+        rows = {name: self._copy(file, name) for name, file in new.items()}
+        # Delta's streaming readers skip a commit that only merges files.
+        is_change, now_ms = _by_partition(rows) != _by_partition(gone), time.time_ns() // 1_000_000
+        actions: list[AddAction | RemoveAction] = [
+            RemoveAction(name, is_change, now_ms, partition_values=_partition_of(name)) for name in gone
+        ]
+        for name, file in new.items():
+            stats = json.dumps({"numRecords": rows[name]})
+            actions.append(AddAction(name, os.path.getsize(file), _partition_of(name), now_ms, is_change, stats))
+        self._table.create_write_transaction(actions, "append", self._table.schema(), _PARTITIONS)
+        self._table.update_incremental()
+
+    def _copy(self, file: str, name: str) -> int:
+        """Put a file into the table's place, and return its number of rows."""
+        if isinstance(self._place, DirectoryPlace):
+            target = self._place.root / name
+            target.parent.mkdir(parents=True, exist_ok=True)
+            link_or_copy(Path(file), target)
+            for directory in target.parents[:3]:
+                sync(directory)
+        else:
+            self._place.write(name, read_bytes(Path(file), os.path.getsize(file)))
+        try:
+            return int(pq.read_metadata(file).num_rows)
+        except pa.ArrowInvalid as error:
+            raise damaged_file(file, error) from None
+
+    @contextlib.contextmanager
+    def _explained(self) -> Generator[None]:
+        try:
+            yield
+        except (DeltaError, OSError) as error:
+            raise OSError(f"cannot write the Delta table {self._place}: {error}") from None
+
+
+def _name_of(file: str) -> str:
+    at = location_of(file)
+    return f"part={at.part}/date={at.date}/{Path(file).stem}{DELTA_SUFFIX}"
+
+
+def _partition_of(name: str) -> dict[str, str | None]:
+    at = location_of(name)
+    return {"part": at.part, "date": at.date}
+
+
+def _by_partition(rows: Mapping[str, int]) -> Counter[str]:
+    sums = Counter[str]()
+    for name, count in rows.items():
+        sums[name.rpartition("/")[0]] += count
+    return sums

@@ -1,0 +1,98 @@
+"""A pipeline's Delta table, as other engines and Spark meet it."""
+
+import json
+import shutil
+
+import polars
+import pytest
+from deltalake import DeltaTable
+
+from dep2p.spark_analytics import dataframes
+from dep2p.spark_analytics import follow as following
+from dep2p.spark_analytics.engines.local import LocalEngine
+from dep2p.spark_analytics.job import ReportOptions
+from dep2p.spark_analytics.request import AnalysisRequest, InputError, JobError
+from dep2p.spark_analytics.table import compaction, delta
+from tests.object_store import bucket, s3_endpoint
+from tests.spark.followed import CollectedMember, rows_in
+
+__all__ = ["bucket", "s3_endpoint"]
+
+
+@pytest.fixture
+def ann(tmp_path, monkeypatch):
+    monkeypatch.setattr(compaction, "FILES_MAX", 0)
+    monkeypatch.setattr(following, "report", lambda *_: None)
+    return CollectedMember(tmp_path / "traces")
+
+
+def follow(ann, place, engine=None, **more):
+    options = following.FollowOptions(once=True, files_per_batch=1, delta=str(place), **more)
+    following.follow(engine or LocalEngine(), [str(ann.folder)], ann.folder.with_name("out"), ReportOptions(), options)
+
+
+def rows_of(query):
+    return sorted(query.select("node", "seq").collect().rows())
+
+
+def test_a_query_outlasts_merges_and_retention_and_a_glob_stays_right(ann, tmp_path):
+    ann.store(0, 0)
+    follow(ann, place := tmp_path / "out/delta ü")
+    opened = polars.scan_delta(str(place), version=DeltaTable(place).version())
+    ann.store(0, 0, 0)
+    follow(ann, place)
+    assert rows_of(polars.scan_delta(str(place))) == rows_in(tmp_path / "out/silver") == ann.written
+    actions = map(json.loads, max(place.glob("_delta_log/*.json")).read_text().splitlines())
+    changes = {(kind, each["dataChange"]) for line in actions for kind, each in line.items() if "path" in each}
+    assert changes == {("add", False), ("remove", False)}, "a stream skips the merge"
+    ann.store(72)
+    follow(ann, place, keep_days=1)
+    assert (rows_of(opened), rows_of(polars.scan_delta(str(place)))) == (ann.written[:2], ann.written[5:])
+
+
+def test_the_next_run_makes_up_for_a_failed_commit_and_removes_replaced_files(ann, tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError("no space")
+
+    monkeypatch.setitem(delta._PROPERTIES, "delta.deletedFileRetentionDuration", "interval 0 hours")
+    ann.store(0, 0, 0, 0)
+    with monkeypatch.context() as patch, pytest.raises(OSError, match=r"Delta table .*no space"):
+        patch.setattr(DeltaTable, "create_write_transaction", fail)
+        follow(ann, tmp_path / "delta")
+    for _ in range(2):
+        follow(ann, tmp_path / "delta")
+    assert rows_of(polars.scan_delta(str(tmp_path / "delta"))) == rows_in(tmp_path / "delta") == ann.written
+
+
+def test_a_place_of_somebody_else_is_refused(ann, tmp_path):
+    ann.store(0)
+    with pytest.raises(InputError, match="holds other files"):
+        follow(ann, ann.folder)
+    follow(ann, tmp_path / "delta")
+    shutil.rmtree(tmp_path / "out")
+    with pytest.raises(InputError, match="another pipeline"):
+        follow(ann, tmp_path / "delta")
+    with pytest.raises(JobError, match="does not use"):
+        AnalysisRequest(places=["traces"], follow=True, delta="report/silver/delta")
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_the_table_may_be_in_a_bucket(ann, bucket):
+    for _ in range(2):
+        ann.store(0, 0, 0)
+        follow(ann, f"{bucket}/events")
+    table = DeltaTable(f"{bucket}/events", storage_options={"allow_http": "true"})
+    assert sorted(table.to_pyarrow_table(columns=["seq"])["seq"].to_pylist()) == list(range(6))
+
+
+@pytest.mark.long
+def test_spark_merges_the_files_and_reads_the_table_without_jars(ann, spark_engine, tmp_path):
+    ann.store(0, 0, 0)
+    follow(ann, tmp_path / "delta")
+    ann.store(0)
+    follow(ann, tmp_path / "delta", spark_engine)
+    assert len(rows_in(tmp_path / "delta")) == 8, "the replaced files are still there"
+    assert dataframes.events(spark_engine.session, tmp_path / "delta").count() == 4
+    with pytest.raises(InputError, match="is a Delta table"):
+        dataframes.events(spark_engine.session, (tmp_path / "delta").as_uri())
