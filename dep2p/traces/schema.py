@@ -229,13 +229,17 @@ class ReaderEvent(NetworkEvent, tag="reader"):
 
 
 class DiscardEvent(NetworkEvent, tag="discard"):
-    """A subscription dropped a message that its program had not read. ``reason``: ``buffer full`` or ``closed``."""
+    """A subscription dropped a message that its program had not read, as when its ``reason`` is ``buffer full``.
+
+    With ``peer``, this node has published the message, and has given up bringing it to the readers there.
+    """
 
     msg: bytes
     topic: str
     consumer: str
     reason: str
     attrs: dict[str, str] | None = None
+    peer: str | None = None
 
 
 # Requests, notifies, streams ------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from typing import Final
 import pandas as pd
 
 from dep2p.spark_analytics.findings.model import Finding, capped, clock_time
+from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 from dep2p.spark_analytics.metrics.topics import SETUP_US
@@ -202,23 +203,27 @@ def _topics(figures: Figures) -> list[Finding]:
 
 
 def _slow_subscribers(found: Analysis) -> list[Finding]:
-    readers = found.tables["discards"].sort_values("messages", kind="stable").groupby(["node", "consumer"])
+    readers = found.tables["discards"].sort_values("messages", kind="stable").groupby(["node", "consumer", "reason"])
     rows = readers.agg(messages=("messages", "sum"), topic=("topic", "last"), first_t=("first_t", "min"))
     result = [
         Finding(
             "bad",
-            "slow-subscriber",
-            _slow_text(consumer, f"at {found.label(node)} dropped {count:,} messages, most of them of {topic}"),
+            "slow-subscriber" if reason == BUFFER_FULL else "discarded",
+            _slow_text(consumer, f"at {found.label(node)} dropped {count:,} messages, most of them of {topic}", reason),
             node,
             int(first_t),
             {"dropped": int(count), "subscription": consumer},
         )
-        for (node, consumer), count, topic, first_t in rows.sort_values("messages", ascending=False).itertuples()
+        for (node, consumer, reason), count, topic, first_t in rows.sort_values(
+            "messages", ascending=False
+        ).itertuples()
     ]
     return capped(result, "subscriptions")
 
 
-def _slow_text(consumer: str, loss: str) -> str:
+def _slow_text(consumer: str, loss: str, reason: str) -> str:
+    if reason != BUFFER_FULL:
+        return f"{consumer} {loss}: {reason}"
     cause = "because its buffer was full: read faster"
     if consumer.startswith(MQTT_CLIENT):
         return f"{consumer} {loss}, {cause}, stay connected, or raise backlog_bytes_max in [mqtt]"

@@ -9,7 +9,7 @@ import pandas as pd
 
 from dep2p.spark_analytics.findings.pubsub import silences
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
-from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
+from dep2p.spark_analytics.kernels.readers import BUFFER_FULL, CLOSED
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
 from dep2p.spark_analytics.metrics.selection import pattern_regex
@@ -105,8 +105,8 @@ def story_of(message: str, found: Analysis) -> MessageStory:
     covers = (spans["topic"] == first.topic) & (spans["begin"] <= first.t) & (spans["end"] >= first.t + found.settle_us)
     scene = _Scene(found, first.topic, first.t, publisher)
     covers &= (spans["ready"] <= first.t) | spans["node"].isin(list(scene.had))
-    due = set(spans.loc[covers, "node"]) - {publisher} if publisher else set()
-    missed = ((due | scene.rejected.keys()) - scene.had.keys()) | scene.overflowed.keys()
+    due = {*spans.loc[covers, "node"], *scene.given_up} - {publisher} if publisher else set()
+    missed = ((due | scene.rejected.keys()) - scene.had.keys()) | scene.overflowed.keys() | scene.discarded.keys()
     lost = [MessageLoss(node, *scene.loss(node)) for node in sorted(missed)]
     duplicates = int((events["k"] == KIND_CODES["duplicate"]).sum())
     later = _stored_readers(message, found, scene.readers, first.t)
@@ -168,7 +168,7 @@ def steps_of(message: str, found: Analysis) -> list[MessageStep]:
 def _programs(events: pd.DataFrame, readers: pd.DataFrame, node: str, t: int) -> tuple[str, ...]:
     """Say what each subscription that a node had at the time of a delivery did with the message."""
     mine = events[events["node"] == node]
-    dropped = mine[mine["k"] == KIND_CODES["discard"]]
+    dropped = mine[(mine["k"] == KIND_CODES["discard"]) & mine["peer"].isna()]
     said = {
         row.consumer: f"dropped by {row.consumer}: {_DROPS.get(row.reason, row.reason)}" for row in dropped.itertuples()
     }
@@ -199,6 +199,9 @@ class _Scene:
         self.overflowed = {
             row.node: row.consumer for row in tables["app_story"].itertuples() if row.reason == BUFFER_FULL
         }
+        lost = tables["app_story"].query(f"k == {KIND_CODES['discard']} and reason != '{CLOSED}'")
+        self.given_up = {row.peer: row.reason for row in lost[lost["peer"].notna()].itertuples()}
+        self.discarded = {row.node: f"{row.consumer}: {row.reason}" for row in lost[lost["peer"].isna()].itertuples()}
         pauses = silences(found)
         pauses = pauses[(pauses["begin"] <= t + found.settle_us) & (pauses["end"] > t)]
         self._silent = dict(zip(pauses["node"], pauses["seconds"], strict=True))
@@ -227,6 +230,8 @@ class _Scene:
         holders = len(peers & self.had.keys())
         reasons = (
             (node in self.overflowed, "slow-subscriber", f"the buffer of {self.overflowed.get(node)} was full"),
+            (node in self.discarded, "discarded", f"it was dropped for {self.discarded.get(node)}"),
+            (node in self.given_up, "given-up", f"its publisher gave up: {self.given_up.get(node)}"),
             (node in self.rejected, "rejected", f"it rejected the message: {self.rejected.get(node)}"),
             (node in self._silent, "silent", f"it was silent for {self._silent.get(node, 0):.1f} s at that time"),
             (

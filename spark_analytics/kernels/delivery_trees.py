@@ -57,7 +57,8 @@ class Publishes(NamedTuple):
 def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope) -> Tables:
     """Return the partial results of the publishes and deliveries of whole messages; ``texts`` has their ids as text.
 
-    ``discards``: (msg_id, node_id) of those that a full subscription dropped, which count as not reached.
+    ``discards``: (msg_id, node_id, is_given_up). What a reader dropped has not reached it, and what its publisher gave
+    up was due.
     Times are in µs; -1 stands for what is not known or never happened.
     """
     events = Events(*(numbers(copies, name) for name in ("msg_id", "node_id", "peer_id", "topic_id", "t", "k")))
@@ -66,7 +67,7 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
     ids, m = _encoded(events.msg)
     count = len(ids)
     # Nodes of the intervals too: one that no event names is still due its messages.
-    nodes, places = _encoded(np.concatenate([node, peer, intervals[1]]))
+    nodes, places = _encoded(np.concatenate([node, peer, intervals[1], numbers(discards, "node_id")]))
     width = len(nodes)
     n, p = places[: len(node)], places[len(node) : 2 * len(node)]
     order = np.argsort(t, kind="stable")
@@ -92,7 +93,8 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
             column[keep] for column in (keys, first, times, dm, dn, dp, latency, hops, has_delay, delay)
         )
     by_time = np.argsort(dm * len(t) + first)  # ``first`` is the place in the order of time
-    due = _eligible(publishes._replace(published=published * scope.within(t0)), nodes, keys, scope)
+    counted = publishes._replace(published=published * scope.within(t0))
+    due = _with_given_up(_eligible(counted, nodes, keys, scope), discards, ids, nodes, counted, scope)
     in_due = _is_in(keys, due)
     is_dropped = _is_dropped(ids[dm], nodes[dn], discards)
     discarded, repeated = (np.bincount(dm[marked], minlength=count) for marked in (in_due & is_dropped, times > 1))
@@ -247,9 +249,24 @@ def _hops(
 
 
 def _is_dropped(msg: np.ndarray, node: np.ndarray, discards: pa.Table) -> np.ndarray:
+    discards = discards.filter(pc.invert(discards["is_given_up"]))
     if not len(discards):
         return np.zeros(len(msg), dtype=bool)
     return _is_in(mixed(msg, node), np.sort(mixed(numbers(discards, "msg_id"), numbers(discards, "node_id"))))
+
+
+def _with_given_up(
+    due: np.ndarray, discards: pa.Table, ids: np.ndarray, nodes: np.ndarray, publishes: Publishes, scope: PassScope
+) -> np.ndarray:
+    """Add the keys (message, node) that publishers have given up, also for a node that is down or has no trace."""
+    rows = discards.filter(discards["is_given_up"])
+    rows = rows.filter(_is_in(numbers(rows, "msg_id"), ids))
+    if not len(rows):
+        return due
+    m, n = np.searchsorted(ids, numbers(rows, "msg_id")), np.searchsorted(nodes, numbers(rows, "node_id"))
+    keep = scope.selects(nodes[n], np.zeros_like(n), publishes.t0[m])
+    keep &= (publishes.published[m] == 1) & (publishes.publisher[m] != n)
+    return _distinct(np.append(due, (m * len(nodes) + n)[keep]))
 
 
 def _eligible(publishes: Publishes, nodes: np.ndarray, delivered: np.ndarray, scope: PassScope) -> np.ndarray:

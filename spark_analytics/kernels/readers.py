@@ -19,23 +19,29 @@ from dep2p.spark_analytics.kernels.partials import (
 from dep2p.spark_analytics.kernels.restated import is_restated
 from dep2p.spark_analytics.kernels.scope import PassScope, is_kind
 from dep2p.spark_analytics.kernels.stages import SilverSplit
-from dep2p.spark_analytics.kernels.traffic import STORY_EVENTS_MAX
+from dep2p.spark_analytics.kernels.traffic import STORY_EVENTS_MAX, with_reason
 
 BUFFER_FULL = "buffer full"
+CLOSED = "closed"
+"""The one reason of a discard that is no loss: the reader has left."""
 _NUMBERS = ("attempt", "position", "partition")
 _TEXTS = ("msg", "state", "reason", "consumer", "name", "queue", "channel", "side")
 
 
 def map_readers(split: SilverSplit, scope: PassScope) -> Tables:
-    """Count the messages that full subscriptions dropped, and shuffle them by message."""
+    """Count the messages that readers dropped or publishers gave up, and shuffle them by message."""
     rows = scope.read(split, "app", "msg_id reason consumer state")
-    dropped = where(rows, is_kind(rows, "discard") & among(rows, "reason", [BUFFER_FULL]))
+    lost = where(rows, is_kind(rows, "discard") & ~among(rows, "reason", [CLOSED]))
+    is_given_up = numbers(lost, "peer_id") != 0
+    dropped = with_reason(where(lost, ~is_given_up))
     counted = scope.selected(with_columns(dropped, consumer=dropped["consumer"].fill_null("")))
+    node = np.where(is_given_up, numbers(lost, "peer_id"), numbers(lost, "node_id"))
+    lost = pa.table({"msg_id": lost["msg_id"], "node_id": node, "is_given_up": is_given_up})
     gaps = scope.selected(where(rows, is_kind(rows, "reader") & among(rows, "state", ["gap"])).drop_null())
     return {
         "history_gaps": grouped(gaps, "node_id topic_id consumer reason", gaps=COUNT, first_t=("min", "t")),
-        "discards": grouped(counted, "node_id topic_id consumer", messages=COUNT, first_t=("min", "t")),
-        "discard_rows": shuffled(dropped.select(["msg_id", "node_id"]), "msg_id"),
+        "discards": grouped(counted, "node_id topic_id consumer reason", messages=COUNT, first_t=("min", "t")),
+        "discard_rows": shuffled(lost, "msg_id"),
         "app_story": _story(split, scope),
     }
 

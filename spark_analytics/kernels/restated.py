@@ -21,11 +21,12 @@ def is_restated(rows: pa.Table) -> np.ndarray:
     return among(rows, "reason", [RESTATED])
 
 
-def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, stretches: pa.Table) -> Tables:
-    """Return ``restated``, ``heartbeats`` and ``stalls``. ``node`` and ``mesh``: the events of these parts.
+def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, app: pa.Table, stretches: pa.Table) -> Tables:
+    """Return ``restated``, ``readers``, ``heartbeats`` and ``stalls``. The arguments have the events of each part.
 
     ``restated`` has the ``depths`` event that opens each needed restatement, and the ``add_peer``, ``join`` and
-    ``graft`` changes that it stands for.
+    ``graft`` changes that it stands for. ``readers`` has the starts and ends of subscriptions as ``join`` and
+    ``leave``, with their consumers as peers.
     """
     depths = of_kinds(node, "depths")
     beats = where(depths, among(depths, "reason", [IDLE, STALLED, RESTATED]))
@@ -46,11 +47,22 @@ def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, stretche
     lists = meshes["peers"].combine_chunks()
     grafts = with_columns(meshes.take(pc.list_parent_indices(lists)), peer_id=keys_of(lists.flatten()).fill_null(0))
     changes = (needed(openers), needed(mesh), _as_kind(meshes, "join"), _as_kind(grafts, "graft"))
+    readers = _readers(split if len(of_kinds(app, "reader")) else split.emptied())
+    readers = pa.concat_tables([readers.filter(~is_restated(readers)), needed(readers)])
     return {
+        "readers": grouped(with_columns(readers, is_restated=is_restated(readers)), f"{_CHANGE} is_restated"),
         "restated": grouped(pa.concat_tables(rows.select(_CHANGE.split()) for rows in changes), _CHANGE),
         "heartbeats": grouped(beats, "node_id run", idle_seq=("max", idle_seq)),
         "stalls": lowest(stalls, STALLS_MAX, per="node_id"),
     }
+
+
+def _readers(split: SilverSplit) -> pa.Table:
+    """Readers of history and of retained values are left out: no live message is due at them."""
+    rows = of_kinds(split.read("app", f"{_CHANGE} reason consumer state side"), "reader")
+    rows = where(rows, among(rows, "state", ["open", "closed"]) & ~among(rows, "side", ["history", "retained"]))
+    kinds = np.where(among(rows, "state", ["open"]), KIND_CODES["join"], KIND_CODES["leave"]).astype(np.int8)
+    return with_columns(rows, k=kinds, peer_id=keys_of(rows["consumer"].combine_chunks()).fill_null(0))
 
 
 def _as_kind(rows: pa.Table, kind: str) -> pa.Table:

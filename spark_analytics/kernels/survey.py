@@ -77,7 +77,7 @@ def _survey(split: SilverSplit) -> Tables:
     more = {
         "messages": "msg_id peer_id topic_id realm_id",
         "mesh": "peer_id topic_id realm_id reason",
-        "node": "peer_id topic_id realm_id reason offset_us error_us duration_us member",
+        "node": "peer_id topic_id realm_id reason offset_us error_us duration_us member version",
         "rpcs": "iwant idontwant",
     }
     parts = {part: split.read(part, f"{_EVENT} {more.get(part, '')}") for part in PARTS}
@@ -85,15 +85,16 @@ def _survey(split: SilverSplit) -> Tables:
     readings = of_kinds(parts["node"], "clock").select("node_id run seq t peer_id offset_us error_us".split())
     readings = readings.add_column(0, "hash", [mixed(numbers(readings, "t"), numbers(readings, "peer_id"))])
     changes = of_kinds(parts["mesh"], "join", "leave", "graft", "prune", "add_peer", "remove_peer")
-    kept = of_kinds(split.read(KEPT, f"{_EVENT} {more['mesh']}"), "node_start", "join")
+    kept = of_kinds(split.read(KEPT, f"{_EVENT} {more['mesh']}"), "node_start", "join", "graft")
     changes = pa.concat_tables([changes.filter(~is_restated(changes)), kept])
     named = of_kinds(parts["node"], "clock").select(["peer_id", "member", "t"]).drop_null()
     asks = sum(len(rpcs) - rpcs[name].null_count for name in ("iwant", "idontwant"))
     seen = grouped(messages, "topic_id realm_id node_id k")
     stretches = _stretches(pa.concat_tables(rows.select(_EVENT.split()) for rows in parts.values()))
     return {
-        **survey_restated(split, parts["node"], parts["mesh"], stretches),
+        **survey_restated(split, parts["node"], parts["mesh"], parts["app"], stretches),
         "stretches": stretches,
+        "releases": grouped(of_kinds(parts["node"], "node_start"), "node_id run version"),
         "copies": lowest(messages.select("msg_id node_id t run seq k peer_id".split()), COPIES_MAX),
         "readings": lowest(readings.drop_null(), READINGS_MAX, per="node_id"),
         "changes": changes.select("t node_id run source_id seq k peer_id topic_id realm_id".split()),

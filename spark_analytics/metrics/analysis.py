@@ -15,20 +15,27 @@ from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.ingest.check import FileError
 from dep2p.spark_analytics.ingest.decode import FILE_FAULT, file_of
 from dep2p.spark_analytics.ingest.keys import keys_of
-from dep2p.spark_analytics.ingest.silver import layout
+from dep2p.spark_analytics.ingest.silver import KIND_CODES, layout
 from dep2p.spark_analytics.kernels import delivery_trees
 from dep2p.spark_analytics.kernels.measure import map_split, reduce_partition
 from dep2p.spark_analytics.kernels.partials import Tables, is_full, merged, ordered, ranges_of
 from dep2p.spark_analytics.kernels.scope import Clocks, PassScope
 from dep2p.spark_analytics.kernels.stages import SilverPass
 from dep2p.spark_analytics.kernels.survey import survey
-from dep2p.spark_analytics.metrics import heartbeats, mesh, restated, runs
+from dep2p.spark_analytics.metrics import heartbeats, mesh, readers, restated, runs
 from dep2p.spark_analytics.metrics.clock_fit import ClockFit, fit_clocks
 from dep2p.spark_analytics.metrics.loss_periods import loss_periods
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
 from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, matching, short
-from dep2p.spark_analytics.metrics.topics import TopicCatalogue, catalogue, due_spans, groups_of, realm_labels
+from dep2p.spark_analytics.metrics.topics import (
+    TopicCatalogue,
+    catalogue,
+    due_spans,
+    groups_of,
+    realm_labels,
+    with_ready,
+)
 from dep2p.spark_analytics.queries import QueryAnswer
 
 _Frames = dict[str, pd.DataFrame]
@@ -210,7 +217,10 @@ def surveyed(
     found.realms = realm_labels(first["realms"])
     found.names = _member_names(first["realms"], first["peer_names"], names)
     topics = catalogue(
-        first["message_topics"], pd.concat([first["changes"], first["restated"]]), first["realms"], names
+        first["message_topics"],
+        pd.concat([first["changes"], first["restated"], first["readers"]]),
+        first["realms"],
+        names,
     )
     found.mixed_topics = sorted(names.get(key, f"#{key}") for key in topics.mixed)
     tables, clocks, excluded = _timeline(
@@ -328,11 +338,16 @@ def _timeline(
     changes, each, observed = topics.keyed(changes), runs.runs_of(stretches), runs.observed_of(stretches)
     each, changes = runs.after_retention(each, changes)
     stated = topics.keyed(runs.by_common_clock(restated.first_restatements(first["restated"], observed), fit.clocks))
-    changes, observed = restated.restored(changes, stated), restated.with_known_state(observed, stated)
+    changes, observed = restated.with_kept_meshes(changes, restated.with_known_state(observed, stated))
+    changes = restated.restored(changes, stated)
     each = heartbeats.with_idleness(restated.without_expired(each, stated), first["heartbeats"])
     each = runs.with_fates(each, mesh.peer_links(changes, each))
     joined = mesh.subscriptions(changes, each)
-    subscribed = pd.concat([joined, mesh.unjoined(topics.keyed(first["receivers"]), joined, topics.routes, each)])
+    recording = readers.recording_runs(each, first["releases"], first["restated"])
+    others = each.drop(recording.index)
+    subscribed = pd.concat([joined, mesh.unjoined(topics.keyed(first["receivers"]), joined, topics.routes, others)])
+    opened = mesh.subscriptions(topics.keyed(_reader_changes(first, observed, fit.clocks)), each)
+    reading = readers.reader_spans(opened, with_ready(subscribed, changes), recording)
     tables = {
         "runs": each,
         "pauses": heartbeats.pauses(stretches, first["heartbeats"], first["stalls"], fit.clocks),
@@ -340,13 +355,22 @@ def _timeline(
         "changes": changes,
         "subscriptions": subscribed.sort_values("topic_id", kind="stable"),
         "observed": observed,
-        "due": due_spans(subscribed, changes, topics.routes, observed),
+        "due": due_spans(reading, readers.absences(reading, recording, found.settle_us), topics.routes, observed),
         "routes": topics.routes,
         "topic_realms": topics.realms,
         "members": first["realms"].drop(columns="realm_id"),
         "rejected_lines": first["rejected_lines"],
     }
     return tables, fit.clocks, doubled + strays
+
+
+def _reader_changes(first: _Frames, observed: pd.DataFrame, clocks: Clocks) -> pd.DataFrame:
+    """Return the starts and ends of readers by the common clock, with those that were in missing files."""
+    rows = first["readers"].merge(observed[["node_id", "run"]].drop_duplicates())
+    is_restated = rows.pop("is_restated")
+    openers = first["restated"][first["restated"]["k"] == KIND_CODES["depths"]]
+    stated = restated.first_restatements(pd.concat([openers, rows[is_restated]]), observed)
+    return restated.restored(*(runs.by_common_clock(each, clocks) for each in (rows[~is_restated], stated)))
 
 
 def _scope(
@@ -364,7 +388,8 @@ def _scope(
     if window is not None:
         found.first_t, found.last_t = window[0], min(found.last_t, window[1])
     found.bucket_us = step_us(found.last_t - found.first_t, options.points)
-    topics = {*due["topic_id"].tolist(), *due["route_id"].tolist()}
+    joined = known.routes[known.routes["route_id"].isin(tables["subscriptions"]["topic_id"])]
+    topics = {key for rows in (due, joined) for name in ("topic_id", "route_id") for key in rows[name].tolist()}
     peers = names.keys() - topics - {*known.shared} - set(tables["stretches"]["source_id"].tolist())
     by_name = {name: node for node, name in found.names.items()}
     nodes = matching(

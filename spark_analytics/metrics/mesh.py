@@ -17,7 +17,7 @@ def subscriptions(found: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
 
     ``runs`` has (node_id, run, last_t). A subscription ends with a leave or with the run.
     """
-    keys = ["node_id", "run", "topic_id"]
+    keys = ["node_id", "run", "topic_id", "peer_id"]
     rows = _in_order(_of_kinds(found, "join", "leave"), keys)
     joins = (rows["k"] == KIND_CODES["join"]).to_numpy()
     goes_on = joins & np.roll(joins, 1) & _as_before(rows, keys) & rows["is_restated"].to_numpy()

@@ -30,6 +30,17 @@ def with_known_state(observed: pd.DataFrame, restated: pd.DataFrame) -> pd.DataF
     return observed.assign(known_t=observed["first_t"].where(observed["from_start"], restated_t))
 
 
+def with_kept_meshes(changes: pd.DataFrame, observed: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Begin each run that restates nothing with the mesh links that retention has kept; drop those of other runs."""
+    firsts = observed.sort_values("first_seq").drop_duplicates(_RUN).reset_index(names="span")
+    spans = changes[_RUN].merge(firsts, "left", on=_RUN).set_axis(changes.index)
+    is_kept = (changes["k"] == KIND_CODES["graft"]) & (changes["seq"] < spans["first_seq"])
+    is_needed = is_kept & (spans["known_t"] < 0)
+    known_t = observed["known_t"].mask(observed.index.isin(spans.loc[is_needed, "span"]), observed["first_t"])
+    changes = changes.assign(t=changes["t"].mask(is_needed, spans["first_t"]))
+    return changes[~is_kept | is_needed], observed.assign(known_t=known_t)
+
+
 def without_expired(runs: pd.DataFrame, restated: pd.DataFrame) -> pd.DataFrame:
     """Do not count the events before a run's first file as missing, if the run restates what they said."""
     restates = pd.MultiIndex.from_frame(runs[_RUN]).isin(pd.MultiIndex.from_frame(restated[_RUN]))

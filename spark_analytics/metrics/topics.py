@@ -1,6 +1,7 @@
 """Topics: in which realm each is, which patterns match it, and at which nodes its messages are due."""
 
 import re
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -96,29 +97,33 @@ def groups_of(patterns: Sequence[str], topics: pd.Series, names: dict[int, str])
 
 def _matches(joined: pd.DataFrame, topics: pd.DataFrame) -> Iterable[np.ndarray]:
     """Yield rows (topic, pattern). The public network has no patterns; an unknown realm may be any realm."""
-    topics = topics[topics["realm_id"] != _PUBLIC]
+    topics = topics[topics["realm_id"] != _PUBLIC].sort_values("name")
+    names, (keys, realms) = topics["name"].tolist(), topics[["topic_id", "realm_id"]].to_numpy(dtype=np.int64).T
     for row in joined[joined["realm_id"] != _PUBLIC].itertuples():
         if len(topics) and (regex := pattern_regex(row.name)) is not None:
-            near = topics[topics["realm_id"].isin([0, row.realm_id])] if row.realm_id else topics
-            keys = near.loc[near["name"].str.fullmatch(regex), "topic_id"].to_numpy(dtype=np.int64)
-            yield np.column_stack([keys, np.full(len(keys), row.topic_id, dtype=np.int64)])
+            # Each device may have a pattern, too, so only the names with its fixed start are tried.
+            start, matches = re.split(r"[*>]", row.name)[0], re.compile(regex).fullmatch
+            near = range(bisect_left(names, start), bisect_left(names, start + "\U0010ffff" * 2))
+            found = [at for at in near if matches(names[at]) and (not row.realm_id or realms[at] in (0, row.realm_id))]
+            yield np.column_stack([keys[found], np.full(len(found), row.topic_id, dtype=np.int64)])
 
 
 def due_spans(
-    subscribed: pd.DataFrame, changes: pd.DataFrame, routes: pd.DataFrame, observed: pd.DataFrame
+    subscribed: pd.DataFrame, absent: pd.DataFrame, routes: pd.DataFrame, observed: pd.DataFrame
 ) -> pd.DataFrame:
     """(topic_id, route_id, node_id, begin, ready, end): when a topic's messages are due at a node, sorted by topic.
 
-    That is while it subscribes by name or by a pattern, and its files are there to show what came.
+    That is while it subscribes by name or by a pattern, and its files are there to show what came. ``absent``:
+    further spans, which need no files.
     """
-    rows = _with_ready(subscribed, changes).rename(columns={"topic_id": "route_id"}).merge(routes, on="route_id")
-    rows = rows.merge(observed[["node_id", "first_t", "last_t"]], on="node_id")
+    rows = subscribed.merge(observed[["node_id", "first_t", "last_t"]], on="node_id")
     rows = rows.assign(begin=np.maximum(rows["begin"], rows["first_t"]), end=np.minimum(rows["end"], rows["last_t"]))
+    rows = pd.concat([rows[absent.columns], absent]).rename(columns={"topic_id": "route_id"}).merge(routes)
     rows = rows.loc[rows["begin"] <= rows["end"], ["topic_id", "route_id", "node_id", "begin", "ready", "end"]]
     return rows.sort_values("topic_id", kind="stable")
 
 
-def _with_ready(subscribed: pd.DataFrame, changes: pd.DataFrame) -> pd.DataFrame:
+def with_ready(subscribed: pd.DataFrame, changes: pd.DataFrame) -> pd.DataFrame:
     """Add ``ready``: when the first GRAFT has arrived, `SETUP_US` after the join at the latest.
 
     A subscription is ready at once if it is restated, or if the trace begins with its mesh or shows no peers at all.

@@ -20,6 +20,7 @@ from dep2p.spark_analytics.engines.merge import last_day
 from dep2p.spark_analytics.ingest.dates import DAY_US, date_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, PARTS, layout, silver_files
 from dep2p.spark_analytics.kernels.partials import mixed, numbers
+from dep2p.spark_analytics.kernels.scope import is_kind
 from dep2p.spark_analytics.kernels.stages import KEPT, location_of, survey_path
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, RunningSurvey, surveyed
 from dep2p.spark_analytics.metrics.runs import by_common_clock
@@ -27,7 +28,7 @@ from dep2p.spark_analytics.table.files import write_durably
 from dep2p.spark_analytics.table.places import places_in, table_root
 from dep2p.spark_analytics.table.splits import store_surveys
 
-_STATE_KINDS: Final = ("node_start", "realm", "join", "leave")
+_STATE_KINDS: Final = ("node_start", "realm", "join", "leave", "graft", "prune", "remove_peer")
 """A node writes these once, and they still hold after their date has expired."""
 _EXPIRING: Final = "_expiring"
 _WRONG_CLOCK_US: Final = 3_600_000_000
@@ -37,7 +38,7 @@ def expire(table: str, keep_days: int, *, now_s: float | None = None, survey: Ru
     """Remove the events of all dates but today and the ``keep_days`` before it; return the dates removed.
 
     A wrong clock removes nothing early: "today" is the table's newest date if that is earlier, and the recent events
-    of a node whose clock is behind stay. Nodes that still run keep their names and subscriptions.
+    of a node whose clock is behind stay. Nodes that still run keep their names, subscriptions and meshes.
     The caller must be the table's only writer. Raises ``OSError``, and `InputError` when there is no table.
     """
     if keep_days < 1:
@@ -84,9 +85,7 @@ def _keep_state(old: Sequence[str], running: pd.DataFrame, directory: str) -> No
     read = (pq.read_table(file, schema=schema, filters=wanted, partitioning=None) for file in files)
     rows = pa.concat_tables([schema.empty_table(), *read]).sort_by("seq")
     runs = mixed(numbers(rows, "node_id"), numbers(rows, "run"))
-    kinds = np.where(numbers(rows, "k") == KIND_CODES["leave"], KIND_CODES["join"], numbers(rows, "k"))
-    subjects = mixed(runs, kinds.astype(np.int64), numbers(rows, "realm_id"), numbers(rows, "topic_id"))
-    keep = ~pd.Series(subjects).duplicated(keep="last").to_numpy() & (numbers(rows, "k") != KIND_CODES["leave"])
+    keep = _still_holds(rows, runs)
     keep &= np.isin(runs, mixed(running["node_id"].to_numpy(), running["run"].to_numpy()))
     if keep.any():
         unfinished, path = f"{directory}/.new", f"{directory}/{uuid.uuid4().hex}.{KEPT}"
@@ -96,6 +95,20 @@ def _keep_state(old: Sequence[str], running: pd.DataFrame, directory: str) -> No
         os.rename(unfinished, path)
         sync(directory)
         store_surveys([path])
+
+
+def _still_holds(rows: pa.Table, runs: np.ndarray) -> np.ndarray:
+    """Mark the events that no later one of their run has replaced or ended."""
+    realm, topic, peer = (numbers(rows, name) for name in ("realm_id", "topic_id", "peer_id"))
+    order = pd.Series(np.arange(len(rows)))
+
+    def precedes(kind: str, *subject: np.ndarray) -> np.ndarray:
+        last = order.where(is_kind(rows, kind), -1).groupby(mixed(runs, realm, *subject)).transform("max")
+        return np.asarray(order < last)
+
+    is_replaced = pd.Series(mixed(runs, realm, topic, peer, numbers(rows, "k").astype(np.int64))).duplicated("last")
+    has_ended = precedes("leave", topic) | precedes("prune", topic, peer) | precedes("remove_peer", peer)
+    return np.asarray(is_kind(rows, "node_start", "realm", "join", "graft") & ~is_replaced & ~has_ended)
 
 
 def _remove(old: Sequence[str], staying: Sequence[str]) -> None:

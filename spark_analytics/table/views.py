@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, NESTED
-from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
+from dep2p.spark_analytics.kernels.readers import CLOSED
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS
 from dep2p.spark_analytics.table.catalog import DUE_DDL, RUNS_DDL
@@ -20,7 +20,7 @@ from dep2p.traces.schema import RESTATED
 
 _ID_LISTS: Final = ("iwant", "idontwant")
 """Silver has the keys of these ids; ``events`` has their count, like that of ``ihave``."""
-_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD = range(4)
+_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD, _GIVEN_UP = range(5)
 
 
 def events(table: TraceTable) -> DataFrame:
@@ -52,9 +52,12 @@ def events(table: TraceTable) -> DataFrame:
 def deliveries(table: TraceTable) -> DataFrame:
     """One row for each published message and each node that was due to get it, or got it."""
     is_discard = is_kind("discard")
-    rows = table.of_kinds("publish", "deliver", "discard").where(~is_discard | (F.col("reason") == BUFFER_FULL))
+    rows = table.of_kinds("publish", "deliver", "discard").where(~is_discard | ~F.col("reason").eqNullSafe(CLOSED))
+    is_given_up = is_discard & F.col("peer_id").isNotNull()
+    rows = rows.withColumn("node_id", F.when(is_given_up, F.col("peer_id")).otherwise(F.col("node_id")))
     role = (
         F.when(is_kind("publish"), _PUBLISH)
+        .when(is_given_up, _GIVEN_UP)
         .when(is_discard, _DISCARD)
         .when(F.col("peer_id").isNull(), _OWN_DELIVERY)
         .otherwise(_RECEPTION)
@@ -90,11 +93,13 @@ def deliveries(table: TraceTable) -> DataFrame:
         F.min_by("peer", received_at).alias("from_peer"),
         F.count(received_at).alias("times_delivered"),
         F.max(own.role == _DISCARD).alias("was_discarded"),
+        F.max(own.role == _GIVEN_UP).alias("was_given_up"),
         F.min("due_ready_t").alias("ready_t"),
     )
     delivered = F.col("at").isNotNull()
     # A subscription that is still building its mesh is due only the messages that it got.
     due = F.col("ready_t").isNotNull() & (delivered | (origin.at >= F.col("ready_t")))
+    due |= F.col("was_given_up") & is_published
     each = each.where(due | delivered).withColumn("publisher_id", F.when(is_published, origin.node_id))
     return table.named(table.named(each, "publisher"), "node").select(
         "date",

@@ -38,13 +38,14 @@ _TURNS_PER_MS = 1_000
 _PAGES_MAX = 2**30
 
 
-def simulate(plan, echo=None):
-    """Run a plan, and return its history."""
+def simulate(plan, echo=None, traces=None):
+    """Run a plan, and return its history. ``traces``: the folder to which all machines trace."""
     clocks, history = VirtualClocks(), History(plan, echo)
 
     async def main(root):
         async with trio.open_nursery() as nursery:
             world = VirtualWorld(history, root, nursery, clocks)
+            world.traces = traces
             with world.disks.installed(), _ErrorLog(history).installed():
                 await Operator(world, history).run()
             nursery.cancel_scope.cancel()
@@ -143,9 +144,10 @@ class _Daemon:
         self.control = None
         self._closers = []
 
-    async def run(self, on_ready):
+    async def run(self, on_ready, traces):
         config, host = self._config, self.host
         options = {
+            "trace_dir": traces,
             "leaf": config.node.leaf,
             "pubsub_params": gossip_params(config.pubsub, config.limits),
             "queues": queue_settings(config),
@@ -218,6 +220,7 @@ class VirtualWorld:
 
     settling_s = 10.0
     is_virtual = True
+    traces = None
 
     def __init__(self, history, root, nursery, clocks):
         self.root, self._history, self._nursery, self._clocks = root, history, nursery, clocks
@@ -235,7 +238,7 @@ class VirtualWorld:
 
         async def run():
             try:
-                await daemon.run(ready.set)
+                await daemon.run(ready.set, self.traces)
             except Exception as error:
                 if not daemon.scope.cancel_called:
                     self._history.note(number, "failed", detail=_cause(error))

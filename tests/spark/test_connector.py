@@ -525,23 +525,32 @@ def test_spark_writes_and_reads_a_batch(hub, registered, capsys):
 
 
 @pytest.mark.long
-def test_the_example_of_the_howto_runs(hub, registered, cli, tmp_path, monkeypatch):
+def test_the_example_of_the_howto_survives_a_wrong_clock_and_a_move_to_another_log(
+    hub, registered, cli, tmp_path, monkeypatch
+):
     page = (Path(__file__).parents[2] / "docs/howto/spark.md").read_text()
     code = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0].replace("checkpoints/", f"{tmp_path}/")
     monkeypatch.setenv("DEP2P_DATA_DIR", str(hub.folder))
     monkeypatch.chdir(tmp_path)
     HowtoReader("spark", cli).finish()
-    hub.client.publish("sensors.wrong", {"at": "2126-01-01T00:00:00Z", "celsius": 0})
-    for minute, celsius in ((0, 20), (0, 23), (9, 0)):
-        hub.client.publish("sensors.a", {"at": f"2026-01-01T00:0{minute}:00Z", "celsius": celsius})
-    hub.until_kept("readings", 4)
-    names = {"spark": registered}
-    exec(code.replace('realm="team"', f"**{hub.way}"), names)
-    try:
-        names["query"].processAllAvailable()
-    finally:
-        names["query"].stop()
-    assert [json.loads(row["value"])["celsius"] for row in hub.read("averages")] == [21.5]
+
+    def averages(readings, **more):
+        hub.client.publish("sensors.wrong", {"at": "2126-01-01T00:00:00Z", "celsius": 0})
+        for at, celsius in readings:
+            hub.client.publish("sensors.a", {"at": f"2026-01-01T00:{at}Z", "celsius": celsius})
+        hub.until_kept("readings", 1 + len(readings))
+        exec(code.replace('realm="team"', f"**{hub.way | more}"), names := {"spark": registered})
+        try:
+            names["query"].processAllAvailable()
+        finally:
+            names["query"].stop()
+        return [json.loads(row["value"])["celsius"] for row in hub.read("averages")]
+
+    readings = [("00:00", 20), ("00:01", 23), ("09:00", 0)]
+    assert averages(readings) == [21.5]
+    hub.queues.delete("readings")
+    hub.queues.create("readings", {"capture": "sensors.>"})
+    assert averages([("09:01", 6), *readings, ("19:00", 0)], failOnDataLoss=False) == [21.5, 3]
 
 
 @needs_limits

@@ -83,7 +83,7 @@ def test_the_table_may_be_in_a_bucket(ann, bucket):
         ann.store(0, 0, 0)
         follow(ann, f"{bucket}/events")
     table = DeltaTable(f"{bucket}/events", storage_options={"allow_http": "true"})
-    assert sorted(table.to_pyarrow_table(columns=["seq"])["seq"].to_pylist()) == list(range(6))
+    assert sorted(table.to_pyarrow_table(columns=["seq"], engine="datafusion")["seq"].to_pylist()) == list(range(6))
 
 
 @pytest.mark.long

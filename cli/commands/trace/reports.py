@@ -114,7 +114,7 @@ def why(
             f"{run.paint('lost'.rjust(13), 'red')}  " + printable(f"{named(loss.node)}  {loss.reason}: {loss.text}")
         )
     for step in story.stored_readers:
-        run.print(printable(f"{step.state:>13}  {named(step.node)}  {step.text}"))
+        run.print(printable(f"{step.state:>13}  {story.names.get(step.node, step.node)}  {step.text}"))
     late = sum(bool(hop.late) for hop in story.tree)
     run.print(
         f"expected at {story.due:,} nodes, lost at {len(story.lost):,}; {late:,} late hops, {story.duplicates:,} "

@@ -1,0 +1,77 @@
+"""Compares the report of a simulated fleet with what its readers got: ``python -m tests.spark.fleet_truth 0 100``.
+
+Both sides count pairs of a message and another machine on which it has a program, an MQTT session or a capture.
+"""
+
+import sys
+import tempfile
+from collections import Counter, defaultdict
+from itertools import product
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from dep2p.spark_analytics.api import analyze
+from tests.simulation.plan import plan_of
+from tests.simulation.virtual import simulate
+
+_READERS = ("program", "capture", "mqtt1", "mqtt2")
+
+
+def topic_plan(seed, **choices):
+    """Return a seed's plan with only its topics, and without readers of history and shared subscriptions."""
+    plan = plan_of(seed, **choices)
+    readers = tuple(each for each in plan.readers if each.channel.startswith("topic") and each.kind in _READERS)
+    senders = tuple(each for each in plan.senders if each.channel in {reader.channel for reader in readers})
+    names = {"", *(each.name for each in senders + readers)}
+    return replace(plan, senders=senders, readers=readers, steps=tuple(s for s in plan.steps if s.actor in names))
+
+
+def true_counts(history):
+    """Return the delivered and the lost messages of each topic."""
+    plan, seen, counts = history.plan, defaultdict(set), Counter()
+    for event in history.events:
+        seen[event.who, event.what].add(event.message)
+    for sender, machine in product(plan.senders, range(plan.machines)):
+        readers = [each for each in plan.readers if (each.channel, each.machine) == (sender.channel, machine)]
+        if readers and machine != sender.machine:
+            got = set.intersection(seen[sender.name, "tried"], *(seen[each.name, "got"] for each in readers))
+            sent = seen[sender.name, "tried" if sender.kind == "mqtt0" else "accepted"]
+            counts[sender.name, "delivered"] += len(got)
+            counts[sender.name, "lost"] += len(sent - got)
+    return +counts
+
+
+def reported_counts(report):
+    counts = Counter()
+    for topic in report.figures["topics"]:
+        sender = topic["topic"].rpartition(".")[2]
+        counts[sender, "delivered"] = topic["expected"] - topic["missing_deliveries"]
+        counts[sender, "lost"] = topic["missing_deliveries"]
+    return +counts
+
+
+def traced(plan, folder):
+    """Return the history and the report of a plan."""
+    return simulate(plan, traces=folder), analyze(folder)
+
+
+def main(first, count):
+    plans = (plan for plan in map(topic_plan, range(first, first + 10 * count)) if plan.senders)
+    wrong = 0
+    for _, plan in zip(range(count), plans, strict=False):
+        with tempfile.TemporaryDirectory() as folder:
+            history, report = traced(plan, Path(folder))
+        true, reported = true_counts(history), reported_counts(report)
+        kinds = {each.name: each.kind for each in plan.senders}
+        differences = {(*key, kinds.get(key[0])): (true[key], reported[key]) for key in true | reported}
+        differences = {key: both for key, both in differences.items() if both[0] != both[1]}
+        faults = sorted({each.kind for each in plan.steps} - {"send"})
+        print(plan.seed, plan.topology, *faults, f"of {true.total()}:", differences or "equal", flush=True)
+        wrong += bool(differences)
+    print(f"{count - wrong} of {count} reports equal the readers' counts; a difference is (true, reported)")
+    return bool(wrong)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))
