@@ -61,6 +61,7 @@ class TopicReceiver:
         self._log = log
         self._context = log.context
         self._pubsub = pubsub
+        self._router_trace = pubsub.router_trace
         self._captures = captures
         self._programs = programs
         self._rights = log.context.gate.rights
@@ -132,7 +133,16 @@ class TopicReceiver:
                 return False
         if is_new:
             self._pubsub.logged.arrived(message, arrival.author)
+            if self._router_trace.log is not None:
+                self._trace(arrival)
         return True
+
+    def _trace(self, arrival: Arrival) -> None:
+        """Record a delivery, unless the message has no reader now, and stays with its sender."""
+        message, topic, now = arrival.message, arrival.message.topic, trio.current_time()
+        is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
+        if is_kept or self._pubsub.has_subscription(topic) or self._is_kept_for_programs(arrival):
+            self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
 
     def _objection(self, arrival: Arrival) -> str:
         message = arrival.message
@@ -193,6 +203,7 @@ class TopicReceiver:
                 each.is_kept = True
             else:
                 each.refusal = f"it was not captured: {error}"
+                self._router_trace.not_captured("a capturing queue", [each.message])
         return True
 
     async def _prove(self, arrival: Arrival) -> bool:

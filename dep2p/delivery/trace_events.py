@@ -2,12 +2,14 @@
 
 from collections.abc import Callable
 
+from dep2p.delivery.arrival import message_of_record
 from dep2p.delivery.receipts import Receipt, Statuses
+from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.tracing.event_log import TraceLog
-from dep2p.types import RealmId
+from dep2p.types import PeerId, RealmId, peer_id_bytes
 
 _STATES = {
     DeliveryState.CREATED: "created",
@@ -50,4 +52,15 @@ class TracedStatuses(Statuses):
             topic, attempt = message.topic or None, message.tries or None
             event = schema.DeliveryEvent(V, log.node, 0, log.t_us(), msg, peer, word, topic, attempt, number)
             event.reason, event.name, event.realm = message.reason or None, None if topic else message.name, realm
+            log.put(event)
+        if word in ("failed", "expired") and message.topic and not message.head:
+            self._record_loss(message, realm)
+
+    def _record_loss(self, message: Receipt, realm: RealmId) -> None:
+        """Name a lost publish by its id in pub/sub, so that it counts for its topic."""
+        log, record = self._log, decode_topic_record(message.body)
+        msg = message_of_record(peer_id_bytes(PeerId(record.author or log.node)), record).id
+        if record.served is None and log.is_sampled(msg):
+            event = schema.DiscardEvent(V, log.node, 0, log.t_us(), msg, record.topic, "the outbox", message.reason)
+            event.peer, event.realm = None if message.peer == log.node else message.peer, realm
             log.put(event)

@@ -126,12 +126,10 @@ class LoggedTopics:
             state.activity.note(message, author, is_recorded=False)
 
     def arrived(self, message: RpcMessage, author: PeerId) -> None:
-        """Count and trace a message of another member that gossip has not brought."""
+        """Count a message of another member that gossip has not brought."""
         self.count(message, author)
         if OwnHeader.RETAIN in (own := message.headers.own) and OwnHeader.LOGGED_FOR not in own:
             self.mark_seen(message)  # so its value, which comes too, is known to be no news
-        if (trace := self._pubsub.router_trace).log is not None:
-            trace.delivered_directly(message.id, message.topic, message.data, author, trio.current_time())
 
     def mark_seen(self, message: RpcMessage) -> None:
         """Make later copies from gossip duplicates."""

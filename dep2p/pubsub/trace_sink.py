@@ -159,6 +159,12 @@ class RouterTrace:
             self.log.enter(self.realm)
             self.log.pubsub(DeliverMessage(RpcMessage(message_id, b"", b"", topic, data), sender), now)
 
+    def not_captured(self, consumer: str, messages: Iterable[RpcMessage]) -> None:
+        """Record messages that a capturing queue has refused."""
+        if self.log is not None:
+            for each in messages:
+                ReaderTrace(self.log, self.realm, each.topic, consumer).discarded(each.id, each.topic, "not captured")
+
 
 def depths_of(neighbours: Sequence[NeighbourStats]) -> list[Depth]:
     """Return the depth of each neighbour's queue that is not empty, for snapshots."""

@@ -195,6 +195,7 @@ class MqttSession:
         is_expired = is_new and message.expires_at_s is not None and message.expires_at_s < now
         if is_expired or len(data) > outlet.packet_bytes_max:
             self._space.counts["messages_expired" if is_expired else "messages_dropped_too_large"] += 1
+            self._space.on_dropped(self.client_id, message, "expired" if is_expired else "too large")
             self.finish(seq)
             return
         if is_new:

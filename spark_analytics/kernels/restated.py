@@ -58,9 +58,9 @@ def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, app: pa.
 
 
 def _readers(split: SilverSplit) -> pa.Table:
-    """Readers of history and of retained values are left out: no live message is due at them."""
+    """No live message is due at a reader of history. The broker's own subscriptions stand for its MQTT clients."""
     rows = of_kinds(split.read("app", f"{_CHANGE} reason consumer state side"), "reader")
-    rows = where(rows, among(rows, "state", ["open", "closed"]) & ~among(rows, "side", ["history", "retained"]))
+    rows = where(rows, among(rows, "state", ["open", "closed"]) & ~among(rows, "side", ["history", "retained", "mqtt"]))
     kinds = np.where(among(rows, "state", ["open"]), KIND_CODES["join"], KIND_CODES["leave"]).astype(np.int8)
     return with_columns(rows, k=kinds, peer_id=keys_of(rows["consumer"].combine_chunks()).fill_null(0))
 

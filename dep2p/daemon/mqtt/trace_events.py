@@ -37,7 +37,8 @@ class TracedClients:
                 name = self._table.route(message.topic).name
             except MqttError:  # a retained value may have a longer name than MQTT clients can use
                 return
-            ReaderTrace(log, self._trace.realm, name, _label(client_id)).discarded(self.message_id, name, reason)
+            message_id = b"" if reason == "expired" else self.message_id  # a backlog does not keep the ids
+            ReaderTrace(log, self._trace.realm, name, _label(client_id)).discarded(message_id, name, reason)
 
 
 def _label(client_id: str) -> str:

@@ -14,7 +14,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.chain import is_brought_to, mark_of
-from dep2p.pubsub.capture.envelope import attributes_of
+from dep2p.pubsub.capture.envelope import attributes_of, sender_of
 from dep2p.pubsub.capture.history import History
 from dep2p.pubsub.service import PubSub
 from dep2p.queues.broker.engine import QueueEngine
@@ -31,6 +31,8 @@ _WAITING_BYTES_MAX: Final = 64 << 20
 _ROOM_WAIT_S: Final = 5.0
 _STALLED_S: Final = 20.0
 """Once a write takes this long, the queue stops pausing pub/sub until a write succeeds."""
+_LATE_US_MAX: Final = 300_000_000
+"""A trace shows a repaired message of up to this age as a late delivery. Older ones are history being copied."""
 _LINES_PER_S: Final = 1 / 60
 
 
@@ -72,7 +74,7 @@ class Recorder:
         if headers.own and (OwnHeader.REPLY_TOKEN in headers.own or is_brought_to(headers, self._mark)):
             return
         if self._bytes >= _WAITING_BYTES_MAX:
-            self._dropped(1, "the store is too slow")
+            self._dropped([message], "the store is too slow")
             return
         self._waiting.append(message)
         self._bytes += len(message.data) + _MESSAGE_BYTES
@@ -105,15 +107,15 @@ class Recorder:
                     batch.append(self._for_queue(message))
                     messages.append(message)
             except MessageTooLargeError as error:
-                self._dropped(1, str(error))
+                self._dropped([message], str(error))
         with trio.move_on_after(_STALLED_S) as writing:
             try:
                 await self._write(batch, messages)
             except Dep2pError as error:
-                self._dropped(len(batch), str(error))
+                self._dropped(messages, str(error))
         self._is_stalled = writing.cancelled_caught
         if self._is_stalled:
-            self._dropped(len(batch), f"the store has not answered for {_STALLED_S:g} s")
+            self._dropped(messages, f"the store has not answered for {_STALLED_S:g} s")
         self._bytes -= size
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
@@ -146,13 +148,20 @@ class Recorder:
             try:
                 if not self._copy.has(message):
                     batch.append(self._for_queue(message, stored_us))
+                    self._trace_repair(message, stored_us)
             except MessageTooLargeError as error:
-                self._dropped(1, str(error))
+                self._dropped([message], str(error))
         for at in range(0, len(batch), most := self._queue.options.items_max):
             await self._copy.note_repair()
             await self._write(batch[at : at + most], ())
         self._counts["messages_repaired"] += len(batch)
         await self._copy.update()
+
+    def _trace_repair(self, message: RpcMessage, stored_us: int) -> None:
+        trace = self._pubsub.router_trace
+        if trace.log is not None and self._engine.wall_us() - stored_us < _LATE_US_MAX:
+            author, now = sender_of(message.author), trio.current_time()
+            trace.delivered_directly(message.id, message.topic, message.data, author, now)
 
     def has(self, message_id: bytes) -> bool:
         """Return whether a recent message is committed."""
@@ -186,7 +195,9 @@ class Recorder:
             self._copy.stored(seqs[0], direct)
         self._history.stored()
 
-    def _dropped(self, count: int, why: str) -> None:
+    def _dropped(self, messages: Sequence[RpcMessage], why: str) -> None:
+        count = len(messages)
+        self._pubsub.router_trace.not_captured(f"the queue {self._queue.name}", messages)
         self._counts["messages_dropped"] += count
         if not self._lines.take(trio.current_time()):
             _logger.warning("the queue %r did not capture %d messages: %s", self._queue.name, count, why)
