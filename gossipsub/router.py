@@ -305,6 +305,11 @@ class Router:
         leaves = {peer: state for peer, state in known.extra.items() if state.is_leaf or core.is_leaf}
         return list(known.mesh | leaves | hubs_for(core, known, reaches_neighbours=True))
 
+    def grafted(self, topic: str) -> list[PeerId]:
+        """Return only the peers in the mesh itself."""
+        known = self._core.topics.get(topic)
+        return [] if known is None else list(known.mesh)
+
     def scores(self) -> dict[PeerId, float]:
         """Return the score of each connected peer."""
         return {peer: state.stats.score for peer, state in self._core.peers.items()}

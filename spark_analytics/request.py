@@ -150,7 +150,7 @@ class AnalysisRequest:
             (
                 self.delta and self._overlaps_out(Path(self.delta).expanduser().resolve()),
                 "--delta needs a directory that the report does not use",
-                f"--delta {self.out / 'delta'}",
+                f"--delta {self.out}/delta",
             ),
             (
                 not all(map(pattern_regex, self.group)),

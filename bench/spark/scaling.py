@@ -61,6 +61,18 @@ def _measured(label: str) -> Generator[None]:
     print(f"{label}: {seconds:.0f} s; the driver took {cpu_s:.1f} CPU s, peak so far {peak_mb:.0f} MB", flush=True)
 
 
+def _kill_executor(data_dir: Path, queue: str, after_rows: int) -> None:
+    deadline_s = time.monotonic() + 600
+    with Client(data_dir=data_dir) as client:
+        while client.queues.info(queue).messages < after_rows:
+            if time.monotonic() > deadline_s:
+                raise WorkerError("the write makes no progress")
+            time.sleep(0.2)
+    for pid in family(_children(b"CoarseGrainedExecutorBackend")[0]):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
 def _write(spark: SparkSession, data_dir: Path, count: int, *, kills: bool = False) -> None:
     place = {"dataDir": str(data_dir), "queue": f"rows-{count}-{kills}"}
     value = f"concat(lpad(id, 10, '0'), repeat('0123456789', {_ROW_BYTES // 10 - 1})) AS value"
@@ -68,13 +80,10 @@ def _write(spark: SparkSession, data_dir: Path, count: int, *, kills: bool = Fal
     with Client(data_dir=data_dir) as client, ThreadPoolExecutor(1) as thread:
         client.queues.create(place["queue"])
         with _measured(f"{count:,} rows" + ", an executor killed" * kills):
-            writing = thread.submit(rows.write.format("dep2p").mode("append").save, **place)
-            while kills and not writing.done() and client.queues.info(place["queue"]).messages < count // 8:
-                time.sleep(0.2)
-            for pid in family(_children(b"CoarseGrainedExecutorBackend")[0]) if kills else ():
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-            writing.result()
+            killing = thread.submit(_kill_executor, data_dir, place["queue"], count // 8) if kills else None
+            rows.write.format("dep2p").mode("append").save(**place)
+            if killing is not None:
+                killing.result()
         found = [client.queues.info(place["queue"]).messages]
         if kills:
             stored = spark.read.format("dep2p").load(minPartitions=2, **place)

@@ -173,7 +173,7 @@ class Tracer:
             log.put(schema.NodeStartEvent(V, self._own, 0, log.t_us(), __version__, sample=sample))
             self._name_realms(run)
             for pubsub in self._sources.pubsubs():
-                pubsub.trace_to(log)
+                self._attach_pubsub(pubsub)
             for messaging, delivery in self._sources.apps():
                 self._attach_apps(messaging, delivery)
             for part in self._sources.parts():
@@ -185,7 +185,7 @@ class Tracer:
     def attach(self, pubsub: PubSub, messaging: Messaging, delivery: ReliableDelivery, sessions: Traceable) -> None:
         """Connect the parts of a realm that is joined while the trace may be running."""
         if self.is_on:
-            pubsub.trace_to(self.log)
+            self._attach_pubsub(pubsub)
             self._attach_apps(messaging, delivery)
             sessions.trace_to(self.log)
 
@@ -197,6 +197,10 @@ class Tracer:
         for realm, name, member in sorted(realms - run.realms):
             log.put_state(schema.RealmEvent(V, self._own, 0, log.t_us(), name, member or None, realm=realm))
         run.realms = realms
+
+    def _attach_pubsub(self, pubsub: PubSub) -> None:
+        self.log.comes_by_log = pubsub.logged.is_brought  # the same in every realm
+        pubsub.trace_to(self.log)
 
     def _attach_apps(self, messaging: Messaging, delivery: ReliableDelivery | None) -> None:
         messaging.trace_to(self.log)
@@ -336,7 +340,7 @@ class Tracer:
         depths: list[schema.Depth] = []
         for pubsub in self._sources.pubsubs():
             for topic in pubsub.topic_names():
-                peers: list[str] = list(pubsub.mesh(topic))
+                peers = pubsub.router_trace.mesh(topic, is_leaf=pubsub.hubs.is_leaf)
                 realm = pubsub.realm_id or schema.PUBLIC_REALM
                 yield schema.MeshEvent(V, own, 0, t, topic, peers, len(pubsub.peers(topic)), realm=realm)
             scores = pubsub.scores()

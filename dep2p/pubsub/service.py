@@ -925,7 +925,7 @@ class PubSub:
     ) -> None:
         """Deliver a run with the same routes, whose opened payloads are ``bodies``. Called by the receiver."""
         if self._trace.log is not None:
-            self._trace.delivered_all(messages, peer, now)
+            self._trace.delivered_all(messages, peer, now, is_plain)
         first = messages[0]
         states = self._matching(first.topic)
         if not is_plain or _take_singly(states):

@@ -88,6 +88,10 @@ class RouterTrace:
             for key in self._readers:
                 self.reader_changed(key, "open")
 
+    def mesh(self, topic: str, *, is_leaf: bool) -> list[str]:
+        """Return the peers for a snapshot: those that GRAFTs have added, or a leaf's hubs."""
+        return list(self._router.mesh(topic) if is_leaf else self._router.grafted(topic))
+
     def stored_reader(self, topic: str, side: str) -> IndirectReader:
         """Name the caller as a reader of ``history`` or of ``retained`` values."""
         return IndirectReader(topic, f"#{next(self._numbers)} {program_name()}", side)
@@ -147,11 +151,11 @@ class RouterTrace:
             self.log.enter(self.realm)
             self.log.pubsub(LocalDelivery(message, readers), now)
 
-    def delivered_all(self, messages: Sequence[RpcMessage], sender: PeerId, now: float) -> None:
+    def delivered_all(self, messages: Sequence[RpcMessage], sender: PeerId, now: float, is_plain: bool) -> None:
         """Record the delivery of a whole batch. With a buffer the router has made these events."""
         if self.log is not None and self._buffer is None:
             self.log.enter(self.realm)
-            self.log.delivered_all(messages, sender, now)
+            self.log.delivered_all(messages, sender, now, is_plain=is_plain)
 
     def delivered_directly(self, message_id: bytes, topic: str, data: bytes, sender: PeerId, now: float) -> None:
         """Record a message that came past the router: otherwise it would count as lost."""

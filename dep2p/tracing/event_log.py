@@ -17,6 +17,7 @@ import trio
 
 from dep2p.base.seams import time
 from dep2p.gossipsub.effects import Deliver, Effect, Send
+from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import IHave, Rpc, RpcMessage
 from dep2p.gossipsub.tracing.libp2p_events import (
     DeliverMessage,
@@ -74,6 +75,7 @@ class TraceLog:
         "_taken",
         "_wall",
         "_weight",
+        "comes_by_log",
         "dropped",
         "idle_polls",
         "is_on",
@@ -101,6 +103,8 @@ class TraceLog:
 
         A caller that adds to it calls `flush` at `PENDING_MAX`.
         """
+        self.comes_by_log: Callable[[MessageHeaders], bool] = lambda _headers: False
+        """Whether this node's readers get a message from its publisher's log, so that gossip's copy is a duplicate."""
         self.realm: str | None = None
         """The realm of what is pending, and of the events of pub/sub that are taken next; see `enter`."""
         self.routine: int = 0
@@ -249,8 +253,14 @@ class TraceLog:
         if len(self.pending) >= PENDING_MAX:
             self.flush()
 
-    def delivered_all(self, messages: Sequence[RpcMessage], sender: PeerId, now: float) -> None:
+    def delivered_all(
+        self, messages: Sequence[RpcMessage], sender: PeerId, now: float, *, is_plain: bool = True
+    ) -> None:
         """Take the deliveries of a whole batch."""
+        if not is_plain:
+            for message in messages:
+                self.pubsub(Deliver(message, sender), now)
+            return
         self.flush()
         if self._sample_below != _ALL:
             messages = [message for message in messages if zlib.crc32(message.id) < self._sample_below]
@@ -288,6 +298,8 @@ class TraceLog:
                 event = schema.DeliverEvent(
                     V, node, 0, t, message.id, message.topic, effect.peer, len(message.data), effect.validation_us
                 )
+                if not message.headers.is_plain and self.comes_by_log(message.headers):
+                    event = schema.DuplicateEvent(V, node, 0, t, message.id, message.topic, effect.peer, event.size)
             elif isinstance(effect, DuplicateMessage):
                 message = effect.message
                 sender = effect.received_from

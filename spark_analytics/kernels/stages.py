@@ -78,6 +78,11 @@ class SilverSplit:
                 self._footers[part, number] = file.metadata
                 yield file
 
+    def check(self) -> None:
+        """Read the footers of the files. Raises ``OSError`` for a damaged one."""
+        for part in self._given:
+            list(self._files(part))
+
     def emptied(self) -> "SilverSplit":
         """Return a split without events, for the columns of a table that needs no rows."""
         return SilverSplit({}, self._schema)

@@ -343,7 +343,7 @@ def _timeline(
     each = heartbeats.with_idleness(restated.without_expired(each, stated), first["heartbeats"])
     each = runs.with_fates(each, mesh.peer_links(changes, each))
     joined = mesh.subscriptions(changes, each)
-    recording = readers.recording_runs(each, first["releases"], first["restated"])
+    recording = readers.recording_runs(each, first["releases"], first["restated"], first["readers"])
     others = each.drop(recording.index)
     subscribed = pd.concat([joined, mesh.unjoined(topics.keyed(first["receivers"]), joined, topics.routes, others)])
     opened = mesh.subscriptions(topics.keyed(_reader_changes(first, observed, fit.clocks)), each)
@@ -428,12 +428,14 @@ def _meshes(changes: pd.DataFrame, tables: _Frames, scope: PassScope) -> _Frames
     if scope.topics:
         changes, subscribed = (rows[rows["topic_id"].isin([0, *scope.topics])] for rows in (changes, subscribed))
     sessions = mesh.mesh_sessions(changes, tables["runs"])
-    snapshots = mesh.checked(tables["mesh_snapshots"], sessions, tables["runs"])
-    sessions = mesh.without_stale(sessions, tables["mesh_snapshots"][~snapshots["agrees"]])
+    leaves = mesh.leaves(tables["mesh_snapshots"], sessions)
+    taken, observed = (tables[name][~tables[name]["node_id"].isin(leaves)] for name in ("mesh_snapshots", "observed"))
+    snapshots = mesh.checked(taken, sessions, tables["runs"])
+    sessions = mesh.without_stale(sessions, taken[~snapshots["agrees"]])
     if scope.window is not None:
         sessions, subscribed = _clipped(sessions, *scope.window), _clipped(subscribed, *scope.window)
         changes = changes[scope.within(changes["t"])]
-    watched = mesh.watched(tables["observed"])
+    watched = mesh.watched(observed)
     down, routes = runs.down_spans(tables["runs"]), tables["routes"]
 
     def sample(topic: int, since: int, until: int, step_us: int) -> pd.DataFrame:

@@ -54,6 +54,11 @@ def mesh_sessions(found: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     return rows.loc[rows["up"].astype(bool), chosen].reset_index(drop=True)
 
 
+def leaves(snapshots: pd.DataFrame, sessions: pd.DataFrame) -> np.ndarray:
+    """Return the nodes that are in no mesh by design: their snapshots name their hubs, and they never graft."""
+    return np.setdiff1d(snapshots.loc[snapshots["digest"] != 0, "node_id"], sessions["node_id"])
+
+
 def watched(observed: pd.DataFrame) -> pd.DataFrame:
     """(node_id, begin, end): when the meshes of each node are known."""
     return observed[observed["known_t"] >= 0].rename(columns={"known_t": "begin", "last_t": "end"})

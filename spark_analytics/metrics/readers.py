@@ -18,8 +18,11 @@ _RETURN_US: Final = 300_000_000
 """How long a reliable message usually waits for a program that has ended."""
 
 
-def recording_runs(runs: pd.DataFrame, releases: pd.DataFrame, restated: pd.DataFrame) -> pd.DataFrame:
+def recording_runs(
+    runs: pd.DataFrame, releases: pd.DataFrame, restated: pd.DataFrame, readers: pd.DataFrame
+) -> pd.DataFrame:
     """Return the runs that record all their readers. Releases have done so since they restate events."""
+    restated = restated if len(readers) else restated.head(0)  # a filtered trace
     is_new = releases["version"].astype(str).str.match(r"(?!0\.[0-3]\.)\d+\.\d+\.")
     known = pd.MultiIndex.from_frame(pd.concat([releases.loc[is_new, _RUN], restated[_RUN]]))
     return runs[pd.MultiIndex.from_frame(runs[_RUN]).isin(known)]

@@ -119,6 +119,7 @@ class Rollup(RunningSurvey):
     def _stored_split(self, name: str, files: SplitFiles) -> StoredSplit:
         """The workers have surveyed the split already, so a job of Spark would cost more than what is left."""
         index, split = self._store.index, SilverSplit(files, layout().schema(encoded=True))
+        split.check()  # its survey would outlast a damaged file that is then removed
         tables = with_joined_sources(survey(index.rows_max, split), index.apart)
         if "hours" not in tables:  # the stored survey is damaged
             tables["hours"] = hours_of(split)

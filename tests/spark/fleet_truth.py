@@ -56,8 +56,12 @@ def traced(plan, folder):
     return simulate(plan, traces=folder), analyze(folder)
 
 
+def _has_pairs(plan):
+    return any(a.channel == b.channel and a.machine != b.machine for a, b in product(plan.senders, plan.readers))
+
+
 def main(first, count):
-    plans = (plan for plan in map(topic_plan, range(first, first + 10 * count)) if plan.senders)
+    plans = (plan for plan in map(topic_plan, range(first, first + 10 * count)) if _has_pairs(plan))
     wrong = 0
     for _, plan in zip(range(count), plans, strict=False):
         with tempfile.TemporaryDirectory() as folder:

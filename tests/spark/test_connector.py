@@ -524,6 +524,30 @@ def test_spark_writes_and_reads_a_batch(hub, registered, capsys):
     assert frame.count() == 6
 
 
+@needs_limits
+@pytest.mark.long
+def test_foreach_batch_writes_a_replayed_batch_once_and_sets_retained_values(hub, registered, tmp_path):
+    for name in ("each", "once"):
+        hub.queues.create(name)
+    hub.put("each", [3, 1, 2], key="valves.a")
+
+    def save(rows, batch_id):
+        ordered = rows.repartition(2, "key").sortWithinPartitions("offset").selectExpr("string(key) AS key", "value")
+        for target in (
+            {"queue": "once", "txnAppId": "a", "txnVersion": batch_id},
+            {"topicColumn": "key", "retain": True},
+        ):
+            ordered.write.format("dep2p").mode("append").save(**target, **hub.way)
+
+    for _ in range(2):
+        source = registered.readStream.format("dep2p").load(queue="each", startingOffsets="earliest", **hub.way)
+        writer = source.writeStream.foreachBatch(save).trigger(availableNow=True)
+        writer.start(checkpointLocation=str(tmp_path)).awaitTermination()
+        shutil.rmtree(tmp_path / "commits")
+    assert numbers(hub.read("once")) == [3, 1, 2]
+    assert [each.body for each in hub.client.retained("valves.>")] == [b"2"]
+
+
 @pytest.mark.long
 def test_the_example_of_the_howto_survives_a_wrong_clock_and_a_move_to_another_log(
     hub, registered, cli, tmp_path, monkeypatch

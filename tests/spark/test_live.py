@@ -82,7 +82,7 @@ async def _sampled(directory: Path, shares: tuple[float, ...]) -> None:
             for number in range(MESSAGES):
                 await topics[0].publish(b"message %d" % number)
             await take(messages, MESSAGES)
-        await trio.sleep(2)
+            await trio.sleep(2)
         for node in nodes:
             await node.tracer.stop("enough")
 
