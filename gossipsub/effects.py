@@ -110,6 +110,12 @@ class Dial(Struct, frozen=True):
     info: PeerInfo | None = None
 
 
+class MeshesInUse(Struct, frozen=True):
+    """These joined topics and patterns of a realm are busy: connect to their subscribers, and stay connected."""
+
+    names: tuple[str, ...]
+
+
 Effect = (
     Send
     | Deliver
@@ -122,5 +128,6 @@ Effect = (
     | HoldPeer
     | Disconnect
     | Dial
+    | MeshesInUse
     | Trace
 )

@@ -8,6 +8,7 @@ from typing import Final
 
 from dep2p.gossipsub.effects import HoldPeer, Lane
 from dep2p.gossipsub.hubs.distant import Distant
+from dep2p.gossipsub.hubs.meshes import forget_meshes, take_meshes
 from dep2p.gossipsub.hubs.reports import HubReports
 from dep2p.gossipsub.rpc import ReaderReport, ReaderState, RouterRole, Rpc, Watch
 from dep2p.gossipsub.state.router_state import PeerState, RouterState
@@ -49,6 +50,9 @@ class Roles:
             watches = tuple([Watch(*each) for each in self._distant.watches.items()]) if state.is_hub else ()
             self._distant.start_over(state, now)
             core.out.reports.pop(state.peer, None)
+            state.told_meshes.clear()
+            if core.is_hub:
+                forget_meshes(state)
             greeting = Rpc(role=role, reports=self._reports.snapshot(state, now), watches=watches)
             core.out.send((state.peer,), greeting, Lane.CONTROL)
         self.subscriptions.hello(state)
@@ -65,12 +69,15 @@ class Roles:
             self._core.out.effects.append(HoldPeer(state.peer, excess.hold_s))
         if rpc.role is not None:
             self._on_greeting(state, rpc.role, now)
+        if state.role is RouterRole.MEMBER:
+            take_meshes(state, rpc.reports)
         self._distant.on_reports(state, rpc.reports, now)
         self._reports.on_watches(state, rpc.watches, now)
 
     def _on_greeting(self, state: PeerState, role: RouterRole, now: float) -> None:
         core, is_new = self._core, role is not state.role
         self.forget(state, now)
+        state.told_meshes.clear()
         state.role, state.is_hub, state.is_leaf = role, role is RouterRole.HUB, role is RouterRole.LEAF
         state.is_gossip = not (core.is_leaf or state.is_leaf)
         if state.is_hub:
@@ -87,6 +94,7 @@ class Roles:
         """Forget the role of a neighbour, and all that it has reported or watched."""
         self._core.full_members.pop(state.peer, None)
         self._reports.end_watches(state)
+        forget_meshes(state)
         self._distant.forget(state, now)
         self._core.hubs.pop(state.peer, None)
 
@@ -96,4 +104,4 @@ class Roles:
         names = self._core.absent.peer_down(state.peer, state.topics, now)
         self.subscriptions.forget(state)
         for name in names:
-            self._reports.changed(name, state.peer, ReaderState.ABSENT, is_neighbour=True)
+            self._reports.changed(name, state.peer, ReaderState.ABSENT)

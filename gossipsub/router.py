@@ -34,6 +34,7 @@ from dep2p.gossipsub.events import (
 from dep2p.gossipsub.gossip.gossip import Gossip
 from dep2p.gossipsub.gossip.idontwant import IDontWant
 from dep2p.gossipsub.hubs.distant import Distant
+from dep2p.gossipsub.hubs.meshes import BusyMeshes, unmeshed
 from dep2p.gossipsub.hubs.reports import HubReports
 from dep2p.gossipsub.hubs.routing import hubs_for
 from dep2p.gossipsub.inbound import Inbound
@@ -69,8 +70,10 @@ class Router:
     """
 
     __slots__ = (
+        "_busy_meshes",
         "_core",
         "_direct",
+        "_distances",
         "_distant",
         "_fanout",
         "_gossip",
@@ -125,6 +128,8 @@ class Router:
         reports, on_reachable = HubReports(core), self.publisher.on_reachable
         self._subscriptions = Subscriptions(core, self._mesh, reports, options.subscription_filter, on_reachable)
         self._distant = Distant(core, reports, on_reachable)
+        self._distances = reports.distances
+        self._busy_meshes = BusyMeshes(core)
         self._roles = Roles(core, self._subscriptions, reports, self._distant)
         self._streams = Streams(core, self._mesh, self._subscriptions, self._roles)
         self._direct = Direct(core)
@@ -223,7 +228,7 @@ class Router:
         core, streams = self._core, self._streams
         waiting = (core.mcache, core.busy, core.wanted, core.promises, core.validating, core.backoffs, core.direct)
         has_work = any(waiting) or self.publisher.pending or streams.has_retries or core.scores.has_faults
-        return not has_work and streams.next_deadline() is None
+        return not has_work and not self._distances.held and streams.next_deadline() is None
 
     def resume(self, now: float) -> None:
         """Make up for the heartbeats that were skipped while the router was quiet."""
@@ -293,8 +298,9 @@ class Router:
         """Return the peers that a publish may go to: the mesh of each route, or all its subscribers if that is thin."""
         core, found = self._core, list(self._core.hubs) if self._core.is_leaf else []
         for each in core.routes(topic):
-            has_mesh = len(each.mesh) >= core.params.d_lo and not core.is_hub
-            found += [*(each.mesh if has_mesh else each.peers), *hubs_for(core, each, reaches_neighbours=True)]
+            has_mesh = len(each.mesh) >= core.params.d_lo
+            found += unmeshed(core, each) if core.is_hub else each.mesh if has_mesh else each.peers
+            found += hubs_for(core, each, reaches_neighbours=True)
         return list(dict.fromkeys(found))
 
     def mesh(self, topic: str) -> list[PeerId]:
@@ -303,7 +309,18 @@ class Router:
         if known is None or not known.joined:
             return []
         leaves = {peer: state for peer, state in known.extra.items() if state.is_leaf or core.is_leaf}
-        return list(known.mesh | leaves | hubs_for(core, known, reaches_neighbours=True))
+        is_thin = len(known.mesh) < core.params.d_lo
+        return list(known.mesh | leaves | (hubs_for(core, known, reaches_neighbours=True) if is_thin else {}))
+
+    def gossiping(self, names: Sequence[str]) -> list[PeerId]:
+        """Return the full members among the neighbours that subscribe to any of these topics or patterns."""
+        return [peer for peer, state in self._core.full_members.items() if not state.topics.keys().isdisjoint(names)]
+
+    def mesh_shortfall(self, name: str) -> int:
+        """Return to how many more subscribers of a joined topic this node should connect. Hubs do not count."""
+        topic, params = self._core.topics[name], self._core.params
+        others = sum(state.is_gossip and not state.is_hub for state in topic.peers.values())
+        return max(params.d - others if others < params.d_lo else 0, params.d_lo - len(topic.mesh), 0)
 
     def grafted(self, topic: str) -> list[PeerId]:
         """Return only the peers in the mesh itself."""
@@ -533,6 +550,9 @@ class Router:
         if core.wanted.by_id:
             self._gossip.retry(now)
         self._streams.retry(now)
+        if core.has_patterns:
+            self._distances.end_holds()
+            self._busy_meshes.tend(now)
         core.mcache.shift()
 
     def _start_peers_anew(self, now: float) -> None:

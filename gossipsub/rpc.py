@@ -121,13 +121,16 @@ class Watch(Struct, frozen=True):
 
 
 class ReaderReport(Struct, frozen=True):
-    """A hub's news of the subscribers of a topic or pattern. ``answers``: the watch whose answer it completes."""
+    """A hub's news of the subscribers of a topic or pattern. ``answers``: the watch whose answer it completes.
+
+    From a member that is no hub, it lists that member's mesh.
+    """
 
     topic: str
     readers: tuple[tuple[PeerId, ReaderState], ...]
     answers: Extent = Extent.NONE
-    is_relayed: bool = False
-    """Between hubs: the sender has this from a third hub."""
+    hops: int = 0
+    """Between hubs: how many further hubs lie between the sender and these subscribers."""
 
 
 _EMPTY_WORK = 4

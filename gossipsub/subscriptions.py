@@ -108,7 +108,7 @@ class Subscriptions:
         state.topics[name] = topic
         state.topic_bytes += size
         core.absent.forget(state.peer, name)
-        self._reports.changed(name, state.peer, ReaderState.PRESENT, is_neighbour=True)
+        self._reports.changed(name, state.peer, ReaderState.PRESENT)
         if state.further_topics:
             state.further_topics.take(topic_digest(name))
         if name in state.early_grafts:
@@ -212,7 +212,7 @@ class Subscriptions:
         was_subscribed = name in state.topics
         self._remove(state, name)
         if was_subscribed:
-            self._reports.changed(name, state.peer, ReaderState.ENDED, is_neighbour=True)
+            self._reports.changed(name, state.peer, ReaderState.ENDED)
 
     def _remove(self, state: PeerState, name: str) -> None:
         core = self._core
@@ -220,6 +220,7 @@ class Subscriptions:
         state.early_grafts.pop(name, None)
         state.stale.pop(name, None)
         state.denied.pop(name, None)
+        state.meshes.pop(name, None)
         if topic is None:
             return
         state.topic_bytes -= len(name.encode("utf-8", "surrogatepass"))
@@ -239,9 +240,9 @@ class Subscriptions:
 
     def announce(self, name: str, *, subscribe: bool) -> None:
         """Announce to every peer that we joined or left a topic."""
-        self._reports.changed(
-            name, self._core.own, ReaderState.PRESENT if subscribe else ReaderState.ENDED, is_neighbour=False
-        )
+        self._reports.changed(name, self._core.own, ReaderState.PRESENT if subscribe else ReaderState.ENDED)
+        for hub in self._core.hubs.values():
+            hub.told_meshes.pop(name, None)
         peers: list[PeerId] = []
         for peer, state in self._core.peers.items():
             if not self._hears(state):

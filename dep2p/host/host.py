@@ -6,7 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -23,6 +23,7 @@ from dep2p.errors import ListenError, PeerNotFoundError, StreamClosedError
 from dep2p.host.addresses import Address, announceable, has_route
 from dep2p.host.certificate_dates import CertificateDates
 from dep2p.host.connection_interest import ConnectionInterest
+from dep2p.host.connections.circuit_limit import CircuitLimit
 from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.connections.dialer import Dialer
 from dep2p.host.connections.identify import (
@@ -37,7 +38,7 @@ from dep2p.host.connections.ping import PING, PingServer
 from dep2p.host.connections.reconnect import RECONNECT_MAX_S, Reconnector
 from dep2p.host.connections.signed_records import open_signed_record
 from dep2p.host.connections.swarm import Swarm
-from dep2p.host.connections.upgrade import new_upgrader
+from dep2p.host.connections.upgrade import UpgradeError, new_upgrader, upgrade_outbound
 from dep2p.host.counters import Counters
 from dep2p.host.discovery.bootstrap import BootstrapDiscovery
 from dep2p.host.discovery.interface import Discovery, run_source
@@ -45,6 +46,7 @@ from dep2p.host.discovery.named_peers import NamedPeers
 from dep2p.host.hole_punching.dials import RANDOM_BYTES, DirectDials
 from dep2p.host.hole_punching.service import HolePunching
 from dep2p.host.interface import (
+    ByteStream,
     Connection,
     HostEvent,
     LeafEnd,
@@ -73,6 +75,7 @@ from dep2p.host.resources.capacity import circuit_bounds, reservation_bounds
 from dep2p.host.scopes import new_scope, shielded
 from dep2p.host.supervisor import Supervisor
 from dep2p.host.transports.registry import Transports
+from dep2p.host.transports.relay.circuit import RelayedTransport
 from dep2p.host.transports.relay.client import RelayClient, ReserveOptions
 from dep2p.host.transports.relay.server import RelayServer
 from dep2p.host.transports.web import WebOptions
@@ -625,6 +628,26 @@ class LibP2PHost:
         if peer in self._swarm.blocked:
             raise PeerNotFoundError(f"this node blocks {peer}: see `dep2p peer unblock`")
         return await self._dialer.dial(peer, addrs, timeout_s)
+
+    @property
+    def uses_relays(self) -> bool:
+        return self._relay_mode != "off"
+
+    async def dial_over(self, tunnel: ByteStream, peer: PeerId) -> Connection:
+        raw, addr = self._transport_in(tunnel)
+        try:
+            upgraded = await upgrade_outbound(self._swarm.upgrader, raw, peer)
+            return self._swarm.admit(replace(upgraded, meter=raw.meter), "outbound", addr)
+        except (UpgradeError, StreamClosedError) as error:
+            raise PeerNotFoundError(f"cannot connect to {peer} through other members: {error}") from error
+
+    async def accept_over(self, tunnel: ByteStream) -> None:
+        await self._swarm.accept(*self._transport_in(tunnel), None)
+
+    def _transport_in(self, tunnel: ByteStream) -> tuple[RelayedTransport, str]:
+        raw, first = RelayedTransport(tunnel, CircuitLimit(0, 0.0), self._counters), tunnel.connection
+        raw.meter.is_tunnel = True
+        return raw, f"{first.remote_addr.partition('/p2p/')[0]}/p2p/{first.peer}/p2p-circuit"
 
     async def ping(self, peer: PeerId, *, timeout_s: float = 5.0) -> float:
         connection = await self.dial(peer, timeout_s=timeout_s)

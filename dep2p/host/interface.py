@@ -35,6 +35,8 @@ class CircuitUse(Struct, frozen=True):
     is_limited: bool
     data_left_bytes: int | None = None
     time_left_s: float | None = None
+    is_tunnel: bool = False
+    """Whether members pass it on from one to the next. ``relay`` is the first of them."""
 
 
 class Connection(Protocol):
@@ -110,6 +112,12 @@ class Connection(Protocol):
     async def close(self) -> None:
         """Close it with all its streams. Idempotent, shielded: cancelling the caller leaves nothing half closed."""
         ...
+
+
+def is_tunnelled(connection: Connection) -> bool:
+    """Whether a connection goes through a tunnel of members."""
+    circuit = connection.circuit
+    return circuit is not None and circuit.is_tunnel
 
 
 class WriteNowait(Protocol):
@@ -325,6 +333,19 @@ class Host(Protocol):
 
         Raises PeerNotFoundError that names each address tried and why it failed.
         """
+        ...
+
+    @property
+    def uses_relays(self) -> bool:
+        """Whether the settings allow connections through other nodes."""
+        ...
+
+    async def dial_over(self, tunnel: ByteStream, peer: PeerId) -> Connection:
+        """Make a connection inside a stream that members pass on to the peer. Raises PeerNotFoundError."""
+        ...
+
+    async def accept_over(self, tunnel: ByteStream) -> None:
+        """Answer a peer's `dial_over`."""
         ...
 
     async def ping(self, peer: PeerId, *, timeout_s: float = 5.0) -> float:

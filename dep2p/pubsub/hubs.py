@@ -1,6 +1,6 @@
 """This node as a hub of a realm's pub/sub, or as a leaf that asks its hub who subscribes."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -23,6 +23,10 @@ class PubSubHubs:
         self._handle = handle
         self.is_leaf: bool = is_leaf
         self.is_hub: bool = False
+        self.on_busy: Callable[[Sequence[str]], None] = lambda _names: None
+        """Called every few seconds with the joined topics that have traffic."""
+        self.mesh_shortfall: Callable[[str], int] = router.mesh_shortfall
+        self.gossiping: Callable[[Sequence[str]], list[PeerId]] = router.gossiping
         self._waiting = trio.lowlevel.ParkingLot()
 
     def connected(self) -> list[PeerId]:

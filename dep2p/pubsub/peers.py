@@ -3,7 +3,15 @@
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from dep2p.host.interface import Connection, ConnectionPreferred, Host, HostEvent, PeerConnected, PeerDisconnected
+from dep2p.host.interface import (
+    Connection,
+    ConnectionPreferred,
+    Host,
+    HostEvent,
+    PeerConnected,
+    PeerDisconnected,
+    is_tunnelled,
+)
 from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.topology import Topology
@@ -79,10 +87,12 @@ class RealmNeighbours:
     def is_wanted(self, connection: Connection) -> bool:
         """Circuits and a leaf's other connections are closed when idle, so topics go through the hubs instead."""
         topology, peer = self._gate.topology, connection.peer
+        if is_tunnelled(connection):
+            return False
         if not self.knows_hubs(connection) or peer in topology.hubs() or topology.is_attached(peer):
             return True
         if topology.is_leaf or topology.is_leaf_peer(peer):
-            return False
+            return topology.is_leaf and topology.is_leaf_peer(peer) and not topology.hubs()
         return "/p2p-circuit" not in connection.remote_addr or not topology.hubs()
 
     def connection(self, peer: PeerId) -> Connection | None:

@@ -29,6 +29,7 @@ from dep2p.gossipsub.effects import (
     Effect,
     HoldPeer,
     Lane,
+    MeshesInUse,
     OpenStream,
     PublishAccepted,
     PublishExpired,
@@ -820,6 +821,8 @@ class PubSub:
                 self._links.open(peer)
             case PublishExpired(_, message):
                 logger.warning("a publish to %r found no peer in time: dropped", message.topic)
+            case MeshesInUse(names):
+                self.hubs.on_busy(names)
             case Dial(peer, info):
                 if peer is not None:
                     self._links.dial(peer)

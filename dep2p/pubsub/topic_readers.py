@@ -23,6 +23,7 @@ from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.protocols.realm.peer_selection import KEPT_MAX
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.protocols.rights.right_set import RightKind
+from dep2p.pubsub.mesh_dials import MeshDials
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
@@ -144,6 +145,7 @@ class TopicReaders:
         self._held_until: dict[PeerId, float] = {}
         self._counts: Counter[str] = Counter()
         self._wake = trio.Event()
+        self._mesh_dials = MeshDials(pubsub, membership, self._hold)
         pubsub.readers = self
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -159,24 +161,29 @@ class TopicReaders:
                 self._on_topology(member.peer)
             self._topology.watch(MemberQuery("group", "", _OLDER_KIND))
             task_status.started()
-            while True:
-                self._wake = trio.Event()
-                has_older = self._has_older_neighbour()
-                self._membership.announce(_OLDER_KIND, [">"] if has_older and self._topology.is_hub else [])
-                names = self._uncarried()
-                reporters = self._membership.announced(_OLDER_KIND).get(">", ())
-                is_mixed = has_older or any(map(self._topology.is_reachable, reporters))
-                named = self._pubsub.topic_names() if is_mixed else names
-                self._membership.announce(ANNOUNCED_AS, sorted(named, key=has_wildcard, reverse=True))
-                self._refresh()
-                await self._join_meshes(names)
-                self._release_unneeded()
-                await trio.sleep(_LOOK_S)
-                with trio.move_on_after(_RETRY_S if names or self._announced or self._held_until else math.inf):
-                    await self._wake.wait()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._mesh_dials.run)
+                await self._announce_uncarried()
         finally:
             for end in ends:
                 end()
+
+    async def _announce_uncarried(self) -> None:
+        while True:
+            self._wake = trio.Event()
+            has_older = self._has_older_neighbour()
+            self._membership.announce(_OLDER_KIND, [">"] if has_older and self._topology.is_hub else [])
+            names = self._uncarried()
+            reporters = self._membership.announced(_OLDER_KIND).get(">", ())
+            is_mixed = has_older or any(map(self._topology.is_reachable, reporters))
+            named = self._pubsub.topic_names() if is_mixed else names
+            self._membership.announce(ANNOUNCED_AS, sorted(named, key=has_wildcard, reverse=True))
+            self._refresh()
+            await self._join_meshes(names)
+            self._release_unneeded()
+            await trio.sleep(_LOOK_S)
+            with trio.move_on_after(_RETRY_S if names or self._announced or self._held_until else math.inf):
+                await self._wake.wait()
 
     async def drain(self) -> None:
         """Do nothing."""
@@ -203,6 +210,9 @@ class TopicReaders:
         self._pubsub.hubs.set_hub(self._topology.is_hub)
         if self._topology.is_attached(peer) or peer in self._topology.hubs():
             self._pubsub.add_neighbour(peer)
+        if self._topology.is_leaf and not self._topology.hubs():
+            for member in self._membership.members():
+                self._pubsub.add_neighbour(member.peer)
         self.review()
 
     def viewing(self, name: str) -> AbstractAsyncContextManager[None]:
@@ -333,17 +343,18 @@ class TopicReaders:
         for peer in self._announced.get(name, ()):
             if peer in known:
                 if self._pubsub.is_neighbour(peer):
-                    self._hold(peer, now)
+                    self._hold(peer)
             elif peer not in self._failed_until and membership.rights.allows(peer, RightKind.SUBSCRIBE, name):
                 found.append(peer)
         return sorted(
             found, key=lambda peer: (not self._has_record(peer), zlib.crc32(f"{membership.rights.own}{peer}".encode()))
         )
 
-    def _hold(self, peer: PeerId, now: float) -> None:
+    def _hold(self, peer: PeerId) -> None:
         if peer not in self._held_until:
             self._topology.hold(peer, _HOLDER)
-        self._held_until[peer] = now + _HOLD_S
+            self.review()
+        self._held_until[peer] = trio.current_time() + _HOLD_S
 
     def _release_unneeded(self) -> None:
         now = trio.current_time()
@@ -360,7 +371,7 @@ class TopicReaders:
                 self._pubsub.add_neighbour(peer)
                 while peer not in self._pubsub.subscribers_of(name):  # noqa: ASYNC110  (once for a connection)
                     await trio.sleep(_POLL_S)
-                self._hold(peer, trio.current_time())
+                self._hold(peer)
         finally:
             is_there = peer in self._pubsub.subscribers_of(name)
             self._failed_until[peer] = 0.0 if is_there else trio.current_time() + _RETRY_S

@@ -42,7 +42,7 @@ from dep2p.protocols.realm.handshake import (
 )
 from dep2p.protocols.realm.handshake_limits import FailureLimit, address_key
 from dep2p.protocols.realm.keys import PSK_BYTES, RealmKeys, derive_keys
-from dep2p.protocols.realm.marks import HUBS_FEATURE
+from dep2p.protocols.realm.marks import CHAINS_FEATURE, HUBS_FEATURE
 from dep2p.protocols.realm.messages import LAPSED_FEATURE
 from dep2p.protocols.wire.frame import encode_error
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
@@ -58,6 +58,7 @@ FEATURES: Final = (
     LEDGER_EXCERPTS_FEATURE,
     LAPSED_FEATURE,
     HUBS_FEATURE,
+    CHAINS_FEATURE,
 )
 """Features of this implementation. The same for all realms, or they would tell them apart."""
 RESPONDING_MAX: Final = 256

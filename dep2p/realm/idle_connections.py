@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from dep2p.host.interface import Connection, Host
+from dep2p.host.interface import Connection, Host, is_tunnelled
 
 SWEEP_S: Final = 3.0
 IDLE_S: Final = 8.0
@@ -91,7 +91,8 @@ class IdleConnections:
             await connection.close()
 
     def _is_needed(self, connection: Connection) -> bool:
-        return self._host.is_kept(connection.peer) or any(needs(connection) for needs in self.needs.values())
+        is_kept = self._host.is_kept(connection.peer) and not is_tunnelled(connection)
+        return is_kept or any(needs(connection) for needs in self.needs.values())
 
     def _has_spare(self) -> bool:
         return not all(self._is_needed(each.connection) for each in self._dialed.values())

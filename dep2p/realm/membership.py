@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -33,9 +34,10 @@ from dep2p.host.interface import (
     PeerConnected,
     PeerDisconnected,
     PeerDiscovered,
+    is_tunnelled,
 )
 from dep2p.identity import Identity
-from dep2p.protocols.addresses.dialable import addrs_for_others, link_scope
+from dep2p.protocols.addresses.dialable import addrs_for_others, dial_target, link_scope
 from dep2p.protocols.realm.announcements import with_announcements
 from dep2p.protocols.realm.anti_entropy import SendFrames
 from dep2p.protocols.realm.clone_watch import CloneWatch
@@ -44,7 +46,7 @@ from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
 from dep2p.protocols.realm.ledger.witnesses import WitnessRule
 from dep2p.protocols.realm.lookups import ANSWER_MAX, UP_QUERY
-from dep2p.protocols.realm.marks import HUBS_FEATURE, INTERMITTENT_MARK, LEAF_MARK
+from dep2p.protocols.realm.marks import CHAINS_FEATURE, HUBS_FEATURE, INTERMITTENT_MARK, LEAF_MARK
 from dep2p.protocols.realm.member_record import TRANSIENT_FEATURE
 from dep2p.protocols.realm.member_table import MemberTable, RealmMember
 from dep2p.protocols.realm.messages import LAPSED_FEATURE, MembersMessage, encode_records, members_protocol
@@ -97,6 +99,7 @@ from dep2p.realm.ledger.standing import LedgerStanding
 from dep2p.realm.member_files import MemberFiles
 from dep2p.realm.member_links import MemberLinks
 from dep2p.realm.topology import SEED_TURN_S, Topology
+from dep2p.realm.tunnels import Tunnels
 from dep2p.types import PeerId, RealmId, Rng, parse_peer_id
 
 TICK_S: Final = 15.0
@@ -188,6 +191,7 @@ class Membership(LedgerStanding):
             admission=self.admission,
         )
         self.topology: Topology = Topology(realm.realm_id, host, self._table, self._handshakes, self._feed)
+        self._tunnels = Tunnels(host, self._table, self._handshakes, limits)
         self._idle = options.idle or IdleConnections(host)
         self._links = MemberLinks(realm.realm_id, limits, self._counts, self)
         self._handshake_scheduler = HandshakeScheduler(self, self._handshakes, identity.peer_id, self._counts, rng=rng)
@@ -554,6 +558,7 @@ class Membership(LedgerStanding):
                     await self._begin()
                     self._responder.add(self._handshakes)
                     host.set_stream_handler(members_protocol(self.realm_id), self._links.serve)
+                    host.set_stream_handler(self._tunnels.protocol, self._tunnels.serve)
                     unsubscribe = host.subscribe(self._on_host_event)
                     nursery.start_soon(self._tick)
                     nursery.start_soon(self._idle.run)
@@ -605,6 +610,7 @@ class Membership(LedgerStanding):
         self._introduced.clear()
         host.restrict(self._protocols_part, None)
         host.remove_stream_handler(members_protocol(self.realm_id))
+        host.remove_stream_handler(self._tunnels.protocol)
         for entry in list(self._verified.values()):
             self._unverify(entry.connection)
         self._notify(self._loss_subscribers, host.loopback)
@@ -640,6 +646,9 @@ class Membership(LedgerStanding):
         if not addrs and (self.topology.hubs() or not is_known):
             await self.look_up(MemberQuery("peer", peer))
         tried = list(dict.fromkeys([*addrs, *self._table.dialable_addrs(peer)]))
+        return await self._tunnels.connect(peer, partial(self._dial_or_be_called, peer, tried))
+
+    async def _dial_or_be_called(self, peer: PeerId, tried: Sequence[str]) -> Connection:
         try:
             return await self._host.dial(peer, tried)
         except PeerNotFoundError:
@@ -822,8 +831,20 @@ class Membership(LedgerStanding):
     def link_opened(self, link: int, connection: Connection) -> None:
         """For `MemberLinks`."""
         features, scope = self.features(connection), link_scope(connection.remote_addr)
-        offered = [each in features for each in (EXTENSIONS_FEATURE, LAPSED_FEATURE, HUBS_FEATURE, LEAF_MARK)]
-        self._feed(LinkOpened(link, connection.peer, scope, *offered))
+        target = dial_target(connection.remote_addr) if connection.circuit is None else None
+        opened = LinkOpened(
+            link,
+            connection.peer,
+            scope,
+            takes_extensions=EXTENSIONS_FEATURE in features,
+            takes_lapsed=LAPSED_FEATURE in features,
+            takes_hubs=HUBS_FEATURE in features,
+            is_leaf=LEAF_MARK in features,
+            takes_chains=CHAINS_FEATURE in features,
+            host="" if target is None else target.host,
+            is_tunnelled=is_tunnelled(connection),
+        )
+        self._feed(opened)
 
     def link_closed(self, link: int, connection: Connection) -> None:
         """For `MemberLinks`."""
@@ -886,18 +907,18 @@ class Membership(LedgerStanding):
                     _logger.warning("realm %r: %s", self.realm.name, one_line(self._clone_problem(effect.peer)))
                 case ProbePeer():
                     if self._nursery is not None:
-                        self._nursery.start_soon(self._probe, effect)
+                        self._nursery.start_soon(self.probe, effect.peer, effect.addrs)
 
-    async def _probe(self, probe: ProbePeer) -> None:
+    async def probe(self, peer: PeerId, addrs: Sequence[str]) -> None:
         """Dial a member once; success shows as a verified connection."""
         self._counts["probes"] += 1
         try:
             with trio.move_on_after(self._limits.dial_timeout_s + self._limits.handshake_timeout_s):
-                connection = await self._host.dial(probe.peer, probe.addrs)
+                connection = await self._host.dial(peer, addrs)
                 await self._handshakes.settle(connection)
         except Dep2pError as error:
             self._counts["probes_failed"] += 1
-            _logger.debug("%s is not met: %s", probe.peer, error)
+            _logger.debug("%s is not met: %s", peer, error)
 
     def _retain(self, peer: PeerId) -> None:
         """The realm needs a connection to the peer."""
@@ -912,6 +933,7 @@ class Membership(LedgerStanding):
         if not self._handshakes.revoke(connection):
             return
         self._host.unprotect(connection, self.realm_id)
+        self._tunnels.end_on(connection)
         self._feed(PeerUnverified(connection.id, connection.peer))
         for link in self._links.of(connection):
             self._links.end(link, NotMemberError("not a member any more"))

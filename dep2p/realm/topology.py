@@ -11,7 +11,7 @@ import trio
 from dep2p.errors import PeerNotFoundError
 from dep2p.host.connection_interest import ConnectionInterest
 from dep2p.host.interface import RELAY_INTEREST, Connection, Host
-from dep2p.protocols.realm.hub_messages import MemberQuery
+from dep2p.protocols.realm.hub_messages import CHAIN_HOPS_MAX, MemberQuery
 from dep2p.protocols.realm.lookups import HUBS_QUERY
 from dep2p.protocols.realm.marks import HUB_MARK, HUBS_FEATURE, LEAF_MARK
 from dep2p.protocols.realm.member_record import LIFE_MS
@@ -39,7 +39,7 @@ _MISSED_S: Final = 60.0
 _MISSED_MAX: Final = 1_024
 _SEED_TTL_S: Final = 365 * 86_400.0
 _TOO_FAR: Final = (
-    "can be reached only through a chain of four or more hubs, and topics cross at most three. "
+    f"can be reached only through a chain of {CHAIN_HOPS_MAX} hubs, and nothing crosses a longer one. "
     "Let the hubs of all sites connect to one common hub"
 )
 
@@ -85,8 +85,8 @@ class Topology:
 
     @property
     def is_hub(self) -> bool:
-        """Whether any member has chosen this node as its hub."""
-        return bool(self._overlay.attached)
+        """Whether any member has chosen this node as its hub, or it is the bridge between two parts of the realm."""
+        return bool(self._overlay.attached or self._overlay.bridged)
 
     def is_leaf_peer(self, peer: PeerId) -> bool:
         """Whether a member is a leaf."""
@@ -118,6 +118,14 @@ class Topology:
         offers = {each.peer: verified[each.id].features for each in self._host.connections() if each.id in verified}
         full = [peer for peer, features in offers.items() if HUBS_FEATURE in features and LEAF_MARK not in features]
         return [*(peer for peer in full if not choice.is_ranked(peer)), *choice.dialable()]
+
+    def full_members(self) -> list[PeerId]:
+        """Return the other members that are no leaves."""
+        return list(self._overlay.full)
+
+    def direct_addrs(self, peer: PeerId) -> list[str]:
+        """Return the addresses of a member that need no relay."""
+        return [each for each in self._table.dialable_addrs(peer) if "/p2p-circuit" not in each]
 
     def is_attached(self, peer: PeerId) -> bool:
         """Whether a member has chosen this node as its hub."""
@@ -273,7 +281,7 @@ class Topology:
     def problems(self) -> list[str]:
         """Return a sentence if this leaf has no member that can be its hub, or members are too far away for topics."""
         if not self.is_leaf:
-            far = self._overlay.beyond_topics()
+            far = self._overlay.at_horizon()
             return [f"{far[0]}{f' and {len(far) - 1} more' * (len(far) > 1)} {_TOO_FAR}"] if far else []
         verified = [each for each in self._handshakes.verified.values() if not self.is_leaf_peer(each.connection.peer)]
         if not verified or any(HUBS_FEATURE in each.features for each in verified):
@@ -294,10 +302,8 @@ class Topology:
             return True
         if not self._prefers_hub_to(peer) and peer in (each.relay for each in self._host.network_state().reservations):
             return True
-        if self.is_leaf_peer(peer):
-            return False
-        if self.is_leaf:
-            return not overlay.hubs
+        if self.is_leaf or self.is_leaf_peer(peer):
+            return self.is_leaf and not overlay.hubs
         # A member that no hub reports may be the only way to a part of the realm.
         is_bridge = HUBS_FEATURE not in entry.features or not overlay.is_reported(peer)
         return is_bridge or (overlay.is_small and connection.circuit is None)

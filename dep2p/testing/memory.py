@@ -10,6 +10,8 @@ import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Final
 
@@ -29,6 +31,7 @@ from dep2p.host.connections.duplicates import Duplicates
 from dep2p.host.counters import Counters
 from dep2p.host.discovery.named_peers import NamedPeers
 from dep2p.host.interface import (
+    ByteStream,
     CircuitUse,
     Connection,
     Direction,
@@ -175,7 +178,10 @@ class MemoryConnection:
             if not self.twin.is_closed:
                 deliver()
 
-        self.host.network.post(self.host.peer_id, self.peer, deliver_if_open, size_bytes)
+        self._send(deliver_if_open, size_bytes)
+
+    def _send(self, deliver: Callable[[], None], size_bytes: int = 0) -> None:
+        self.host.network.post(self.host.peer_id, self.peer, deliver, size_bytes)
 
     async def open_stream(self, protocol: str, *, timeout_s: float = 10.0) -> "MemoryStream":
         if self.is_closed:
@@ -230,7 +236,7 @@ class MemoryConnection:
         """End the connection without waiting; the other end notices."""
         self.end(reason)
         twin = self.twin
-        self.host.network.post(self.host.peer_id, self.peer, lambda: twin.end("closed by the peer"))
+        self._send(lambda: twin.end("closed by the peer"))
 
     async def probe(self, within_s: float) -> None:
         """Return when the other end answers. Raises RequestTimeoutError."""
@@ -244,7 +250,7 @@ class MemoryConnection:
     async def close(self) -> None:
         self.end("closed on this side")
         twin = self.twin
-        self.host.network.post(self.host.peer_id, self.peer, lambda: twin.end("closed by the peer"))
+        self._send(lambda: twin.end("closed by the peer"))
         await trio.lowlevel.cancel_shielded_checkpoint()
 
     def end(self, reason: str) -> None:
@@ -256,6 +262,40 @@ class MemoryConnection:
             stream.fail(StreamClosedError(f"the connection to {self.peer} ended: {reason}"))
         self.streams.clear()
         self.host.drop(self, reason)
+
+
+class _TunnelledConnection(MemoryConnection):
+    """A connection inside a stream. The stream carries as many bytes as each delivery has, and so gives the timing."""
+
+    def __init__(self, host: "MemoryHost", remote: "MemoryHost", direction: Direction) -> None:
+        super().__init__(host, remote, direction)
+        self.tunnel: ByteStream
+        self._coming: deque[tuple[int, Callable[[], None]]] = deque()
+
+    def _send(self, deliver: Callable[[], None], size_bytes: int = 0) -> None:
+        assert isinstance(self.twin, _TunnelledConnection)
+        self.twin._coming.append((size_bytes + 1, deliver))
+        with suppress(StreamClosedError):
+            self.tunnel.write_nowait(bytes(size_bytes + 1))
+
+    def start(self, tunnel: ByteStream) -> None:
+        first = tunnel.connection
+        self.tunnel, self.circuit = tunnel, CircuitUse(first.peer, False, is_tunnel=True)
+        self.remote_addr = f"{first.remote_addr.partition('/p2p/')[0]}/p2p/{first.peer}/p2p-circuit"
+        trio.lowlevel.spawn_system_task(self._receive, context=copy_context())
+
+    async def _receive(self) -> None:
+        arrived_bytes = 0
+        with suppress(StreamClosedError):
+            while not self.is_closed and (data := await self.tunnel.read()):
+                arrived_bytes += len(data)
+                while self._coming and self._coming[0][0] <= arrived_bytes:
+                    size_bytes, deliver = self._coming.popleft()
+                    arrived_bytes -= size_bytes
+                    deliver()
+                    await trio.lowlevel.checkpoint()
+        self.end("the tunnel has ended")
+        self.tunnel.reset()
 
 
 class MemoryStream:
@@ -501,6 +541,9 @@ class MemoryHost:
             self.peer_id, MemoryConnection.probe, self._emit, self._count
         )
         self._loopback: LoopbackConnection | None = None
+        self.uses_relays: bool = True
+        """Whether this host opens, carries and accepts tunnels; a test may set it."""
+        self._awaited: dict[bytes, _TunnelledConnection] = {}
 
     def _count(self, name: str) -> None:
         self._counters[name] = self._counters.get(name, 0) + 1
@@ -588,6 +631,26 @@ class MemoryHost:
         self._admit(local)
         remote._admit(local.twin)
         return local
+
+    async def dial_over(self, tunnel: ByteStream, peer: PeerId) -> MemoryConnection:
+        await trio.lowlevel.checkpoint()
+        remote = self.network.find(peer)
+        if remote is None or peer in self._blocked or self.peer_id in remote._blocked:
+            raise PeerNotFoundError(f"{peer} does not answer through other members")
+        local, twin = _TunnelledConnection(self, remote, "outbound"), _TunnelledConnection(remote, self, "inbound")
+        local.twin, twin.twin = twin, local
+        local.channel_binding = twin.channel_binding = hashlib.sha256(b"memory %d" % local.id).digest()
+        remote._awaited[local.channel_binding] = twin
+        tunnel.write_nowait(local.channel_binding)
+        local.start(tunnel)
+        self._admit(local)
+        return local
+
+    async def accept_over(self, tunnel: ByteStream) -> None:
+        with suppress(StreamClosedError):
+            if (connection := self._awaited.pop(await tunnel.read(32), None)) is not None:
+                connection.start(tunnel)
+                self._admit(connection)
 
     def drop(self, connection: MemoryConnection, reason: str) -> None:
         """Forget an ended connection and tell the listeners."""

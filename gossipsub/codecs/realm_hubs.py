@@ -44,7 +44,7 @@ def _items(rpc: Rpc) -> Iterator[tuple[int, bytes]]:
         for start in range(0, len(readers) or 1, _READERS_PER_REPORT):
             part = readers[start : start + _READERS_PER_REPORT]
             answers = report.answers if start + len(part) == len(readers) else Extent.NONE
-            tail = bytes((answers, report.is_relayed))
+            tail = bytes((answers, report.hops))
             yield REPORTS, b"".join((b"\x84", encode_text(report.topic), head(ARRAY, len(part)), *part, tail))
     for watch in rpc.watches:
         yield WATCHES, b"\x82" + encode_text(watch.topic) + bytes((watch.extent,))
@@ -64,7 +64,7 @@ def _report(reader: CborReader, limits: DecodeLimits) -> ReaderReport:
     reader.exact_array(4)
     name = _name(reader, limits)
     readers = tuple([_subscriber(reader) for _ in range(reader.array(_READERS_PER_REPORT))])
-    return ReaderReport(name, readers, _member(reader, Extent), bool(reader.uint()))
+    return ReaderReport(name, readers, _member(reader, Extent), reader.uint())
 
 
 def _subscriber(reader: CborReader) -> tuple[PeerId, ReaderState]:

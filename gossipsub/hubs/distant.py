@@ -56,11 +56,9 @@ class Distant:
                 if peer == core.own:
                     continue
                 if reading is ReaderState.PRESENT:
-                    self._add(hub, name, peer, now, is_first_hand=not report.is_relayed)
+                    self._add(hub, name, peer, report.hops, now)
                 else:
                     self._remove(hub, name, peer, reading, now)
-                if not report.is_relayed:
-                    self._reports.relay(name, peer, reading, hub.peer)
             if name in hub.reported and hub.writable:
                 self._on_reachable(hub.reported[name], now)
 
@@ -78,25 +76,25 @@ class Distant:
     def _forget_topic(self, hub: PeerState, name: str, reading: ReaderState | None, now: float) -> None:
         hub.answered.pop(name, None)
         if name in hub.reported:
-            for peer, is_first_hand in list(hub.reported[name].reported[hub.peer].items()):
+            for peer in list(hub.reported[name].reported[hub.peer]):
                 self._remove(hub, name, peer, reading, now)
-                if is_first_hand and reading is not None:
-                    self._reports.relay(name, peer, reading, hub.peer)
 
-    def _add(self, hub: PeerState, name: str, peer: PeerId, now: float, *, is_first_hand: bool) -> None:
+    def _add(self, hub: PeerState, name: str, peer: PeerId, hops: int, now: float) -> None:
         core = self._core
         if hub.reported_bytes >= core.params.topic_bytes_per_peer_max:
             core.count("drop: subscription over the cap")
             return
         topic = hub.reported[name] = core.topic(name)
         readers = topic.reported.setdefault(hub.peer, {})
-        is_new, readers[peer] = peer not in readers, is_first_hand
-        if is_new:
+        before, readers[peer] = readers.get(peer), hops
+        if before is None:
             hub.reported_bytes += len(name) + _ENTRY_BYTES
             core.absent.peer_up(peer, now)
             core.absent.forget(peer, name)
             core.readers_version += 1
-            self._reports.changed(name, peer, ReaderState.PRESENT, is_neighbour=False)
+            self._reports.changed(name, peer, ReaderState.PRESENT)
+        elif hops != before:
+            self._reports.distances.changed(name, peer, ReaderState.PRESENT if hops < before else ReaderState.ABSENT)
 
     def _remove(self, hub: PeerState, name: str, peer: PeerId, reading: ReaderState | None, now: float) -> None:
         """``reading``: None if nothing has happened to the subscriber itself."""
@@ -114,4 +112,4 @@ class Distant:
             core.absent.forget(peer, name)
         elif peer not in core.peers and (topic is None or not topic.ways_to(peer)):
             core.absent.peer_down(peer, (name,), now)
-        self._reports.changed(name, peer, reading, is_neighbour=False)
+        self._reports.changed(name, peer, reading)

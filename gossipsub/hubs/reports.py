@@ -1,14 +1,14 @@
 """What a hub tells its neighbours about subscribers: all at first, and then each change.
 
-Full members hear of all subscribers. Other hubs hear of this hub's neighbours, and in relayed reports of those of third
-hubs. A report is relayed only once, so none can circle. A leaf hears only of the topics that it watches, and normally
-of a few subscribers of each, so its traffic does not grow with the realm.
+Full members hear of all subscribers, and other hubs also of their distances. A leaf hears only of the topics that it
+watches, and normally of a few subscribers of each, so its traffic does not grow with the realm.
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from dep2p.gossipsub.hubs.distances import HubDistances
 from dep2p.gossipsub.patterns import has_wildcard, matches
 from dep2p.gossipsub.rpc import Extent, ReaderReport, ReaderState, Watch
 from dep2p.gossipsub.state.router_state import PeerState, RouterState, TopicState
@@ -33,10 +33,11 @@ class _WatchedTopic:
 class HubReports:
     """The hub's end. It does nothing on a node that is no hub."""
 
-    __slots__ = ("_core", "_names", "_watched")
+    __slots__ = ("_core", "_names", "_watched", "distances")
 
     def __init__(self, core: RouterState) -> None:
         self._core = core
+        self.distances: HubDistances = HubDistances(core)
         self._watched: dict[str, _WatchedTopic] = {}
         self._names: list[str] = []
         """Those of `_watched` in order, so that a pattern is compared only with names that begin as it does."""
@@ -48,45 +49,29 @@ class HubReports:
             return ()
         if state.is_leaf:
             return tuple([self._answer(state.peer, name, extent, now) for name, extent in state.watches.items()])
+        if state.is_hub:
+            return self.distances.snapshot(state)
         found: list[ReaderReport] = []
         for topic in core.topics.values():
-            parts: dict[bool, dict[PeerId, ReaderState]] = {}
-            for peer in topic.readers() if core.allows(core.own, topic.name) else ():
-                is_relayed = state.is_hub and peer not in topic.peers
-                if peer != state.peer and (not is_relayed or topic.hubs_of(peer) - {state.peer}):
-                    parts.setdefault(is_relayed, {})[peer] = ReaderState.PRESENT
-            found += [ReaderReport(topic.name, tuple(part.items()), is_relayed=key) for key, part in parts.items()]
+            readers = {peer: ReaderState.PRESENT for peer in topic.readers() if peer != state.peer}
+            if readers and core.allows(core.own, topic.name):
+                found.append(ReaderReport(topic.name, tuple(readers.items())))
         return tuple(found)
 
-    def changed(self, name: str, peer: PeerId, reading: ReaderState, *, is_neighbour: bool) -> None:
+    def changed(self, name: str, peer: PeerId, reading: ReaderState) -> None:
         """Report a change of a subscription: a neighbour's, one that another hub reports, or this node's own."""
         core = self._core
         if not core.is_hub or not core.allows(core.own, name):
             return
         if peer != core.own:  # all but leaves hear of those in the usual way
             topic = core.topics.get(name)
-            is_news = (0 if topic is None else topic.ways_to(peer)) == (reading is ReaderState.PRESENT)
-            told = [
-                other
-                for other, state in core.full_members.items()
-                if other != peer and (is_neighbour if state.is_hub else is_news)
-            ]
-            self._tell(told, ReaderReport(name, ((peer, reading),)))
-            if is_neighbour and reading is not ReaderState.PRESENT:  # it may still be the neighbour of another hub
-                self.relay(name, peer, ReaderState.PRESENT, core.own)
+            if (0 if topic is None else topic.ways_to(peer)) == (reading is ReaderState.PRESENT):
+                told = [other for other, state in core.full_members.items() if other != peer and not state.is_hub]
+                self._tell(told, ReaderReport(name, ((peer, reading),)))
+            self.distances.changed(name, peer, reading)
         for each in self._watched_under(name):
             if reading is ReaderState.PRESENT or not self._reads(peer, each):
                 self._tell_leaves(each, peer, reading)
-
-    def relay(self, name: str, peer: PeerId, reading: ReaderState, source: PeerId) -> None:
-        """Pass a hub's first-hand report on to the other hubs, which may not be connected to that one."""
-        core, topic = self._core, self._core.topics.get(name)
-        if not core.is_hub or (topic is not None and peer in topic.peers) or not core.allows(core.own, name):
-            return
-        ways = set[PeerId]() if topic is None else topic.hubs_of(peer)
-        is_present = reading is ReaderState.PRESENT
-        told = [hub for hub in core.hubs if hub not in (source, peer) and bool(ways - {hub}) == is_present]
-        self._tell(told, ReaderReport(name, ((peer, reading),), is_relayed=True))
 
     def on_watches(self, state: PeerState, watches: Iterable[Watch], now: float) -> None:
         """Begin, change or end watches of a leaf, and answer each that goes on."""

@@ -1,12 +1,13 @@
 """Who gets a message besides the meshes (docs/spec/pubsub.md §5.3).
 
 An author sends to the hubs that report subscribers whom it does not reach itself. A hub sends to each subscribed
-neighbour, and to the other hubs that have further subscribers. A hub joins no mesh for this, so a topic costs it
-nothing between messages.
+neighbour that no mesh serves, and to the other hubs that have further subscribers. A hub joins no mesh for this, so a
+topic costs it nothing between messages.
 """
 
 from collections.abc import Sequence
 
+from dep2p.gossipsub.hubs.meshes import unmeshed
 from dep2p.gossipsub.state.router_state import PeerState, RouterState, TopicState
 from dep2p.types import PeerId
 
@@ -19,19 +20,21 @@ def further_targets(
     for route in routes:
         if core.is_hub:
             found |= targets_of_hub(core, route, sender)
+        elif core.is_leaf and not core.hubs:
+            found |= {peer: state for peer, state in route.extra.items() if state.is_leaf}
         elif route.reported and sender is not None and not sender.tells_role:
             found |= hubs_for(core, route, reaches_neighbours=False)  # an older member sends nothing to hubs
     return found
 
 
 def targets_of_hub(core: RouterState, route: TopicState, sender: PeerState | None = None) -> dict[PeerId, PeerState]:
-    """Return all subscribed neighbours, and the other hubs that have further subscribers."""
+    """Return the subscribed neighbours that no mesh serves, and the other hubs that have further subscribers."""
     if not route.reported and len(route.mesh) == len(route.peers):
         return route.mesh
     lowest = core.thresholds.publish
     found = {
         peer: state
-        for peer, state in route.peers.items()
+        for peer, state in unmeshed(core, route).items()
         if state.writable and (state.stats.score >= lowest or state.direct)
     }
     source = sender.peer if sender is not None and sender.is_hub else None
@@ -48,11 +51,13 @@ def targets_of_hub(core: RouterState, route: TopicState, sender: PeerState | Non
 
 def _is_needed(route: TopicState, hub: PeerId, source: PeerId | None) -> bool:
     """Whether a hub leads to a subscriber that no shorter way reaches. ``source``: the hub that sent the message."""
-    distant = (each for each in route.reported[hub].items() if each[0] not in route.peers)
-    if source is None:
-        return any(is_first_hand or not route.hubs_of(peer) for peer, is_first_hand in distant)
-    served = route.reported.get(source, {})
-    return any(is_first_hand and peer != source and peer not in served for peer, is_first_hand in distant)
+    served = {} if source is None else route.reported.get(source, {})
+    for peer, hops in route.reported[hub].items():
+        if peer in route.peers or peer == source or (peer in served and served[peer] <= hops + 1):
+            continue
+        if not hops or hops == min(route.hops_to(peer).values()):
+            return True
+    return False
 
 
 def hubs_for(core: RouterState, route: TopicState, *, reaches_neighbours: bool) -> dict[PeerId, PeerState]:

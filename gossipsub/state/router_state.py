@@ -48,6 +48,7 @@ class PeerState:
         "is_leaf",
         "iwant_ids",
         "lost_meshes",
+        "meshes",
         "outbound",
         "peer",
         "protocol",
@@ -62,6 +63,8 @@ class PeerState:
         "stale_tick",
         "stats",
         "tells_role",
+        "told_hops",
+        "told_meshes",
         "topic_bytes",
         "topics",
         "unheard_leaves",
@@ -126,6 +129,12 @@ class PeerState:
         self.reported: dict[str, TopicState] = {}
         """The topics of which this hub reports subscribers."""
         self.reported_bytes: int = 0
+        self.told_hops: dict[tuple[str, PeerId], int] = {}
+        """The subscriptions that this node has reported to this hub, each with its distance."""
+        self.meshes: dict[str, tuple[PeerId, ...]] = {}
+        """The meshes that this member has reported, by topic."""
+        self.told_meshes: dict[str, tuple[PeerId, ...]] = {}
+        """The meshes that this node has reported to this hub."""
 
 
 class TopicState:
@@ -146,6 +155,7 @@ class TopicState:
         "pattern",
         "peers",
         "reported",
+        "unmeshed",
     )
 
     def __init__(self, name: str) -> None:
@@ -167,8 +177,10 @@ class TopicState:
         self.is_configured: bool = False
         self.counts_deliveries: bool = False
         """Copies after the first matter to the score (P3)."""
-        self.reported: dict[PeerId, dict[PeerId, bool]] = {}
-        """Subscribers by the hub that reports them, each with whether that report is first-hand."""
+        self.reported: dict[PeerId, dict[PeerId, int]] = {}
+        """Subscribers by the hub that reports them, each with the hops of that report."""
+        self.unmeshed: dict[PeerId, PeerState] | None = None
+        """On a hub, the cached result of `dep2p.gossipsub.hubs.meshes.unmeshed`."""
 
     def readers(self) -> Iterator[PeerId]:
         """Yield each subscriber, once for each way to it."""
@@ -176,9 +188,9 @@ class TopicState:
         for readers in self.reported.values():
             yield from readers
 
-    def hubs_of(self, peer: PeerId) -> set[PeerId]:
-        """Return the hubs that report a subscriber first-hand."""
-        return {hub for hub, readers in self.reported.items() if readers.get(peer)}
+    def hops_to(self, peer: PeerId) -> dict[PeerId, int]:
+        """Return the hubs that report a subscriber, each with the hops of its report."""
+        return {hub: readers[peer] for hub, readers in self.reported.items() if peer in readers}
 
     def ways_to(self, peer: PeerId) -> int:
         """Count the ways to a subscriber: as a neighbour, and through each hub."""
@@ -411,6 +423,7 @@ class RouterState:
     def add_to_mesh(self, topic: TopicState, state: PeerState, now: float) -> None:
         """Both a graft of ours and one that we took."""
         topic.mesh[state.peer] = state
+        topic.unmeshed = None
         self.scores.graft(state.stats, topic.name, now)
         if self.tracing:
             self.out.effects.append(GraftPeer(state.peer, topic.name))
@@ -419,6 +432,7 @@ class RouterState:
         """Without telling the peer. Whether it was in the mesh."""
         if topic.mesh.pop(state.peer, None) is None:
             return False
+        topic.unmeshed = None
         self.scores.prune(state.stats, topic.name)
         if self.tracing:
             self.out.effects.append(PrunePeer(state.peer, topic.name))
@@ -429,8 +443,10 @@ class RouterState:
         self.drop_from_mesh(topic, state)
         topic.extra.pop(state.peer, None)
         topic.fanout.pop(state.peer, None)
+        topic.unmeshed = None
 
     def attach_extra(self, topic: TopicState, state: PeerState) -> None:
         """Send it everything when it is direct or knows no meshes."""
+        topic.unmeshed = None
         if state.writable and (state.direct or not state.is_gossip):
             topic.extra[state.peer] = state

@@ -83,6 +83,8 @@ class HubChoice:
         """When `dials` has more to do."""
         self.tried_seeds: Sequence[PeerId] = ()
         """The seeds that a starting leaf has dialed."""
+        self.spares: Container[PeerId] = ()
+        """The members that a leaf dials only when it has no hub."""
         self._traded_lots: dict[PeerId, bytes] = {}
         self._own = own
         self._rng = rng
@@ -185,7 +187,7 @@ class HubChoice:
         def is_worth(each: _HubCandidate) -> bool:
             if each.peer == self._own or not each.has_addrs:
                 return False
-            return is_alone or is_up(each.peer) or not self._is_leaf
+            return is_alone or (is_up(each.peer) and each.peer not in self.spares) or not self._is_leaf
 
         def is_hearsay(peer: PeerId) -> bool:
             return not (is_alone or is_up(peer) or is_real(peer))

@@ -10,13 +10,14 @@ from dep2p.protocols.wire.frame import FrameType, encode_frame
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 
 HOPS_MAX: Final = 4
-"""How far presence is passed on."""
+"""How far calls, and presence without the feature `chains`, are passed on."""
+CHAIN_HOPS_MAX: Final = 16
 _PEERS_PER_MESSAGE_MAX: Final = 500
 
 _ATTACH, _PRESENCE, _WATCH, _FOUND, _CALL = range(6, 11)
 PeerBytes = Annotated[bytes, Meta(min_length=1, max_length=64)]
 _Text = Annotated[str, Meta(max_length=255)]
-_Hops = Annotated[int, Meta(ge=0, le=HOPS_MAX)]
+_Hops = Annotated[int, Meta(ge=0, le=CHAIN_HOPS_MAX)]
 
 
 class MemberQuery(Struct, frozen=True, array_like=True):

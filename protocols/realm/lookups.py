@@ -25,6 +25,10 @@ QUERIES_MAX: Final = 128
 QUERY_IDLE_S: Final = 3_600.0
 """A leaf stops watching a query that it has not used for this long."""
 HUBS_QUERY: Final = MemberQuery("hubs")
+SPARES_MAX: Final = 2
+"""Full members near a leaf that its hub names, for the time when no hub can be reached."""
+_SPARES_AFTER_S: Final = 10.0
+"""A leaf that only wakes to send a reading is off again by then, and keeps the spares that it knows."""
 UP_QUERY: Final = MemberQuery("up")
 """Asks once for the ids of all members that are up."""
 
@@ -39,7 +43,14 @@ class _Watched:
 class HubAnswers:
     """The queries that a hub's leaves watch."""
 
-    def __init__(self, store: RecordStore, book: AddressBook, is_up: Callable[[PeerId], bool]) -> None:
+    def __init__(
+        self,
+        store: RecordStore,
+        book: AddressBook,
+        is_up: Callable[[PeerId], bool],
+        spares_for: Callable[[PeerId], list[PeerId]],
+    ) -> None:
+        self._spares_for = spares_for
         self._store = store
         self._book = book
         self._is_up = is_up
@@ -83,6 +94,11 @@ class HubAnswers:
         """Set the members that leaves may use besides this node."""
         self._hubs = list(dict.fromkeys((self._store.own, *hubs)))
         return self._refresh(HUBS_QUERY) if HUBS_QUERY in self._watched else []
+
+    def refresh_spares(self) -> list[SendFrames]:
+        """Choose the spares of every leaf again."""
+        stale = [query for query in self._watched if query.kind == "hubs" and query.name]
+        return [effect for query in stale for effect in self._refresh(query)]
 
     def tell(self, peers: Iterable[PeerId]) -> list[SendFrames]:
         """Send what has changed through the records or presence of these members."""
@@ -145,7 +161,7 @@ class HubAnswers:
 
     def _matching(self, query: MemberQuery) -> Iterator[PeerId]:
         if query.kind == "hubs":
-            yield from self._hubs
+            yield from self._spares_for(PeerId(query.name)) if query.name else self._hubs
         elif query.kind == "peer":
             yield PeerId(query.name)
         elif query.kind == "service":
@@ -165,7 +181,9 @@ class HubAnswers:
 class LeafQueries:
     """The queries that a leaf watches, and their last answers."""
 
-    def __init__(self, members_max: int) -> None:
+    def __init__(self, own: PeerId, members_max: int) -> None:
+        self._spares_query = MemberQuery("hubs", own)
+        self._spares_at: float | None = None
         self.link: int | None = None
         """The link to the hub that is asked."""
         self.named: dict[PeerId, bool] = {}
@@ -183,7 +201,13 @@ class LeafQueries:
     @property
     def is_complete(self) -> bool:
         """Whether the present hub has answered every query."""
-        return self.link is not None and not self._awaited
+        return self.link is not None and not self._awaited and self._spares_query in self._answers
+
+    @property
+    def spares(self) -> list[PeerId]:
+        """The members that the hub has named as spares, and not as hubs."""
+        hubs = self._answers.get(HUBS_QUERY, {})
+        return [peer for peer in self._answers.get(self._spares_query, ()) if peer not in hubs]
 
     def use_link(self, link: int | None) -> list[SendFrames]:
         """Ask everything again on another link; None while the leaf has no hub."""
@@ -207,8 +231,13 @@ class LeafQueries:
         return effects
 
     def expire(self, now: float) -> list[SendFrames]:
-        """Stop watching the queries that are no longer used."""
-        return self._drop([query for query, used_at in self._used_at.items() if used_at + QUERY_IDLE_S <= now])
+        """Stop watching the queries that are no longer used. Ask for spares when that is due."""
+        effects = self._drop([query for query, used_at in self._used_at.items() if used_at + QUERY_IDLE_S <= now])
+        if self.link is not None and self._spares_at is None:
+            self._spares_at = now + _SPARES_AFTER_S
+        if self._spares_at is not None and now >= self._spares_at:
+            effects += self.ask(self._spares_query, float("inf"))
+        return effects
 
     def take(self, found: MembersFound) -> dict[PeerId, bool] | None:
         """Take a message of the hub; return the answer if it is complete now."""

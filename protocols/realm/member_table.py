@@ -422,7 +422,8 @@ class MemberTable:
             absent=absent,
             gossips=gossips,
         )
-        self.overlay.opened(event.link, event.peer, takes_hubs=event.takes_hubs, is_leaf=event.is_leaf)
+        if not event.is_tunnelled:  # the overlay carries tunnels, so it cannot rest on them
+            self.overlay.opened(event)
         return list(greeting)
 
     def _tidy(self, now: float, *, at_once: bool = False) -> list[TableEffect]:

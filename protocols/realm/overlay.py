@@ -7,6 +7,8 @@ The member table reports links, records and messages, and then collects the cons
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import takewhile
+from operator import eq
 from typing import Final, Protocol
 
 from dep2p.base.token_bucket import TokenBucket
@@ -14,6 +16,7 @@ from dep2p.protocols.realm.address_book import AddressBook
 from dep2p.protocols.realm.anti_entropy import MemberSync, SendFrames
 from dep2p.protocols.realm.hub_choice import DialReach, HubChoice, reach_of
 from dep2p.protocols.realm.hub_messages import (
+    CHAIN_HOPS_MAX,
     HOPS_MAX,
     Attach,
     CallBack,
@@ -25,11 +28,12 @@ from dep2p.protocols.realm.hub_messages import (
     encode_attach,
     encode_call,
 )
-from dep2p.protocols.realm.lookups import HUBS_QUERY, HubAnswers, LeafQueries
-from dep2p.protocols.realm.marks import HUBS_FEATURE, LEAF_MARK
+from dep2p.protocols.realm.lookups import HUBS_QUERY, SPARES_MAX, HubAnswers, LeafQueries
+from dep2p.protocols.realm.marks import CHAINS_FEATURE, HUBS_FEATURE, LEAF_MARK
+from dep2p.protocols.realm.member_record import TRANSIENT_FEATURE
 from dep2p.protocols.realm.presence_feed import Audience, PresenceFeed
 from dep2p.protocols.realm.record_store import RecordStore
-from dep2p.protocols.realm.table_events import CallRequested, QueryAsked
+from dep2p.protocols.realm.table_events import CallRequested, LinkOpened, QueryAsked
 from dep2p.types import PeerId, Rng
 
 SMALL_REALM_MAX: Final = 8
@@ -40,8 +44,8 @@ REPORT_INTERVAL_S: Final = 0.1
 """Changes of presence within this time are sent together."""
 _REVIEW_S_PER_MEMBER: Final = 0.002
 """Choosing hubs sorts the full members, so a large realm does it less often."""
-_TOPIC_HUBS_MAX: Final = 3
-"""The longest chain of hubs that carries topics (docs/spec/pubsub.md §5.3)."""
+APART_S: Final = 30.0
+"""Two running members without a link for this long cannot reach each other. A silent death is noticed sooner."""
 _CALLS_PER_S: Final = 2.0
 _CALLS_BURST: Final = 32
 """The rate at which a node dials members that ask for it."""
@@ -79,6 +83,8 @@ class _OverlayLink:
     peer: PeerId
     takes_hubs: bool
     is_leaf: bool
+    takes_chains: bool
+    host: str
     is_attached: bool = False
     is_hub: bool = False
 
@@ -102,7 +108,15 @@ class Overlay:
         """The linked hubs, the best first, each with the end of its use: infinite unless it was replaced."""
         self.attached: dict[PeerId, None] = {}
         self.choice: HubChoice = HubChoice(store.own, rng, is_leaf=self.is_leaf)
-        self.queries: LeafQueries = LeafQueries(members_max)
+        self.queries: LeafQueries = LeafQueries(store.own, members_max)
+        self.bridged: dict[PeerId, None] = {}
+        """The linked full members that a hub of this node reaches only through it."""
+        self._unreported_since: dict[PeerId, float] = {}
+        self._unlinked_since: dict[PeerId, float] = {}
+        self._apart: dict[PeerId, None] = {}
+        """The members of a small realm that only others reach."""
+        self._spares: list[PeerId] = []
+        self._apart_due = math.inf
         self._is_on = HUBS_FEATURE in features
         self._table = table
         self._store = store
@@ -110,10 +124,10 @@ class Overlay:
         self._carries: Callable[[PeerId], bool] = lambda _: True
         self._has_carrier = True
         self._feed = PresenceFeed(members_max)
-        self._answers = HubAnswers(store, table.book, self._is_up)
+        self._answers = HubAnswers(store, table.book, self._is_up, self._spares_for)
         self._links: dict[int, _OverlayLink] = {}
         self._linked: dict[PeerId, list[int]] = {}
-        self._full: dict[PeerId, None] = {}
+        self.full: dict[PeerId, None] = {}
         self._punched: dict[PeerId, tuple[str, ...]] = {}
         self._calls = TokenBucket(_CALLS_PER_S, _CALLS_BURST)
         self._change = OverlayChange()
@@ -134,13 +148,43 @@ class Overlay:
         return self.queries.named.get(peer, False) if self.is_leaf else peer in self._feed
 
     def counts_as_up(self, peer: PeerId) -> bool:
-        """Whether a member is up without a connection. One that this node keeps dialing in vain is not."""
-        return self.is_reported(peer) and peer in self._store and not (self.is_small and self.keeps(peer))
+        """Whether a member is up without a connection. In a small realm a lost connection counts more, at first."""
+        is_missed = self.is_small and self.keeps(peer) and peer not in self._apart
+        return self.is_reported(peer) and peer in self._store and not is_missed
 
-    def beyond_topics(self) -> list[PeerId]:
-        """Return the members that are up behind more hubs than a topic crosses, counting this node if it is one."""
-        far = self._feed.further_than(_TOPIC_HUBS_MAX - bool(self.attached))
+    def at_horizon(self) -> list[PeerId]:
+        """Return the members that are as far away as reports go, so that any behind them are out of reach."""
+        far = self._feed.further_than(CHAIN_HOPS_MAX - 1)
         return [peer for peer in far if peer not in self._linked and peer != self._store.own]
+
+    def next_hop(self, peer: PeerId) -> PeerId | None:
+        """Return the neighbour to which a tunnel to a member goes, which may be that member."""
+        link = self.queries.link if self.is_leaf else self._feed.link_towards(peer)
+        if peer in self._linked:
+            link = self._linked[peer][-1]
+        entry = None if link is None else self._links.get(link)
+        return entry.peer if entry is not None and entry.takes_chains else None
+
+    def _spares_for(self, leaf: PeerId) -> list[PeerId]:
+        """Return the full members that are most likely at a leaf's site: behind its router, or in its subnet."""
+
+        def hosts(peer: PeerId) -> set[str]:
+            return {self._links[link].host for link in self._linked.get(peer, ())} - {""}
+
+        def addrs(peer: PeerId) -> list[str]:
+            sealed = self._store.get(peer)
+            return [each for each in (sealed.record.addrs if sealed else ()) if "/p2p-circuit" not in each]
+
+        own_hosts = hosts(leaf)
+        places = [each.partition("/tcp/")[0] for each in addrs(leaf)] + [f"/ip4/{each}" for each in sorted(own_hosts)]
+
+        def distance(peer: PeerId) -> tuple[bool, int, PeerId]:
+            shared = max(
+                (sum(takewhile(bool, map(eq, one, other))) for one in places for other in addrs(peer)), default=0
+            )
+            return own_hosts.isdisjoint(hosts(peer)), -shared, peer
+
+        return sorted(filter(addrs, self._spares), key=distance)[:SPARES_MAX]
 
     def keeps(self, peer: PeerId) -> bool:
         """Whether a member is worth a connection although it is no hub and nothing is sent to it."""
@@ -156,7 +200,7 @@ class Overlay:
 
     def seeks(self, peer: PeerId) -> bool:
         """Whether this hub dials a full member that is down: it may be running, and know only outdated addresses."""
-        return bool(self.attached) and peer in self._full and not self._is_up(peer)
+        return bool(self.attached) and peer in self.full and not self._is_up(peer)
 
     def is_from_hub(self, link: int) -> bool:
         """Whether a link leads to one of this node's hubs."""
@@ -174,17 +218,26 @@ class Overlay:
     def next_deadline(self) -> float | None:
         """When `settle` is due without an event."""
         due = min(self._review_due(), self._report_at if self._untold else math.inf)
+        due = min(due, next(iter(self._feed.held.values()), math.inf))
         return None if due == math.inf else due
 
     def _review_due(self) -> float:
-        return min(self._review_at if self._needs_review else math.inf, self.choice.due_at, *self.hubs.values())
+        return min(
+            self._review_at if self._needs_review else math.inf,
+            self.choice.due_at,
+            self._apart_due,
+            *self.hubs.values(),
+        )
 
     # Events
 
-    def opened(self, link: int, peer: PeerId, *, takes_hubs: bool, is_leaf: bool) -> None:
+    def opened(self, event: LinkOpened) -> None:
         """Note a new members stream."""
+        link, peer = event.link, event.peer
         self.closed(link)
-        self._links[link] = _OverlayLink(peer, takes_hubs and self._is_on, is_leaf)
+        self._links[link] = _OverlayLink(
+            peer, event.takes_hubs and self._is_on, event.is_leaf, event.takes_chains, event.host
+        )
         self._linked.setdefault(peer, []).append(link)
         self._relink(peer)
 
@@ -208,13 +261,13 @@ class Overlay:
         sealed, is_own = self._store.get(peer), peer == self._store.own
         self._touch([peer])
         if sealed is None or sealed.record.state == "left" or LEAF_MARK in sealed.record.features:
-            self._full.pop(peer, None)
+            self.full.pop(peer, None)
             self._punched.pop(peer, None)
             self.choice.discard(peer)
         elif self._is_on:
             self._needs_review = True
             if not is_own:
-                self._full[peer] = None
+                self.full[peer] = None
             if HUBS_FEATURE in sealed.record.features:
                 addrs = sealed.record.addrs if is_own else self._table.dialable_addrs(peer)
                 self.choice.offer(sealed.record, addrs, carries=self._carries(peer))
@@ -290,7 +343,7 @@ class Overlay:
     def _touch(self, peers: Iterable[PeerId]) -> None:
         for peer in peers if self._is_on else ():
             self._change.presence[peer] = None
-            self._needs_review |= peer in self._full
+            self._needs_review |= peer in self.full
             if not self.is_leaf:
                 self._untold[peer] = None
 
@@ -310,10 +363,11 @@ class Overlay:
                 self._sync.exclude(link)
                 continue
             self._sync.set_attached(link, is_attached=entry.is_attached)
-            audience: Audience | None = "attached" if entry.is_attached else "hubs" if entry.is_hub else None
-            self._change.frames += self._feed.set_audience(link, audience)
+            hears_all = entry.is_attached or (entry.is_hub and bool(self.bridged))
+            audience: Audience | None = "attached" if hears_all else "hubs" if entry.is_hub else None
+            self._change.frames += self._feed.set_audience(link, audience, takes_chains=entry.takes_chains)
         if is_attached and not self.attached:
-            self._touch(self._full)  # `seeks` changes
+            self._touch(self.full)  # `seeks` changes
         if is_attached != (self.attached.pop(peer, peer) is None):
             self._change.neighbours[peer] = None
         if is_attached:
@@ -327,26 +381,35 @@ class Overlay:
         if self._is_on and self._review_due() <= now:
             self._review(now)
         self._needs_review &= self._is_on
+        self._untold |= dict.fromkeys(self._feed.end_holds(now))
         if self._untold and self._report_at <= now:
             untold, self._untold = self._untold, {}
-            frames = [*self._feed.tell(untold, self._store.__contains__, self._is_near), *self._answers.tell(untold)]
+            frames = [
+                *self._feed.tell(untold, self._store.__contains__, self._is_near, now),
+                *self._answers.tell(untold),
+            ]
             self._change.frames += frames
             self._report_at = now + (REPORT_INTERVAL_S if frames else 0.0)
         change, self._change = self._change, OverlayChange()
         return change
 
     def _set_mode(self) -> None:
-        mode = not self.is_leaf and len(self._full) <= SMALL_REALM_MAX, self.choice.has_carrier
+        mode = not self.is_leaf and len(self.full) <= SMALL_REALM_MAX, self.choice.has_carrier
         if mode != (self.is_small, self._has_carrier):
             self.is_small, self._has_carrier = mode
-            self._change.reselect += self._full
-            self._touch(self._full)
+            self._change.reselect += self.full
+            self._touch(self.full)
 
     def _review(self, now: float) -> None:
         self._set_mode()
         serves = bool(self.attached)
-        self._use_hubs(self.choice.choose(self._linked, self._is_up, now, serves=serves), now)
-        serves_full = any(peer in self.attached for peer in self._full)
+        chosen = self.choice.choose(self._linked, self._is_up, now, serves=serves)
+        if self.is_leaf:
+            self.choice.spares = self.queries.spares
+        else:
+            self._find_gaps(chosen, now)
+        self._use_hubs([*chosen, *self.bridged], now)
+        serves_full = any(peer in self.attached for peer in self.full)
         dials = self.choice.dials(
             self._linked, self._is_up, self._table.is_real, now, serves=serves, serves_full=serves_full
         )
@@ -358,10 +421,39 @@ class Overlay:
                 self._touch(self.queries.named)
         else:
             self._change.frames += self._answers.set_hubs(self.choice.core)
+            spares = [peer for peer in self.full if peer not in self.choice.core and self._carries(peer)]
+            spares = [peer for peer in spares if not self.has_mark(peer, TRANSIENT_FEATURE) or self._is_up(peer)]
+            if spares != self._spares:
+                self._spares = spares
+                self._change.frames += self._answers.refresh_spares()
         if self.is_small:
             self._try_direct_paths()
         self._needs_review = False
-        self._review_at = now + (len(self._full) > SMALL_REALM_MAX) * len(self._full) * _REVIEW_S_PER_MEMBER
+        self._review_at = now + (len(self.full) > SMALL_REALM_MAX) * len(self.full) * _REVIEW_S_PER_MEMBER
+
+    def _find_gaps(self, hubs: list[PeerId], now: float) -> None:
+        """Find the members that are cut off from this node, and those that are cut off from its hubs."""
+        kept = filter(self.keeps, self.full if self.is_small else ())
+        unlinked = [each for each in kept if each not in self._linked and self.has_mark(each, CHAINS_FEATURE)]
+        self._unlinked_since = {each: self._unlinked_since.get(each, now) for each in filter(self.next_hop, unlinked)}
+        linked = [each for each in self.full if each in self._linked and each in self.choice]
+        self._unreported_since = {
+            each: self._unreported_since.get(each, now) for each in linked if self._needs_bridge(each, hubs)
+        }
+        waits = self._unlinked_since, self._unreported_since
+        apart, bridged = ({peer: None for peer, since in each.items() if since + APART_S <= now} for each in waits)
+        ends = (since + APART_S for each in waits for since in each.values())
+        self._apart_due = min((end for end in ends if end > now), default=math.inf)
+        self._change.presence |= apart | self._apart
+        was_bridge, self._apart, self.bridged = bool(self.bridged), apart, bridged
+        for hub in self.hubs if was_bridge != bool(bridged) else ():
+            self._change.neighbours[hub] = None
+            self._relink(hub)
+
+    def _needs_bridge(self, peer: PeerId, hubs: list[PeerId]) -> bool:
+        """Once this node is the bridge, its hubs echo its own report. So only their own link to the member ends it."""
+        distances = [self._feed.hops_on(self._linked[hub][-1], peer) for hub in hubs if hub != peer]
+        return any(hops != 1 for hops in distances) if peer in self.bridged else 0 in distances
 
     def _use_hubs(self, chosen: list[PeerId], now: float) -> None:
         before, self.hubs = self.hubs, dict.fromkeys(chosen, math.inf)
@@ -375,7 +467,7 @@ class Overlay:
 
     def _try_direct_paths(self) -> None:
         """Dial each member behind a relay once. A hole punch makes the connection direct, or it closes when idle."""
-        for peer in self._full:
+        for peer in self.full:
             sealed = self._store.get(peer)
             if sealed is None or not self.is_reported(peer):
                 self._punched.pop(peer, None)

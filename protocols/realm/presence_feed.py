@@ -2,17 +2,22 @@
 
 This is a distance vector. A hub tells the members attached to it of everyone. A member tells its hubs only of those
 that depend on it, which usually is nobody. After a snapshot, only changes are sent.
+
+When a member goes down, hubs echo its report with ever more hops. So a distance that grows beyond `HOPS_MAX` is
+withdrawn, and is reported again only if it outlasts `HOLD_DOWN_S`.
 """
 
 from collections.abc import Callable, Iterable
+from itertools import takewhile
 from typing import Final, Literal
 
 from dep2p.protocols.realm.anti_entropy import SendFrames
-from dep2p.protocols.realm.hub_messages import HOPS_MAX, encode_presence
+from dep2p.protocols.realm.hub_messages import CHAIN_HOPS_MAX, HOPS_MAX, encode_presence
 from dep2p.types import PeerId
 
 Audience = Literal["attached", "hubs"]
 _AUDIENCES: Final[tuple[Audience, ...]] = ("attached", "hubs")
+HOLD_DOWN_S: Final = 10.0
 
 
 class PresenceFeed:
@@ -25,6 +30,9 @@ class PresenceFeed:
         """The distance of each reported member, by link."""
         self._heard_on: dict[int, dict[PeerId, None]] = {}
         self._told: dict[Audience, dict[PeerId, int]] = {each: {} for each in _AUDIENCES}
+        self._hops_max: dict[int, int] = {}
+        self.held: dict[PeerId, float] = {}
+        """The members whose distant reports are withheld, each with the end of that; the earliest first."""
 
     def __contains__(self, peer: PeerId) -> bool:
         """Whether a neighbour reports the member as up."""
@@ -35,16 +43,28 @@ class PresenceFeed:
         heard = self._heard.get(peer, {})
         return min(heard, key=heard.__getitem__, default=None)
 
+    def hops_on(self, link: int, peer: PeerId) -> int:
+        """Return the distance with which a member is reported on a link; 0 if it is not."""
+        return self._heard.get(peer, {}).get(link, 0)
+
     def further_than(self, hops: int) -> list[PeerId]:
         """Return the members whose nearest report has more hops than this."""
         return [peer for peer, heard in self._heard.items() if min(heard.values()) > hops]
+
+    def end_holds(self, now: float) -> list[PeerId]:
+        """Return the members whose hold is over. They are due for `tell`."""
+        over = list(takewhile(lambda peer: self.held[peer] <= now, self.held))
+        for peer in over:
+            del self.held[peer]
+        return over
 
     def heard_on(self, link: int) -> list[PeerId]:
         """Return the members that are reported on a link."""
         return list(self._heard_on.get(link, ()))
 
-    def set_audience(self, link: int, audience: Audience | None) -> list[SendFrames]:
+    def set_audience(self, link: int, audience: Audience | None, *, takes_chains: bool) -> list[SendFrames]:
         """Set what a link's peer is told, and return the difference from what it knows."""
+        most = self._hops_max[link] = CHAIN_HOPS_MAX if takes_chains else HOPS_MAX
         before = self._audiences.pop(link, None)
         if audience is not None:
             self._audiences[link] = audience
@@ -52,11 +72,12 @@ class PresenceFeed:
             return []
         known, due = (self._told[each] if each else {} for each in (before, audience))
         changes = [(peer, due.get(peer, 0)) for peer in known | due if known.get(peer) != due.get(peer)]
-        return [SendFrames(link, encode_presence(changes), is_reply=False, is_vital=True)] if changes else []
+        return [SendFrames(link, _encoded(changes, most), is_reply=False, is_vital=True)] if changes else []
 
     def closed(self, link: int) -> None:
         """Forget a link and its reports."""
         self._audiences.pop(link, None)
+        self._hops_max.pop(link, None)
         self.hear(link, [(peer, 0) for peer in self.heard_on(link)])
         del self._heard_on[link]
 
@@ -73,26 +94,36 @@ class PresenceFeed:
                     del self._heard[peer]
 
     def tell(
-        self, peers: Iterable[PeerId], is_known: Callable[[PeerId], bool], is_near: Callable[[PeerId, Audience], bool]
+        self,
+        peers: Iterable[PeerId],
+        is_known: Callable[[PeerId], bool],
+        is_near: Callable[[PeerId, Audience], bool],
+        now: float,
     ) -> list[SendFrames]:
         """Report those of the members whose distance has changed. ``is_near``: this node vouches for it itself."""
         changes: dict[Audience, list[tuple[PeerId, int]]] = {each: [] for each in _AUDIENCES}
         for peer in peers:
             for audience, told in self._told.items():
                 hops = 0 if not is_known(peer) else 1 if is_near(peer, audience) else self._distance(peer, audience)
+                if hops > HOPS_MAX and (peer in self.held or hops > told.get(peer, hops)):
+                    self.held.setdefault(peer, now + HOLD_DOWN_S)
+                    hops = 0
+                elif not hops and peer in told:
+                    self.held.setdefault(peer, now + HOLD_DOWN_S)
                 if hops != told.pop(peer, 0):
                     changes[audience].append((peer, hops))
                 if hops:
                     told[peer] = hops
-        frames = {audience: encode_presence(each) for audience, each in changes.items() if each}
-        return [
-            SendFrames(link, frames[audience], is_reply=False, is_vital=True)
-            for link, audience in self._audiences.items()
-            if audience in frames
-        ]
+        kinds = {link: (each, self._hops_max[link]) for link, each in self._audiences.items() if changes[each]}
+        frames = {kind: _encoded(changes[kind[0]], kind[1]) for kind in dict.fromkeys(kinds.values())}
+        return [SendFrames(link, frames[kind], is_reply=False, is_vital=True) for link, kind in kinds.items()]
 
     def _distance(self, peer: PeerId, audience: Audience) -> int:
         sources = _AUDIENCES if audience == "attached" else ("attached",)
         heard = self._heard.get(peer, {}).items()
-        hops = min((each for link, each in heard if self._audiences.get(link) in sources), default=HOPS_MAX)
-        return hops + 1 if hops < HOPS_MAX else 0
+        hops = min((each for link, each in heard if self._audiences.get(link) in sources), default=CHAIN_HOPS_MAX)
+        return hops + 1 if hops < CHAIN_HOPS_MAX else 0
+
+
+def _encoded(changes: Iterable[tuple[PeerId, int]], hops_max: int) -> tuple[bytes, ...]:
+    return encode_presence((peer, hops if hops <= hops_max else 0) for peer, hops in changes)

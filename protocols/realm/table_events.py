@@ -92,6 +92,10 @@ class LinkOpened(Struct, frozen=True):
     takes_lapsed: bool = False
     takes_hubs: bool = False
     is_leaf: bool = False
+    takes_chains: bool = False
+    host: str = ""
+    """The IP address or name of a peer that is connected directly."""
+    is_tunnelled: bool = False
 
 
 class LinkClosed(Struct, frozen=True):

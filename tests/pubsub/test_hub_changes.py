@@ -160,26 +160,6 @@ async def test_topics_cross_a_chain_of_three_hubs(autojump_clock):
         assert [each.realms()[0].member_kind for each in (centre, west, reader)] == ["hub", "hub", "leaf"]
 
 
-async def test_the_ends_of_a_chain_of_four_hubs_report_it_until_it_is_shorter(autojump_clock):
-    async with open_site() as site:
-        second = await site.add(relay=True)
-        first = await site.add(second, relay=True)
-        third = await site.add(second, relay=True, cut_from=[first])
-        fourth = await site.add(second, relay=True, cut_from=[first])
-        near = await site.add(first, leaf=True, cut_from=[second, third, fourth])
-        far = await site.add(fourth, leaf=True, cut_from=[first, second, third, near])
-        site.network.partition(second.peer_id, fourth.peer_id)
-        for one, other in ((second, fourth), (fourth, second)):
-            await one.host.disconnect(other.peer_id)
-        await trio.sleep(30)
-        for hub, leaf in ((first, far), (fourth, near)):
-            assert any(leaf.peer_id in each and "chain of four" in each for each in hub.realms()[0].problems)
-        site.network.heal()
-        await first.connect(fourth.listen_addrs()[0])
-        await trio.sleep(30)
-        assert not any(each.membership().topology.problems() for each in site.nodes)
-
-
 async def test_topics_cross_between_hubs_that_only_a_member_connects(autojump_clock):
     async with open_site() as site:
         hubs, (author, reader) = await two_hubs(site)

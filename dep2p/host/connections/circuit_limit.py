@@ -54,6 +54,7 @@ class CircuitMeter:
     received_bytes: int = 0
     is_over: bool = False
     """This end had more to send than the relay carries."""
+    is_tunnel: bool = False
 
     @property
     def end_s(self) -> float:
@@ -74,6 +75,7 @@ class CircuitMeter:
             self.limit.is_narrow,
             max(0, self.limit.data_bytes - used) if self.limit.data_bytes else None,
             max(0.0, self.end_s - now_s) if self.limit.duration_s else None,
+            self.is_tunnel,
         )
 
     def spent(self, now_s: float) -> str:

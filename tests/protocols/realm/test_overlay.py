@@ -60,7 +60,7 @@ def test_the_last_record_of_a_leaf_counts_although_it_came_too_fast():
 
 @pytest.mark.parametrize(
     ("kind", "items"),
-    [(6, [1]), (7, [[b"p", 5]]), (7, [[b"", 1]]), (8, [["any", "", ""], True]), (9, []), (10, [b"a", b"b", -1])],
+    [(6, [1]), (7, [[b"p", 17]]), (7, [[b"", 1]]), (8, [["any", "", ""], True]), (9, []), (10, [b"a", b"b", -1])],
 )
 def test_a_malformed_message_is_a_protocol_error(kind, items):
     (frame,) = FrameDecoder(1_000).feed(members_frame(kind, items))

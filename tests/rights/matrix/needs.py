@@ -165,6 +165,7 @@ MEMBER_CALLS = {
 PEER_PROTOCOLS = {
     "auth": (),  # the handshake
     "ledger": (),  # entries are signed by admins
+    "tunnel": (),  # carries only the handshakes and encrypted bytes of two members
     "members": (),  # records are signed by their members
     "clock": (),
     "msg": ("request", "notify"),

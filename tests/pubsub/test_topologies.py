@@ -1,0 +1,149 @@
+"""Busy topics have a mesh, and topics cross every connected realm."""
+
+from collections import Counter
+from itertools import combinations, pairwise
+
+import pytest
+import trio
+
+from dep2p import Identity, Realm
+from dep2p.gossipsub.params import GossipParams
+from dep2p.pubsub.send_queue import PeerQueue
+from tests.pubsub.nodes import until
+from tests.pubsub.test_hub_changes import hubs_of, open_site, up_at
+
+PARAMS = GossipParams()
+
+
+async def realm_of(site, count, edges=None, leaves=()):
+    """Start nodes between which only these pairs can connect; without pairs, all can."""
+    realm = Realm.generate("farm")
+    hosts = [site.network.host(Identity(bytes([number + 1]) * 32)) for number in range(count)]
+    for pair in combinations(range(count), 2) if edges else ():
+        if pair not in edges:
+            site.network.partition(*(hosts[each].peer_id for each in pair))
+    for number, host in enumerate(hosts):
+        known = [hosts[low].addr for low, high in edges if high == number] if edges else [hosts[0].addr][:number]
+        site.nodes.append(await site.start(host, realm, bootstrap=known, leaf=number in leaves))
+    await trio.sleep(90)
+    return site.nodes
+
+
+async def echo(request):
+    return request.body
+
+
+async def read_all(site, nodes):
+    async def read(node):
+        got[node] = await site.read(node, "flow")
+
+    got = {}
+    async with trio.open_nursery() as nursery:
+        for node in nodes:
+            nursery.start_soon(read, node)
+    await trio.sleep(10)
+    return got
+
+
+async def publish(authors, numbers):
+    for number in numbers:
+        await authors[number % len(authors)].publish("flow", b"%d" % number)
+        await trio.sleep(2)
+
+
+@pytest.mark.parametrize("count", [18, *(pytest.param(each, marks=pytest.mark.long) for each in (40, 200))])
+async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_has_none(
+    autojump_clock, monkeypatch, count
+):
+    async with open_site() as site:
+        nodes = await realm_of(site, count)
+        got = await read_all(site, nodes)
+        hubs = [each for each in nodes if each.pubsub().hubs.is_hub]
+        others = [each for each in nodes if each not in hubs]
+        assert not any(each.counters().get("pubsub_mesh_dials") for each in nodes)
+        await publish(others, range(10))
+
+        owners = {each.pubsub()._links.queue_of(peer): each for each in nodes for peer in each.pubsub().peers()}
+        copies, put = Counter(), PeerQueue.put_message
+
+        def counted_put(queue, entry):
+            copies[owners[queue], entry.message.id] += 1
+            return put(queue, entry)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(PeerQueue, "put_message", counted_put)
+            await publish(others, range(10, 14))
+        assert max(copies.values()) <= PARAMS.d_hi
+        assert all(PARAMS.d_lo <= len(each.topic_peers("flow").mesh) <= PARAMS.d_hi for each in nodes)
+
+        for hub in hubs:
+            hub.host.kill()
+        await publish(others, range(14, 20))
+        assert all(sorted(got[each]) == list(range(20)) for each in others)
+        if count < 200:
+            await trio.sleep(400)
+            assert sum(len(each.host.connections()) for each in others) <= 6 * count
+
+
+async def test_hubs_feed_each_of_two_meshes_that_cannot_reach_each_other(autojump_clock):
+    async with open_site() as site:
+        nodes = await realm_of(site, 16)
+        others = [each for each in nodes if not each.pubsub().hubs.is_hub]
+        for one in others[:7]:
+            for other in others[7:]:
+                site.network.partition(one.peer_id, other.peer_id)
+                await one.host.disconnect(other.peer_id)
+                await other.host.disconnect(one.peer_id)
+        got = await read_all(site, others)
+        await publish(others, range(25))
+        assert all(sorted(each) == list(range(25)) for each in got.values())
+        assert all(len(each.topic_peers("flow").mesh) >= PARAMS.d_lo for each in others)
+
+
+TWO_SITES = [*combinations(range(4), 2), *combinations(range(4, 8), 2)]
+SHAPES = {
+    "chain of 4": (4, list(pairwise(range(4))), ()),
+    "chain of 10 with leaves": (10, list(pairwise(range(10))), (0, 9)),
+    "ring": (7, [(0, 1), (1, 2), (2, 6), (0, 3), (3, 4), (4, 5), (5, 6)], ()),
+    **{f"sites joined by {edge}": (8, [*TWO_SITES, edge], ()) for edge in [(1, 4), (2, 5), (3, 6)]},
+    "two leaves": (2, [(0, 1)], (0, 1)),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_plain_and_reliable_messages_and_requests_cross_a_connected_realm(autojump_clock, shape):
+    async with open_site() as site:
+        author, *_, reader = await realm_of(site, *SHAPES[shape])
+        got = (await read_all(site, [reader]))[reader]
+        await author.publish("flow", b"0")
+        await until(lambda: got == [0])
+        for number in (1, 2):
+            with trio.fail_after(60):
+                await (await author.publish_reliably("flow", b"%d" % number, wait_for="any")).wait()
+        assert got == [0, 1, 2]
+        author.on_request("echo")(echo)
+        assert await reader.request(author.peer_id, "echo", b"hello") == b"hello"
+        reader.host.kill()
+        await trio.sleep(45)
+        assert not any(reader.peer_id in [*up_at(each), *each.pubsub().peers("flow")] for each in site.nodes[:-1])
+
+
+async def test_a_leaf_uses_a_member_of_its_site_only_while_the_uplink_is_cut(autojump_clock):
+    async with open_site() as site:
+        first = await site.add(relay=True)
+        second = await site.add(first, relay=True)
+        leaf = await site.add(first, leaf=True)
+        await trio.sleep(60)
+        controller = await site.add(first)
+        got = await site.read(controller, "flow")
+        for inside in (leaf, controller):
+            for outside in (first, second):
+                site.network.partition(inside.peer_id, outside.peer_id)
+                await inside.host.disconnect(outside.peer_id)
+                await outside.host.disconnect(inside.peer_id)
+        await trio.sleep(90)
+        await leaf.publish("flow", b"0")
+        await until(lambda: got == [0])
+        site.network.heal()
+        await trio.sleep(800)
+        assert hubs_of(leaf) in [(first.peer_id,), (second.peer_id,)]
