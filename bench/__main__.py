@@ -14,6 +14,7 @@ from bench.apps.benchmark import apps
 from bench.apps.last_values import last_values
 from bench.apps.subjects import subjects
 from bench.devices.benchmark import devices
+from bench.devices.thin import thin
 from bench.distance.benchmark import distance
 from bench.distance.slow_link import slow_link
 from bench.footprint import footprint
@@ -61,6 +62,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "repair": (repair, "finding 100 missing messages among 100,000 and a million; filling an empty copy"),
     "fleet": (fleet, "ten daemons, two of which capture, killed and partitioned for ten minutes"),
     "devices": (devices, "two hubs and 1,000 leaves behind one NAT: idle bytes, loss, recovery, against mosquitto"),
+    "thin": (thin, "a leaf's bytes for a reading and for waking, against MQTT over TLS; an alarm behind an upload"),
     "mqtt": (mqtt, "MQTT clients on one daemon and on two sites, and 10,000 idle ones, against mosquitto"),
     "request": (request, "100 B there and back, 1 and 64 in flight, against the py-libp2p helper and raw TCP"),
     "notify": (notify, "100 B one way, against an unbatched py-libp2p stream"),

@@ -415,6 +415,10 @@ class Inbound:
         if self._idontwant.pending:
             self._idontwant.flush()
 
+    def prolong(self, ticket: int) -> None:
+        """See :meth:`ValidationQueue.prolong`."""
+        self._core.validating.prolong(ticket)
+
     def expire(self, now: float) -> None:
         """Validators that took too long have ignored their message, but a further copy may be tried."""
         for pending in self._core.validating.expired(now):

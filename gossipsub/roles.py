@@ -65,7 +65,9 @@ class Roles:
         """Take the role, reports and watches of an RPC."""
         if not state.tells_role:
             return
-        if excess := state.questions.take(len(rpc.watches) + _GREETING_ITEMS * (rpc.role is not None), now):
+        if excess := state.questions.take(
+            len(rpc.watches) + _GREETING_ITEMS * (rpc.role is not None or bool(rpc.paused)), now
+        ):
             self._core.out.effects.append(HoldPeer(state.peer, excess.hold_s))
         if rpc.role is not None:
             self._on_greeting(state, rpc.role, now)

@@ -303,6 +303,10 @@ class Router:
             found += hubs_for(core, each, reaches_neighbours=True)
         return list(dict.fromkeys(found))
 
+    def routes_to(self, peer: PeerId, topic: str) -> list[str]:
+        """Return the topic and the patterns for which a neighbour gets the messages of that topic."""
+        return [each.name for each in self._core.routes(topic) if peer in each.peers or peer in each.reported]
+
     def mesh(self, topic: str) -> list[PeerId]:
         """Return the peers in the mesh of a joined topic, and the leaves and hubs that get its messages without one."""
         core, known = self._core, self._core.topics.get(topic)

@@ -133,6 +133,8 @@ class ReaderReport(Struct, frozen=True):
     """Between hubs: how many further hubs lie between the sender and these subscribers."""
 
 
+PAUSED_MAX = 256
+"""The most topics and patterns that a hub pauses at one neighbour."""
 _EMPTY_WORK = 4
 
 
@@ -152,11 +154,13 @@ class Rpc(Struct, gc=False):
     role: RouterRole | None = None
     reports: tuple[ReaderReport, ...] = ()
     watches: tuple[Watch, ...] = ()
+    paused: tuple[str, ...] | None = None
+    """From a hub: all topics and patterns whose messages the receiver should keep back for now."""
 
     @property
     def has_hub_parts(self) -> bool:
-        """Whether it has a role, reports or watches. Such an RPC has nothing else."""
-        return self.role is not None or bool(self.reports or self.watches)
+        """Whether it has a role, reports, watches or pauses. Such an RPC has nothing else."""
+        return self.role is not None or self.paused is not None or bool(self.reports or self.watches)
 
     def work(self, per_message: int) -> int:
         """Return about what taking it costs, in subscriptions: one is some 4 µs, as are a graft, a prune and two ids.

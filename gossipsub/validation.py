@@ -52,7 +52,7 @@ class PendingValidation:
 class ValidationQueue:
     """The messages that wait for their validators. `by_id` is read in the hot path; change it only here."""
 
-    __slots__ = ("_by_ticket", "_bytes", "_ends", "_params", "_per_topic", "_ticket", "by_id")
+    __slots__ = ("_by_ticket", "_bytes", "_ends", "_params", "_per_topic", "_prolonged", "_ticket", "by_id")
 
     def __init__(self, params: GossipParams) -> None:
         self._params = params
@@ -60,6 +60,7 @@ class ValidationQueue:
         self._by_ticket: dict[int, PendingValidation] = {}
         self._per_topic: dict[str, int] = {}
         self._bytes = 0
+        self._prolonged: dict[int, None] = {}
         self._ticket = 0
         self._ends: deque[tuple[float, int]] = deque()
 
@@ -91,6 +92,7 @@ class ValidationQueue:
         pending = self._by_ticket.pop(ticket, None)
         if pending is None:
             return None
+        self._prolonged.pop(ticket, None)
         if self._ends and self._ends[0][1] == ticket:  # the usual order; else a second of entries would pile up
             self._ends.popleft()
         message = pending.message
@@ -102,6 +104,11 @@ class ValidationQueue:
             del self._per_topic[message.topic]
         self._bytes -= len(message.data) + message.headers.size_bytes
         return pending
+
+    def prolong(self, ticket: int) -> None:
+        """Exempt a message from the timeout: it waits for the network, and the shell bounds that."""
+        if ticket in self._by_ticket:
+            self._prolonged[ticket] = None
 
     def next_deadline(self) -> float | None:
         """Return when the first of the messages is too late."""
@@ -115,7 +122,8 @@ class ValidationQueue:
         late: list[PendingValidation] = []
         ends = self._ends
         while ends and ends[0][0] <= now:
-            pending = self.finish(ends.popleft()[1])
+            ticket = ends.popleft()[1]
+            pending = None if ticket in self._prolonged else self.finish(ticket)
             if pending is not None:
                 late.append(pending)
         return late

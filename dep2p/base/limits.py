@@ -224,7 +224,7 @@ class Limits:
     close_timeout_s: float = 5.0
     """Seconds for a stream or connection to close gracefully; then it is reset."""
     handshake_timeout_s: float = 5.0
-    """Seconds for a peer to prove its membership of a realm."""
+    """Seconds for each round trip of securing a connection, and for a peer to prove its membership of a realm."""
     session_ack_timeout_s: float = 15.0
     """Seconds until pushes that the client does not acknowledge are sent again."""
     session_resume_timeout_s: float = 300.0

@@ -546,6 +546,8 @@ class LibP2PHost:
                 nursery.start_soon(self._push_to, connection)
 
     async def _push_to(self, connection: PeerConnection) -> None:
+        if connection.leaf_end == "local":  # members read a leaf's addresses in its record
+            return
         async with self._identify_slots:
             if connection.leaf_end is None or not self._identify.is_up_to_date(connection):
                 await self._identify.push(connection)
@@ -628,6 +630,13 @@ class LibP2PHost:
         if peer in self._swarm.blocked:
             raise PeerNotFoundError(f"this node blocks {peer}: see `dep2p peer unblock`")
         return await self._dialer.dial(peer, addrs, timeout_s)
+
+    def take_successor(self, peer: PeerId) -> tuple[PeerId, str] | None:
+        return None if self._dialer is None else self._dialer.successors.pop(peer, None)
+
+    @property
+    def is_full(self) -> bool:
+        return self._swarm.is_full_of_members
 
     @property
     def uses_relays(self) -> bool:

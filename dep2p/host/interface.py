@@ -114,6 +114,15 @@ class Connection(Protocol):
         ...
 
 
+ROUND_TRIP_MAX_S: Final = 8.0
+"""The most that a round trip adds to a timeout, so that a peer cannot buy time by answering pings late."""
+
+
+def with_round_trips(timeout_s: float, count: int, connection: Connection | None) -> float:
+    """Return a timeout plus the time of that many round trips on a connection."""
+    return timeout_s + count * min((connection and connection.rtt_s) or 0.0, ROUND_TRIP_MAX_S)
+
+
 def is_tunnelled(connection: Connection) -> bool:
     """Whether a connection goes through a tunnel of members."""
     circuit = connection.circuit
@@ -333,6 +342,15 @@ class Host(Protocol):
 
         Raises PeerNotFoundError that names each address tried and why it failed.
         """
+        ...
+
+    def take_successor(self, peer: PeerId) -> tuple[PeerId, str] | None:
+        """Return once the peer that has answered a dial in place of this one, and its address."""
+        ...
+
+    @property
+    def is_full(self) -> bool:
+        """Whether members hold nearly all places for inbound connections."""
         ...
 
     @property

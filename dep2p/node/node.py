@@ -369,6 +369,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         else:
             self._joined[realm.realm_id].membership.admission.present(realm.ticket, realm.member_name)
         membership = self._joined[realm.realm_id].membership
+        membership.topology.bootstrap = self._bootstrap
         if realm.member_name and not membership.has_ledger:  # no admin gives names there
             membership.set_fields({"name": realm.member_name})
         for peer, addr in peers:

@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import repeat
 from typing import Final, Literal
@@ -17,6 +17,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
+from dep2p.pubsub.network import PubSubNetwork
 from dep2p.pubsub.subscription import Subscription
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId, peer_id_from_bytes
@@ -25,6 +26,10 @@ logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
 author_id: Final = lru_cache(maxsize=4_096)(peer_id_from_bytes)
 _KEPT_MAX: Final = 4_096
+_EARLY_WAIT_S: Final = 3.0
+"""How long a message waits for a certificate or key that it may have overtaken, besides a few round trips."""
+_ASKED_WAIT_S: Final = 3_600.0
+"""The same on a leaf until its hub has answered. On a thin link that answer comes behind the messages."""
 _LINES_PER_S: Final = 1 / 60
 
 Admission = Literal["admit", "forward", "deny", "wait"]
@@ -34,10 +39,8 @@ Admission = Literal["admit", "forward", "deny", "wait"]
 class TopicAccess:
     """Decides which messages this node takes and sends, and which neighbours get them."""
 
-    def __init__(
-        self, gate: RealmGate, counters: Counter[str], want_certificates: Callable[[Iterable[PeerId]], None]
-    ) -> None:
-        self._want_certificates = want_certificates
+    def __init__(self, gate: RealmGate, counters: Counter[str], network: PubSubNetwork) -> None:
+        self._network = network
         self.rights: MemberRights = gate.rights
         self._own_rights = self.rights.of(self.rights.own)
         self._sealer = gate.sealer
@@ -148,13 +151,19 @@ class TopicAccess:
                 return "forward"
         return "admit"
 
+    def wait_s(self, message: RpcMessage) -> float:
+        """Return how long a message may wait for a certificate or key, counted from its arrival."""
+        if not self._network.knows_certificate(author_id(message.author)):
+            return _ASKED_WAIT_S
+        return self._network.uplink.timeout_s(_EARLY_WAIT_S, 4)
+
     def _refusal(self, author: PeerId, topic: str, may_wait: bool) -> Admission:
         if self.rights.of(author) is not None:
             self._dropped("denied", denial_text(author, RightKind.PUBLISH, topic))
         elif self.rights.is_shut_out(author):
             self._counters["messages_dropped_author_shut_out"] += 1
         elif may_wait:
-            self._want_certificates((author,))
+            self._network.want_certificates((author,))
             return "wait"
         else:
             self._dropped("author_unknown", f"{author} has no valid certificate here")

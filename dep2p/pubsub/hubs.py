@@ -10,17 +10,24 @@ from dep2p.errors import RequestTimeoutError
 from dep2p.gossipsub.events import Event, SetHub, WatchTopic
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import Extent
+from dep2p.pubsub.network import Uplink
 from dep2p.types import PeerId
 
 _ANSWER_S: Final = 10.0
+_LOOK_S: Final = 0.5
 
 
 class PubSubHubs:
     """The shell of `dep2p.gossipsub.hubs`. Its questions do nothing on a full member, which is told everything."""
 
-    def __init__(self, router: Router, handle: Callable[[Event], None], *, is_leaf: bool) -> None:
+    def __init__(self, router: Router, handle: Callable[[Event], None], uplink: Uplink, *, is_leaf: bool) -> None:
         self._router = router
         self._handle = handle
+        self._uplink = uplink
+        self._starting_turn = trio.StrictFIFOLock()
+        self._round_trips = 0
+        self.is_starting: bool = is_leaf
+        """Whether this leaf may still be connecting to its first hub."""
         self.is_leaf: bool = is_leaf
         self.is_hub: bool = False
         self.on_busy: Callable[[Sequence[str]], None] = lambda _names: None
@@ -55,7 +62,7 @@ class PubSubHubs:
     async def learn(self, name: str, extent: Extent = Extent.SAMPLE) -> bool:
         """`watch`, and wait a while for the answer. Returns whether it has come."""
         if self.watch(name, extent):
-            with trio.move_on_after(_ANSWER_S) as waiting:
+            with trio.move_on_after(self._uplink.timeout_s(_ANSWER_S, 2)) as waiting:
                 while not self._router.is_answered(name, extent):
                     await self._waiting.park()
             return not waiting.cancelled_caught
@@ -65,6 +72,19 @@ class PubSubHubs:
         """Wait until a neighbour is a hub."""
         while not self._router.hubs():
             await self._waiting.park()
+
+    async def wait_while_starting(self) -> None:
+        """Wait for the first hub while that is expected. Until then a leaf cannot know that nobody subscribes."""
+        async with self._starting_turn:  # concurrent publishes keep their order
+            while self.is_starting and not self._router.hubs() and self._uplink.expects_hub:
+                with trio.move_on_after(_LOOK_S):
+                    await self._waiting.park()
+            self.is_starting = self._starting_turn.statistics().tasks_waiting > 0
+
+    async def round_trip(self) -> None:
+        """On a leaf, wait until its hub has read all that was written to it: it answers questions in order."""
+        self._round_trips += 1
+        await self.learn(f"$dep2p/flush/{self._round_trips}")
 
     async def learn_all(self, name: str) -> None:
         """Wait until all subscribers of a topic are known. Raises RequestTimeoutError."""

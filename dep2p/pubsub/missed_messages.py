@@ -175,6 +175,10 @@ class MissedMessages:
             for subscription in topic.subscriptions:
                 subscription.put_missed(missed)
 
+    @property
+    def _timeout_s(self) -> float:
+        return self._membership.topology.timeout_s(_TIMEOUT_S, 3)
+
     def _is_counted(self, topic: SharedTopic) -> bool:
         """A message that a validator refused is not missed, and cannot be told from one that is."""
         return not topic.is_over and not any(matches(topic.name, name) for name in self._pubsub.validators.by_topic)
@@ -190,7 +194,7 @@ class MissedMessages:
 
     async def _ask_once(self, peer: PeerId, question: bytes) -> tuple[int, int]:
         if self._pubsub.is_neighbour(peer):
-            answer = await self._messaging.request(peer, PUBLISHED_NAME, question, timeout_s=_TIMEOUT_S)
+            answer = await self._messaging.request(peer, PUBLISHED_NAME, question, timeout_s=self._timeout_s)
         else:
             answer = await self._ask_hubs(question, {"author": peer})
         if answer == _BUSY:
@@ -204,7 +208,7 @@ class MissedMessages:
         for hub in self._pubsub.hubs.connected() or self._membership.topology.hubs():
             with suppress(Dep2pError):
                 if answer := await self._messaging.request(
-                    hub, PUBLISHED_BY_NAME, question, timeout_s=_TIMEOUT_S, headers=headers
+                    hub, PUBLISHED_BY_NAME, question, timeout_s=self._timeout_s, headers=headers
                 ):
                     return answer
         return b""
@@ -249,7 +253,7 @@ class MissedMessages:
         body = b"".join(map(encode_length_prefixed, questions))[:_BATCH_BYTES_MAX] if is_batch else questions[0]
         try:
             answers = await self._messaging.request(
-                author, PUBLISHED_NAME, body, timeout_s=_TIMEOUT_S, headers={"batch": True} if is_batch else None
+                author, PUBLISHED_NAME, body, timeout_s=self._timeout_s, headers={"batch": True} if is_batch else None
             )
         except RateLimitedError:
             return []

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 
 from dep2p.base.limits import Limits
 from dep2p.gossipsub.options import RouterOptions
@@ -19,6 +20,23 @@ def within_limits(params: GossipParams, limits: Limits) -> GossipParams:
     return replace(
         params, iwant_ids_per_rpc_max=min(params.iwant_ids_per_rpc_max, max(1, limits.pubsub_validating_max // 2))
     )
+
+
+class Uplink(Protocol):
+    """This node's link to the rest of its realm; see `Topology`."""
+
+    @property
+    def expects_hub(self) -> bool: ...
+    def timeout_s(self, usual_s: float, round_trips: int) -> float: ...
+
+
+class NoUplink:
+    """The `Uplink` of a network without hubs."""
+
+    expects_hub: bool = False
+
+    def timeout_s(self, usual_s: float, round_trips: int) -> float:
+        return usual_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,3 +60,6 @@ class PubSubNetwork:
     """The realm, for its rights and keys; None on the public network."""
     want_certificates: Callable[[Iterable[PeerId]], None] = lambda _authors: None
     """Has a leaf fetch the certificates of authors that it does not know."""
+    knows_certificate: Callable[[PeerId], bool] = lambda _author: True
+    """False while a leaf's hub has not answered that."""
+    uplink: Uplink = field(default_factory=NoUplink)

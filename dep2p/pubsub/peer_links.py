@@ -3,7 +3,7 @@
 import itertools
 import logging
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
@@ -218,8 +218,15 @@ class PubSubLinks:
         known = self._known.get(peer)
         return known.queue if known is not None else None
 
+    def pause(self, peer: PeerId, routes: Sequence[str]) -> None:
+        """Set the topics and patterns whose messages wait here, because a hub has a slow reader for them."""
+        if (queue := self.queue_of(peer)) is not None and (routes or queue.parked):
+            self.pressed[queue] = None
+            queue.pause(routes)
+            self._on_low(queue)
+
     def _on_low(self, queue: PeerQueue) -> None:
-        if not queue.is_pressed:
+        if not (queue.is_pressed or queue.parked):
             self.pressed.pop(queue, None)
         self._owner.space_found()
 
@@ -404,6 +411,11 @@ class PubSubLinks:
             self.held_peers[peer] = None
             self._nursery.start_soon(self._release_after, peer, wait)
 
+    def start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run a task for as long as the links do."""
+        if self._nursery is not None:
+            self._nursery.start_soon(task)
+
     async def _release_after(self, peer: PeerId, wait: Callable[[], Awaitable[None]]) -> None:
         await wait()
         del self.held_peers[peer]
@@ -482,9 +494,19 @@ class PubSubLinks:
         return any(
             known.stream is not None
             and not known.queue.is_slow
-            and (known.queue.waiting_bytes or known.stream.unsent_bytes)
+            and (known.queue.waiting_bytes or known.queue.message_count or known.stream.unsent_bytes)
             for known in self._known.values()
         )
+
+    @property
+    def has_written_messages(self) -> bool:
+        """Whether a message was written to a present neighbour."""
+        return any(known.queue.has_written_messages for known in self._known.values())
+
+    @property
+    def unsent_messages(self) -> int:
+        """The most messages that wait for one neighbour."""
+        return max((known.queue.message_count for known in self._known.values()), default=0)
 
     def write_counts(self) -> dict[str, int]:
         """Count writes and the RPCs in them: their ratio shows how well coalescing works."""

@@ -3,7 +3,6 @@
 import logging
 from bisect import bisect_right
 from collections.abc import Sequence
-from functools import partial
 from itertools import accumulate, filterfalse
 from typing import Final, Literal, Protocol
 
@@ -17,11 +16,12 @@ from dep2p.gossipsub.effects import Effect, PublishAccepted
 from dep2p.gossipsub.events import Publish
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.missed import PublishLog
-from dep2p.gossipsub.params import RPC_OVERHEAD_BYTES, GossipParams
+from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.signing.merkle_batch import BATCH_MAX
 from dep2p.gossipsub.topic_types import OnNoPeers, PublishResult
+from dep2p.pubsub.backpressure import Backpressure
 from dep2p.pubsub.peer_links import PubSubLinks
 from dep2p.pubsub.rpc_sender import RpcSender
 from dep2p.pubsub.trace_sink import RouterTrace
@@ -36,10 +36,7 @@ _RUN_MESSAGE_BYTES: Final = 256
 """What a small message of a run counts towards that, so that the runs of one buffer of a client share a write."""
 _QUEUED_OVERHEAD_BYTES: Final = 1_024
 """More than a queue counts for a message besides its topic, headers and data, even if it is sealed."""
-_SPACE_CHECK_S: Final = 0.25
 _SAY_AGAIN_S: Final = 60.0
-_STALLED_S: Final = 10.0
-"""A peer that reads nothing for this many seconds while others wait for it is slow, even if it is the only one."""
 _IF_NO_PEERS: Final[dict[str, Literal["error", "queue", "ignore"]]] = {
     "error": "error",
     "queue": "queue",
@@ -79,7 +76,6 @@ class Publishing:
         self._performer = performer
         self._router = router
         self._links = links
-        self._limits = limits
         self._params = params
         self._counters = links.counters
         self._sender = sender
@@ -93,7 +89,7 @@ class Publishing:
         self.bytes_to_yield: int = _YIELD_BYTES
         """At 0 or below, the task that publishes calls `let_writers_run`. A small message counts as its share."""
         self.log: PublishLog = PublishLog()
-        self._room = trio.Event()
+        self.backpressure: Backpressure = Backpressure(router, links, sender, limits.pubsub_slow_peer_s)
         self._say_again_s = float("-inf")
         self.published: PublishAccepted | None = None
         """The router's result of the publish that is being performed; the performer sets it."""
@@ -120,8 +116,8 @@ class Publishing:
             if_no_peers = _IF_NO_PEERS[on_no_peers]
         except (KeyError, TypeError):
             raise ValueError(f'on_no_peers is {on_no_peers!r}: it must be "error", "queue" or "ok"') from None
-        if wait and self._links.pressed and not self._fits_all(len(body) + headers.size_bytes):
-            await self._wait_for_space(topic, len(body) + headers.size_bytes)
+        if wait and self._links.pressed and not self.backpressure.fits_all(len(body) + headers.size_bytes):
+            await self.backpressure.wait_for_space(topic, len(body) + headers.size_bytes)
         while True:
             try:
                 result = self._route(Publish(topic, body, 0, if_no_peers, headers), origin)
@@ -144,8 +140,8 @@ class Publishing:
 
     async def pace(self, topic: str, gossiped_bytes: int | None, *, wait: bool) -> None:
         """Do the waits of `publish` for a message of the log."""
-        if wait and gossiped_bytes is not None and not self._fits_all(gossiped_bytes):
-            await self._wait_for_space(topic, gossiped_bytes)
+        if wait and gossiped_bytes is not None and not self.backpressure.fits_all(gossiped_bytes):
+            await self.backpressure.wait_for_space(topic, gossiped_bytes)
         while True:
             try:
                 return self._router.publisher.take_rate(trio.current_time())
@@ -203,7 +199,7 @@ class Publishing:
         self, topic: str, body: bytes, origin: object | None, headers: MessageHeaders
     ) -> PublishResult | None:
         """Do the usual `publish`, which waits for nothing. Returns None, with nothing done, for others."""
-        if self._links.pressed and not self._fits_all(len(body) + headers.size_bytes):
+        if self._links.pressed and not self.backpressure.fits_all(len(body) + headers.size_bytes):
             return None
         now = trio.current_time()
         published = self._router.publisher.publish_at_once(topic, body, now, headers)
@@ -236,7 +232,7 @@ class Publishing:
     async def wait_for_run(self, topic: str) -> None:
         """Wait until the queues of a topic's receivers have room for a run."""
         if self._links.pressed:
-            await self._wait_for_space(topic, None)
+            await self.backpressure.wait_for_space(topic, None)
 
     def publish_run(
         self, topics: Sequence[str], data: Sequence[bytes], headers: Sequence[MessageHeaders], *, needs_peers: bool
@@ -289,62 +285,3 @@ class Publishing:
                 "publishes are limited to %g a second: pubsub_publish_per_s in [limits] sets the limit",
                 self._params.publish_rate_per_s,
             )
-
-    def _fits_all(self, size: int) -> bool:
-        for queue in self._links.pressed:
-            if not queue.fits(size + RPC_OVERHEAD_BYTES):
-                return False
-        return True
-
-    def hold_back(self, sender: PeerId, topic: str) -> None:
-        """Have a hub pause a neighbour while the queue of a subscriber is half full, as an author would wait for it.
-
-        The other half is for the messages that were read already.
-        """
-        if sender not in self._links.held_peers and self._blocking(topic, None, sender):
-            self._links.hold_during(sender, partial(self._wait_for_space, topic, None, sender))
-
-    async def _wait_for_space(self, topic: str, size: int | None, sender: PeerId | None = None) -> None:
-        """Wait until every peer that would get the message has room, except peers that are too slow."""
-        counted = False
-        while self._links.is_running and self._blocking(topic, size, sender):
-            if not counted:
-                counted = True
-                self._counters["publishes_delayed_full_queue"] += 1
-            if self._room.is_set():
-                self._room = trio.Event()
-            with trio.move_on_after(_SPACE_CHECK_S):
-                await self._room.wait()
-
-    def _blocking(self, topic: str, size: int | None, sender: PeerId | None) -> bool:
-        targets = [peer for peer in self._router.recipients(topic) if peer != sender]
-        now = trio.current_time()
-        waiting = False
-        for peer in targets:
-            queue = self._links.queue_of(peer)
-            if (
-                queue is None
-                or queue.is_slow
-                or (not queue.is_pressed if size is None else queue.fits(size + RPC_OVERHEAD_BYTES))
-            ):
-                continue
-            if queue.full_since_s is None:
-                queue.full_since_s = now
-            is_stalled = now - queue.progress_s > _STALLED_S and now - queue.full_since_s > _STALLED_S
-            if is_stalled or (
-                now - queue.full_since_s > self._limits.pubsub_slow_peer_s
-                and any(
-                    other is not None and not other.is_slow and not other.items
-                    for other in map(self._links.queue_of, targets)
-                )
-            ):
-                queue.is_slow = True
-                self._counters["peers_found_slow"] += 1
-                logger.info("%s is reading messages too slowly: publishes no longer wait for it", peer)
-                continue
-            waiting = True
-        return waiting
-
-    def space_found(self) -> None:
-        """Wake waiting publishes: a queue has shrunk."""
-        self._room.set()

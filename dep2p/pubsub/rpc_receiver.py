@@ -141,6 +141,8 @@ class RpcReceiver:
         if not rpc.messages and rpc.has_hub_parts:
             if not is_old:
                 self._owner.perform(self._router.receive(peer, rpc, now), now)
+                if rpc.role is not None or (rpc.paused is not None and peer in self._router.hubs()):
+                    self._links.pause(peer, rpc.paused or ())
                 self._owner.hubs_changed()
             return work
         if is_old and (rpc.subscriptions or rpc.graft or rpc.prune):

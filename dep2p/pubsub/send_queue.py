@@ -1,7 +1,7 @@
 """The send queue of one peer: three bounded lanes, written by one task (docs/spec/pubsub.md)."""
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import trio
@@ -12,6 +12,7 @@ from dep2p.base.limits import Limits
 from dep2p.gossipsub.effects import Lane
 from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.host.interface import ByteStream
+from dep2p.pubsub.parked import ParkedMessages
 from dep2p.pubsub.wire_formats import FrameMessages, Pace
 from dep2p.types import PeerId
 
@@ -22,6 +23,9 @@ _JOIN_BYTES: Final = 262_144
 _UNSENT_HIGH_BYTES: Final = 131_072
 """With this many unsent bytes in the stream, the writer waits. RPCs that wait in this queue can still be overtaken."""
 _UNSENT_LOW_BYTES: Final = 32_768
+_PROGRESS_BYTES: Final = 16_384
+_PARKED_FACTOR: Final = 4
+"""Paused messages may take this many times the limits of the queue, because several readers may be slow."""
 _MANY: Final = 1 << 62
 _STREAK_GAP_S: Final = 0.001
 _STREAK_MIN: Final = 16
@@ -82,12 +86,15 @@ class PeerQueue:
         "bytes_by_lane",
         "bytes_max",
         "full_since_s",
+        "has_written_messages",
         "is_pressed",
         "is_slow",
         "items_max",
         "items_written",
         "paced",
+        "parked",
         "peer",
+        "pressed_since_s",
         "progress_s",
         "writes",
     )
@@ -125,6 +132,10 @@ class PeerQueue:
         self.is_slow: bool = False
         """Whether publishes do not wait for it, until it has caught up."""
         self.full_since_s: float | None = None
+        self.pressed_since_s: float | None = None
+        """When a hub first held a sender back for it, since it last was empty."""
+        self.parked: ParkedMessages | None = None
+        self.has_written_messages: bool = False
         self.progress_s: float = 0.0
         self._pace = pace
         self._taken_messages = 0
@@ -147,6 +158,52 @@ class PeerQueue:
     def waiting_bytes(self) -> int:
         """Bytes that wait, over all lanes."""
         return sum(self.bytes_by_lane)
+
+    @property
+    def message_count(self) -> int:
+        """Messages that wait, also the parked ones."""
+        return len(self._messages) + self._rest_items + (self.parked.items if self.parked else 0)
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether messages take three quarters of it."""
+        items, size_bytes = len(self._messages) + self._rest_items, self.bytes_by_lane[_MESSAGE]
+        if self.parked and not self.parked.fits(self.items_max, self.bytes_max):
+            return True
+        return 4 * items > 3 * self.items_max or 4 * size_bytes > 3 * self.bytes_max
+
+    def parks(self, topic: str) -> bool:
+        """Whether the messages of a topic wait beside the queue."""
+        return self.parked is not None and self.parked.route_of(topic) is not None
+
+    def pause(self, routes: Sequence[str]) -> None:
+        """Let other messages pass those of these topics and patterns, and resume all others."""
+        parked = self.parked or ParkedMessages(_PARKED_FACTOR * self.items_max, _PARKED_FACTOR * self.bytes_max)
+        added = parked.set_paused(routes, trio.current_time(), may_add=parked.fits(self.items_max, self.bytes_max))
+        entries, self.parked = list(self._messages.values()) if added else [], parked
+        self._remove(entries)
+        for entry in entries:
+            messages = (entry.message, *entry.rest)
+            for message in messages:
+                route, size_bytes = parked.route_of(message.topic), entry.size_bytes // len(messages)
+                if route is None or route not in added:  # an older line has later messages
+                    self._append(message, size_bytes)
+                else:
+                    parked.put(route, message, size_bytes)
+        self._note_low()
+        self._sleeper.wake()
+
+    def _append(self, message: RpcMessage, size_bytes: int) -> None:
+        if message.id not in self._messages:
+            self._messages[message.id] = UnsentMessage(message, size_bytes)
+            self._grown(size_bytes)
+
+    def _unpark(self, parked: ParkedMessages) -> None:
+        room = self.items_max // 4 + 1 - len(self._messages), _JOIN_BYTES - self.bytes_by_lane[_MESSAGE]
+        for message, size_bytes in parked.take(*room):
+            self._append(message, size_bytes)
+        self.parked = parked or None
+        self._on_low(self)
 
     def fits(self, size: int) -> bool:
         """Whether the queue would take a message of this encoded size; gossip is dropped to make room."""
@@ -176,6 +233,10 @@ class PeerQueue:
 
     def put_message(self, entry: UnsentMessage) -> bool:
         """Queue a message, unless it waits already. Returns False, and does nothing, when the lane is full."""
+        if (parked := self.parked) is not None and (route := parked.route_of(entry.message.topic)) is not None:
+            if fits := parked.fits(1, entry.size_bytes):
+                parked.put(route, entry.message, entry.size_bytes)
+            return fits
         message_id = entry.message.id
         if message_id not in self._messages:
             if not self.fits(entry.size_bytes):
@@ -190,7 +251,7 @@ class PeerQueue:
         lane = self._messages
         if len(lane) + self._rest_items + len(entry.rest) >= self.items_max or entry.message.id in lane:
             return False
-        if self.bytes_by_lane[_MESSAGE] + entry.size_bytes > self.bytes_max:
+        if self.bytes_by_lane[_MESSAGE] + entry.size_bytes > self.bytes_max or self.parked is not None:
             return False
         lane[entry.message.id] = entry
         self._rest_items += len(entry.rest)
@@ -234,6 +295,7 @@ class PeerQueue:
             rest += len(entry.rest)
         if not lane:
             lane.clear()  # iterating an emptied dict still scans its deleted slots
+            self.pressed_since_s = None
         self.bytes_by_lane[_MESSAGE] -= size
         self._rest_items -= rest
         return len(entries) + rest
@@ -241,6 +303,8 @@ class PeerQueue:
     def clear(self, *, keep_messages: bool = False) -> int:
         """Drop all waiting RPCs; with ``keep_messages`` only control and gossip. Returns how many messages are lost."""
         lost = 0 if keep_messages else self._remove(list(self._messages.values()))
+        if self.parked and not keep_messages:
+            lost, self.parked = lost + self.parked.items, None
         self._control.clear()
         self._gossip.clear()
         self.bytes_by_lane[_CONTROL] = self.bytes_by_lane[_GOSSIP] = 0
@@ -267,13 +331,14 @@ class PeerQueue:
             self.writes += 1
             stream.write_nowait(data, urgent=True)
             if stream.unsent_bytes > _UNSENT_HIGH_BYTES:
-                await stream.drain(_UNSENT_LOW_BYTES)
-                self.progress_s = trio.current_time()
+                while stream.unsent_bytes > _UNSENT_LOW_BYTES:  # on a thin link, all of it takes longer than a stall
+                    await stream.drain(max(_UNSENT_LOW_BYTES, stream.unsent_bytes - _PROGRESS_BYTES))
+                    self.progress_s = trio.current_time()
                 self._note_low()
             else:
                 self.progress_s = trio.current_time()
                 self._note_low()
-                if self._messages or self._control or self._gossip:
+                if self._messages or self._control or self._gossip or self.parked:
                     await trio.lowlevel.checkpoint()
 
     def _continues_streak(self) -> bool:
@@ -343,6 +408,8 @@ class PeerQueue:
         """Dequeue everything pending, up to the size of one write; return None if nothing is pending."""
         pieces: list[bytes] = []
         room = _JOIN_BYTES
+        if self.parked is not None:
+            self._unpark(self.parked)
         if self._control:
             room = self._take_rpcs(self._control, _CONTROL, pieces, room)
         if self._messages and room > 0:
@@ -379,6 +446,7 @@ class PeerQueue:
             self._taken_messages = len(taken)
             self._sent = self._sent or deque(maxlen=_SENT_MAX)
             self._sent.extend([(message.topic, message.id) for message in taken])
+        self.has_written_messages = True
         pieces += frame(taken)
         return room - size
 

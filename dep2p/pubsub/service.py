@@ -143,9 +143,7 @@ class PubSub:
         self.counters_by_name: Counter[str] = Counter()
         self.traces: TraceBuffer | None = TraceBuffer(limits.pubsub_trace_items_max) if tracing else None
         access = self._access = (
-            None
-            if network.gate is None
-            else TopicAccess(network.gate, self.counters_by_name, network.want_certificates)
+            None if network.gate is None else TopicAccess(network.gate, self.counters_by_name, network)
         )
         may_read = None if access is None else access.may_read
         self._router = Router(
@@ -163,7 +161,7 @@ class PubSub:
             now=trio.current_time(),
             options=replace(network.options, record_of=host.signed_record, may_read=may_read),
         )
-        self.hubs: PubSubHubs = PubSubHubs(self._router, self.handle, is_leaf=network.options.is_leaf)
+        self.hubs: PubSubHubs = PubSubHubs(self._router, self.handle, network.uplink, is_leaf=network.options.is_leaf)
         self._rests = False
         self._trace = RouterTrace(self._router, self.traces, self.realm_id)
         self._topics: dict[str, SharedTopic] = {}
@@ -238,10 +236,23 @@ class PubSub:
                 self._forget(state)
 
     async def drain(self) -> None:
-        """Wait until published messages have gone to the transport, at most ``Limits.drain_timeout_s``."""
-        with trio.move_on_after(self._limits.drain_timeout_s):
-            while self._links.has_unsent:  # noqa: ASYNC110  (many queues; once in a life)
-                await trio.sleep(0.01)
+        """Wait until published messages have gone to the transport, or from a leaf to its hub.
+
+        Waits at most ``Limits.drain_timeout_s``, and logs a warning if that leaves messages unsent.
+        """
+        publisher = self._router.publisher
+        try:
+            with trio.move_on_after(self._limits.drain_timeout_s):
+                if publisher.pending:
+                    await self.hubs.wait_while_starting()
+                    await self.hubs.round_trip()
+                while self._links.has_unsent:  # noqa: ASYNC110  (many queues; once in a life)
+                    await trio.sleep(0.01)
+                if self._links.has_written_messages:  # a device may be switched off next
+                    await self.hubs.round_trip()
+        finally:
+            if unsent := publisher.pending + self._links.unsent_messages:
+                logger.warning("this node stops before %d messages of topics were sent: they are lost", unsent)
 
     async def leave_all(self) -> None:
         """Leave every topic, and announce that to the neighbours."""
@@ -574,6 +585,10 @@ class PubSub:
 
     async def _prepare(self, topic: str, wait: bool, on_no_peers: OnNoPeers, origin: object | None) -> None:
         """Find the subscribers of a topic, and wait for those of this node that pause publishers."""
+        if wait and self.hubs.is_starting:
+            self.hubs.watch(topic)
+            await self.hubs.wait_while_starting()
+            await self.hubs.learn(topic)
         if self.hubs.is_leaf and self.hubs.watch(topic) and wait and on_no_peers != "ok":
             await self.hubs.learn(topic)
         if wait and self.readers is not None and self.readers.must_connect:
@@ -703,7 +718,7 @@ class PubSub:
 
     def space_found(self) -> None:
         """Act on a queue that has shrunk. Called by the links."""
-        self._publishing.space_found()
+        self._publishing.backpressure.space_found()
 
     def received_all(self) -> None:
         """Act on the last RPC of one read. Called by the links."""
@@ -734,6 +749,10 @@ class PubSub:
         """Take a verdict of the validation."""
         now = trio.current_time()
         self.perform(self._router.verdict(ticket, verdict, now), now)
+
+    def prolong(self, ticket: int) -> None:
+        """Let a message wait for its verdict without a timeout. Called by the validation."""
+        self._router.inbound.prolong(ticket)
 
     def hold(self, who: object) -> None:
         """Take nothing from any neighbour until `release`."""
@@ -886,7 +905,7 @@ class PubSub:
     def _deliver(self, deliver: Deliver, now: float) -> None:
         states, is_read = self._matching(deliver.message.topic), False
         if self._links.pressed and self.hubs.is_hub and deliver.peer is not None:
-            self._publishing.hold_back(deliver.peer, deliver.message.topic)
+            self._publishing.backpressure.hold_back(deliver.peer, deliver.message.topic)
         if not deliver.message.headers.is_plain and self.logged.is_brought(deliver.message.headers):
             return
         for state in states:
@@ -936,7 +955,7 @@ class PubSub:
                 self._deliver(Deliver(message, peer), now)
             return
         if self._links.pressed and self.hubs.is_hub:
-            self._publishing.hold_back(peer, first.topic)
+            self._publishing.backpressure.hold_back(peer, first.topic)
         readers: list[Subscription] = []
         for state in states:
             readers += state.subscriptions

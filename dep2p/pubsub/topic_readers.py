@@ -26,6 +26,7 @@ from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.mesh_dials import MeshDials
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
+from dep2p.realm.topology import CONNECT_ROUND_TRIPS
 from dep2p.types import PeerId
 
 ANNOUNCED_AS: Final = "$dep2p/topic"
@@ -36,7 +37,7 @@ _HOLDER: Final = "pubsub"
 _HOLD_S: Final = 300.0
 """How long the connection to a subscriber is kept after this node last needed it."""
 _LOOK_S: Final = 2.0
-_CONNECT_S: Final = 5.0
+_CONNECT_S: Final = 2.5
 _POLL_S: Final = 0.01
 _RETRY_S: Final = 30.0
 """Seconds before an unreachable subscriber is dialed again."""
@@ -290,7 +291,7 @@ class TopicReaders:
             forwarders = [peer for peer in candidates if not self._topology.is_leaf_peer(peer)]
             if not candidates:
                 continue
-            with trio.move_on_after(_CONNECT_S):
+            with trio.move_on_after(2 * self._connect_s):
                 async with trio.open_nursery() as nursery:
                     for leaf in [peer for peer in candidates if peer not in forwarders][:KEPT_MAX]:
                         nursery.start_soon(self._connect, leaf, name)
@@ -305,6 +306,10 @@ class TopicReaders:
                 others = [peer for peer in self._candidates(name) if not self._topology.is_leaf_peer(peer)]
                 for peer in others[: max(0, self._pubsub.params.d_lo - self._forwarders(name))]:
                     nursery.start_soon(self._connect, peer, name)
+
+    @property
+    def _connect_s(self) -> float:
+        return self._topology.timeout_s(_CONNECT_S, CONNECT_ROUND_TRIPS)
 
     def _is_carried(self, name: str) -> bool:
         hubs = self._pubsub.hubs
@@ -366,8 +371,8 @@ class TopicReaders:
         """Return whether the member is a neighbour with that subscription now."""
         self._counts["dials"] += 1
         try:
-            with suppress(Dep2pError), trio.move_on_after(_CONNECT_S / 2):
-                await self._membership.connect(peer, timeout_s=_CONNECT_S / 2)
+            with suppress(Dep2pError), trio.move_on_after(self._connect_s):
+                await self._membership.connect(peer, timeout_s=self._connect_s)
                 self._pubsub.add_neighbour(peer)
                 while peer not in self._pubsub.subscribers_of(name):  # noqa: ASYNC110  (once for a connection)
                     await trio.sleep(_POLL_S)

@@ -29,8 +29,6 @@ _PASSED_PER_STEP: Final = 64
 """Messages of whole batches that one step pays for: as many as a subscription gives out in a step."""
 _ACCEPT: Final = Verdict.ACCEPT  # looking up a member of an enumeration costs as much as a small call
 _SAY_INTERVAL_S: Final = 60.0
-_EARLY_WAIT_S: Final = 3.0
-"""How long a message waits for a certificate or key that has not arrived yet."""
 _EARLY_ITEMS_MAX: Final = 4_096
 _EARLY_BYTES_MAX: Final = 16 << 20
 _COST_BYTES: Final = 16_384
@@ -41,7 +39,7 @@ class Judge(Protocol):
     """The receiver of verdicts."""
 
     def judged(self, ticket: int, verdict: Verdict) -> None: ...
-
+    def prolong(self, ticket: int) -> None: ...
     def received_all(self) -> None:
         """These were all verdicts of one batch."""
         ...
@@ -106,7 +104,7 @@ class Validation:
         """
         self._access = access
         self._early: list[tuple[int, RouterMessage, PeerId, float]] = []
-        """Messages that wait for a certificate or a key, and the time until which they do."""
+        """Messages that wait for a certificate or a key, and the time since which they do."""
         self._early_bytes = 0
         self.by_topic: dict[str, list[Validator]] = {}
 
@@ -197,12 +195,12 @@ class Validation:
             self._judge_signed(ticket, message, peer, None)
         return count - left
 
-    def _judge_signed(self, ticket: int, message: RouterMessage, peer: PeerId, until_s: float | None) -> None:
-        """Check rights, then run the validators. ``until_s`` is the deadline of a message that arrived early."""
+    def _judge_signed(self, ticket: int, message: RouterMessage, peer: PeerId, since_s: float | None) -> None:
+        """Check rights, then run the validators. ``since_s`` is when a message that waits has arrived."""
         access = self._access
         if access is not None and (admission := access.admission(message, True)) != "admit":
             if admission == "wait":
-                if self._keep_early(ticket, message, peer, until_s):
+                if self._keep_early(ticket, message, peer, since_s):
                     return
                 admission = access.admission(message, False)
             # Not REJECT: the neighbour may not know of the change yet, and must not lose score for it.
@@ -214,14 +212,19 @@ class Validation:
         else:
             self._judge.judged(ticket, _ACCEPT)
 
-    def _keep_early(self, ticket: int, message: RouterMessage, peer: PeerId, until_s: float | None) -> bool:
+    def _keep_early(self, ticket: int, message: RouterMessage, peer: PeerId, since_s: float | None) -> bool:
         now = trio.current_time()
-        until_s = now + _EARLY_WAIT_S if until_s is None else until_s
-        if now >= until_s or len(self._early) >= _EARLY_ITEMS_MAX or self._early_bytes >= _EARLY_BYTES_MAX:
+        since_s = now if since_s is None else since_s
+        is_full = len(self._early) >= _EARLY_ITEMS_MAX or self._early_bytes >= _EARLY_BYTES_MAX
+        if is_full or self._is_overdue(message, since_s, now):
             return False
-        self._early.append((ticket, message, peer, until_s))
+        self._judge.prolong(ticket)
+        self._early.append((ticket, message, peer, since_s))
         self._early_bytes += len(message.data) + message.headers.size_bytes
         return True
+
+    def _is_overdue(self, message: RouterMessage, since_s: float, now: float) -> bool:
+        return self._access is None or now >= since_s + self._access.wait_s(message)
 
     def rights_changed(self) -> None:
         """Judge by the new rights and keys from now on, the messages that came early first."""
@@ -231,7 +234,7 @@ class Validation:
 
     def review_early(self, now: float) -> None:
         """Judge the early messages again, in their order, if the wait of the oldest is over."""
-        if self._early and self._early[0][3] <= now:
+        if self._early and self._is_overdue(self._early[0][1], self._early[0][3], now):
             early, self._early, self._early_bytes = self._early, [], 0
             for each in early:
                 self._judge_signed(*each)

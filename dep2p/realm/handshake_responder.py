@@ -20,7 +20,7 @@ from dep2p.errors import (
     StreamClosedError,
     WireError,
 )
-from dep2p.host.interface import ByteStream, Connection, Host
+from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
 from dep2p.protocols.delivery.wire import IDLE_FEATURE, LANES_FEATURE
 from dep2p.protocols.messaging.notify import NOTIFIES_FEATURE
 from dep2p.protocols.realm.handshake import (
@@ -181,7 +181,7 @@ class RealmResponder:
                 features=self._features,
                 rng=self._rng,
                 now=now,
-                timeout_s=self._limits.handshake_timeout_s,
+                timeout_s=with_round_trips(self._limits.handshake_timeout_s, 2, stream.connection),
             )
 
             def verify(verdict: PeerAuthenticated) -> None:

@@ -17,7 +17,7 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
-from dep2p.host.interface import Connection
+from dep2p.host.interface import Connection, with_round_trips
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
     HandshakeChannel,
@@ -164,7 +164,7 @@ class Handshakes:
                 features=self._features,
                 rng=self._rng,
                 now=trio.current_time(),
-                timeout_s=self._limits.handshake_timeout_s,
+                timeout_s=with_round_trips(self._limits.handshake_timeout_s, 2, connection),
                 has_ledger=self.has_ledger,
             )
             verdict = await drive(

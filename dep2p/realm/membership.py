@@ -208,8 +208,7 @@ class Membership(LedgerStanding):
         self._unlinked: dict[int, None] = {}
         """Verified inbound connections that may have no members stream."""
         self._retained: dict[PeerId, None] = {}
-        self._introducers: dict[PeerId, None] = {}
-        """Peers whose addresses came with the realm or an invite to it."""
+        self._introducers = self.topology.introducers
         self._has_logged_alone = False
         self._announcing: dict[str, Sequence[str]] = {}
         self._subscribers: dict[int, Callable[[MemberEvent], None]] = {}
@@ -575,6 +574,7 @@ class Membership(LedgerStanding):
             self._ended.set()
 
     async def _begin(self) -> None:
+        self.topology.start()
         self._idle.needs[self.realm_id] = self.topology.needs
         self._feed(ClockObserved(self._wall_clock_s()))
         book, records = await self._files.load()
@@ -698,6 +698,7 @@ class Membership(LedgerStanding):
             self._reauthenticate_unlinked(now)
             self._log_when_alone()
             self.topology.keep_hubs()
+            self._perform(self.topology.probes_of_successors())
             self._idle.look()
             if self.topology.is_leaf and self.admission.is_stale:
                 self._perform(self.topology.probes_of_spares())
@@ -705,7 +706,8 @@ class Membership(LedgerStanding):
     def _look_at_addrs(self) -> None:
         relay = self._host.network_state().service
         is_relay = relay is not None and relay.serves and not relay.is_local
-        addrs = AddrsChanged(addrs_for_others(self._host.listen_addrs()), is_relay)
+        is_crowded = self._addrs.is_crowded or self._host.is_full  # without the mark, all would come back
+        addrs = AddrsChanged(addrs_for_others(self._host.listen_addrs()), is_relay, is_crowded)
         if addrs != self._addrs or self._table.own_record is None:
             self._addrs = addrs
             self._feed(addrs)

@@ -2,7 +2,7 @@
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -10,7 +10,7 @@ import trio
 
 from dep2p.errors import PeerNotFoundError
 from dep2p.host.connection_interest import ConnectionInterest
-from dep2p.host.interface import RELAY_INTEREST, Connection, Host
+from dep2p.host.interface import RELAY_INTEREST, Connection, Host, with_round_trips
 from dep2p.protocols.realm.hub_messages import CHAIN_HOPS_MAX, MemberQuery
 from dep2p.protocols.realm.lookups import HUBS_QUERY
 from dep2p.protocols.realm.marks import HUB_MARK, HUBS_FEATURE, LEAF_MARK
@@ -32,9 +32,13 @@ from dep2p.types import PeerId, RealmId
 LOOKUP_TIMEOUT_S: Final = 10.0
 CALL_TIMEOUT_S: Final = 5.0
 """How long a member that cannot be dialed has to dial back."""
+CONNECT_ROUND_TRIPS: Final = 14
+"""About what it takes to connect to a member through a relay, and to verify it."""
 _ADDRESS_POLL_S: Final = 0.25
 _SPARES_INTERVAL_S: Final = 3_600.0
 SEED_TURN_S: Final = 5.0
+_DIALING_S: Final = 15.0
+_STARTING_MAX_S: Final = 120.0
 _MISSED_S: Final = 60.0
 _MISSED_MAX: Final = 1_024
 _SEED_TTL_S: Final = 365 * 86_400.0
@@ -64,6 +68,10 @@ class Topology:
     ) -> None:
         self.is_leaf: bool = table.overlay.is_leaf
         self.unreached: UnreachedMembers = UnreachedMembers(table)
+        self.introducers: dict[PeerId, None] = {}
+        """Peers whose addresses came with the realm or an invite to it."""
+        self.bootstrap: Collection[PeerId] = ()
+        """The peers that the node dials for all of its realms."""
         self._interest = f"{realm_id}/hubs"
         self._host = host
         self._table = table
@@ -79,6 +87,7 @@ class Topology:
         self._one_verified = trio.Event()
         self._has_ended = False
         self._spares_at = 0.0
+        self._created_at = math.inf
         self._started_at = math.inf
         self._missed: dict[PeerId, float] = {}
         """When the last dial of each member failed."""
@@ -163,7 +172,7 @@ class Topology:
         lookup = self._lookups.setdefault(query, _Lookup())
         lookup.waiting += 1
         try:
-            with trio.move_on_after(LOOKUP_TIMEOUT_S):
+            with trio.move_on_after(self.timeout_s(LOOKUP_TIMEOUT_S, 2)):
                 await lookup.done.wait()
         finally:
             lookup.waiting -= 1
@@ -203,7 +212,7 @@ class Topology:
         if self._overlay.counts_as_up(peer) and (may_be_called or not tried):
             if may_be_called:
                 self._feed(CallRequested(peer))
-            with trio.move_on_after(CALL_TIMEOUT_S):
+            with trio.move_on_after(self.timeout_s(CALL_TIMEOUT_S, CONNECT_ROUND_TRIPS)):
                 while self._handshakes.connection(peer) is None:
                     if fresh := [each for each in self._table.dialable_addrs(peer) if each not in tried]:
                         tried = [*tried, *fresh]
@@ -224,6 +233,10 @@ class Topology:
         elif change.kind == "up" and self._missed.pop(peer, -math.inf) + _MISSED_S > trio.current_time():
             return [] if self._handshakes.connection(peer) else [ProbePeer(peer, self._table.dialable_addrs(peer))]
         return []
+
+    def start(self) -> None:
+        """Note that the membership begins to run."""
+        self._created_at = trio.current_time()
 
     def add_seed(self, peer: PeerId, addrs: Sequence[str]) -> None:
         """Add a peer of an invite or realm file. It is kept connected unless the hubs lead to it."""
@@ -268,6 +281,36 @@ class Topology:
     def awaits_first_hub(self) -> bool:
         """Whether `keep_hubs` is due every `SEED_TURN_S`."""
         return self.is_leaf and not self._last_hubs
+
+    def probes_of_successors(self) -> list[ProbePeer]:
+        """For a node without a hub: return dials of the nodes that now answer at the addresses of known members.
+
+        The address proves nothing. Such a node is admitted like any other, by the realm's secret and its certificate.
+        """
+        if self._overlay.hubs or self._overlay.attached:
+            return []
+        known = dict.fromkeys(
+            (*self.introducers, *self.bootstrap, *(each.peer for each in self._table.book if not each.is_leaf))
+        )
+        found = filter(None, map(self._host.take_successor, known))
+        return [ProbePeer(peer, (addr,)) for peer, addr in found if not self._host.connections(peer)]
+
+    def timeout_s(self, usual_s: float, round_trips: int) -> float:
+        """Return a timeout plus that many round trips to this node's best hub: it may be on a satellite link."""
+        hub = next(iter(self._overlay.hubs), None)
+        return with_round_trips(usual_s, round_trips, None if hub is None else self._handshakes.connection(hub))
+
+    @property
+    def expects_hub(self) -> bool:
+        """Whether this leaf has just started, and its dials or handshakes may still succeed."""
+        running_s, host = trio.current_time() - self._created_at, self._host
+        if not self.is_leaf or running_s > _STARTING_MAX_S:
+            return False
+        if others := [each for each in host.connections() if not self.is_leaf_peer(each.peer)]:
+            return trio.current_time() - others[0].opened_at_s < with_round_trips(_DIALING_S, 12, others[0])
+        if host.connections():
+            return False
+        return running_s < _DIALING_S and bool(self.introducers or self._overlay.full or self.bootstrap)
 
     def probes_of_spares(self) -> list[ProbePeer]:
         """For a leaf whose hub may be withholding the ledger: return dials of the other hubs, once an hour."""

@@ -13,7 +13,7 @@ import trio
 
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, PeerNotFoundError, StreamClosedError
-from dep2p.host.interface import ByteStream, Connection, Host, is_tunnelled
+from dep2p.host.interface import ByteStream, Connection, Host, is_tunnelled, with_round_trips
 from dep2p.protocols.realm.hub_messages import CHAIN_HOPS_MAX
 from dep2p.protocols.realm.marks import CHAINS_FEATURE
 from dep2p.protocols.realm.member_table import MemberTable
@@ -50,7 +50,7 @@ class Tunnels:
             return await dial()
         made: list[Connection] = []
         failures: list[Dep2pError] = []
-        head_start = trio.move_on_after(_HEAD_START_S + _HEAD_START_RTTS * (first.rtt_s or 0.0))
+        head_start = trio.move_on_after(with_round_trips(_HEAD_START_S, _HEAD_START_RTTS, first))
 
         async def attempt(way: Callable[[], Awaitable[Connection]]) -> None:
             try:

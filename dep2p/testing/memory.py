@@ -94,6 +94,11 @@ class MemoryNetwork:
         """Return the live host of a peer."""
         return self._hosts.get(peer)
 
+    def find_at(self, addr: str) -> "MemoryHost | None":
+        """Return the live host at an address, whichever peer that names."""
+        place = addr.partition("/p2p/")[0] + "/p2p/"
+        return next((each for each in self._hosts.values() if each.addr.startswith(place)), None)
+
     def remove(self, peer: PeerId) -> None:
         """Take a host off the network."""
         self._hosts.pop(peer, None)
@@ -541,6 +546,8 @@ class MemoryHost:
             self.peer_id, MemoryConnection.probe, self._emit, self._count
         )
         self._loopback: LoopbackConnection | None = None
+        self.is_full: bool = False
+        """Whether this host says that it has no place left; a test may set it."""
         self.uses_relays: bool = True
         """Whether this host opens, carries and accepts tunnels; a test may set it."""
         self._awaited: dict[bytes, _TunnelledConnection] = {}
@@ -627,10 +634,16 @@ class MemoryHost:
         local.twin = MemoryConnection(remote, self, "inbound")
         local.twin.twin = local
         local.channel_binding = local.twin.channel_binding = hashlib.sha256(b"memory %d" % local.id).digest()
+        local.rtt_s = local.twin.rtt_s = 2 * self.network.latency_s  # a real connection pings at once
         self._addrs.setdefault(peer, {})[remote.addr] = None
         self._admit(local)
         remote._admit(local.twin)
         return local
+
+    def take_successor(self, peer: PeerId) -> tuple[PeerId, str] | None:
+        """Return the host whose `addr` has the same place as a known address of the peer."""
+        others = filter(None, (self.network.find_at(addr) for addr in self.addrs(peer) if "/p2p-circuit" not in addr))
+        return next(((each.peer_id, each.addr) for each in others if each.peer_id not in (peer, self.peer_id)), None)
 
     async def dial_over(self, tunnel: ByteStream, peer: PeerId) -> MemoryConnection:
         await trio.lowlevel.checkpoint()

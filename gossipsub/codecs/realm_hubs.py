@@ -9,12 +9,13 @@ from dep2p.errors import ProtocolError
 from dep2p.gossipsub.codecs.interface import DecodeLimits
 from dep2p.gossipsub.codecs.realm_batch import AUTHOR_BYTES, AUTHOR_PREFIX
 from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
-from dep2p.gossipsub.rpc import Extent, ReaderReport, ReaderState, RouterRole, Rpc, Watch
+from dep2p.gossipsub.rpc import PAUSED_MAX, Extent, ReaderReport, ReaderState, RouterRole, Rpc, Watch
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 
 ROLE: Final = 11
 REPORTS: Final = 12
 WATCHES: Final = 13
+PAUSED: Final = 14
 _READERS_PER_REPORT: Final = 256
 
 _E = TypeVar("_E", bound=IntEnum)
@@ -35,6 +36,8 @@ def encode_hub_parts(rpc: Rpc, bytes_max: int) -> list[bytes]:
     ]
     if rpc.role is not None:
         maps[0].insert(0, bytes((ROLE, rpc.role)))
+    if rpc.paused is not None:
+        maps[-1].append(bytes((PAUSED,)) + head(ARRAY, len(rpc.paused)) + b"".join(map(encode_text, rpc.paused)))
     return [head(MAP, len(entries)) + b"".join(entries) for entries in maps]
 
 
@@ -51,9 +54,11 @@ def _items(rpc: Rpc) -> Iterator[tuple[int, bytes]]:
 
 
 def read_hub_part(reader: CborReader, key: int, limits: DecodeLimits, rpc: Rpc) -> None:
-    """Read the value of one of the three keys into an RPC that is being decoded. Raises ProtocolError."""
+    """Read the value of one of these keys into an RPC that is being decoded. Raises ProtocolError."""
     if key == ROLE:
         rpc.role = _member(reader, RouterRole)
+    elif key == PAUSED:
+        rpc.paused = tuple([_name(reader, limits) for _ in range(reader.array(PAUSED_MAX))])
     elif key == REPORTS:
         rpc.reports = tuple([_report(reader, limits) for _ in range(reader.array(limits.subscriptions_max))])
     else:

@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import Final
 
 from dep2p.protocols.addresses.dialable import AddressScope, widest_scope
-from dep2p.protocols.realm.marks import HUB_MARK, INTERMITTENT_MARK
+from dep2p.protocols.realm.marks import CROWDED_MARK, HUB_MARK, INTERMITTENT_MARK
 from dep2p.protocols.realm.member_record import TRANSIENT_FEATURE, MemberRecord
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import PeerId, Rng
@@ -65,6 +65,7 @@ class _HubCandidate:
     is_unsteady: bool
     lot: bytes
     has_addrs: bool
+    is_crowded: bool
     dials: int = 0
     dial_at: float = 0.0
 
@@ -123,7 +124,9 @@ class HubChoice:
         lot = self.lot(record.peer)
         is_unsteady = INTERMITTENT_MARK in record.features or TRANSIENT_FEATURE in record.features
         reach = reach_of(record, addrs)
-        self._candidates[record.peer] = _HubCandidate(record.peer, reach, carries, is_unsteady, lot, bool(addrs))
+        self._candidates[record.peer] = _HubCandidate(
+            record.peer, reach, carries, is_unsteady, lot, bool(addrs), CROWDED_MARK in record.features
+        )
 
     def discard(self, peer: PeerId) -> None:
         """Drop a candidate."""
@@ -226,7 +229,14 @@ class HubChoice:
 
     def _rank(self, each: _HubCandidate) -> tuple[bool, bool, DialReach, bool, bool, bytes]:
         is_deaf = not each.carries
-        return not each.is_fit, self._is_leaf and is_deaf, each.reach, is_deaf, each.is_unsteady, each.lot
+        return (
+            not each.is_fit,
+            is_deaf if self._is_leaf else each.is_crowded,
+            each.reach,
+            is_deaf,
+            each.is_unsteady,
+            each.lot,
+        )
 
     def _pick(self, order: Sequence[_HubCandidate], *, serves: bool) -> list[PeerId]:
         if self._is_leaf:

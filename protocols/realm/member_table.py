@@ -322,6 +322,7 @@ class MemberTable:
             case AddrsChanged():
                 self._own_addrs = event.addrs
                 self._own_record.is_relay = event.is_relay
+                self._own_record.is_crowded = event.is_crowded
                 self._own_record.set_addrs(event.addrs)
                 return self._issue("active", now)
             case StatementChanged():
@@ -566,7 +567,7 @@ class MemberTable:
             match outcome:
                 case Applied():
                     peer = outcome.sealed.record.peer
-                    effects += self._on_applied(outcome, now)
+                    effects += self._on_applied(outcome, now, link)
                     if self._sync.was_wanted(link, peer):
                         self._sync.pulled(now)
                     else:
@@ -605,7 +606,7 @@ class MemberTable:
             effects += [*self._release(peer, now), *([MemberChanged(peer, "left")] if was_listed else [])]
         return [*effects, *self._tidy(now)]
 
-    def _on_applied(self, applied: Applied, now: float) -> list[TableEffect]:
+    def _on_applied(self, applied: Applied, now: float, link: int | None = None) -> list[TableEffect]:
         self.version += 1
         self.counts["record_applied"] += 1
         record = applied.sealed.record
@@ -623,8 +624,9 @@ class MemberTable:
             self._store.prove(record.peer)
             effects += self._selected(self._keep.proved(record.peer, now), now)
         if applied.previous is not None and run_of(applied.previous.record) != run_of(record):
-            # After a restart this only echoes the record. A clone and its original learn of each other by it.
-            effects += self._sync.tell_owner(record.peer, applied.sealed.envelope)
+            # A clone and its original learn of each other by this.
+            echoes = self._sync.tell_owner(record.peer, applied.sealed.envelope)
+            effects += [each for each in echoes if each.link != link]
         if record.peer in self._connected and self.clone_reports.note(record, now):
             effects.append(CloneNoticed(record.peer))
         if not standing.is_member:

@@ -5,7 +5,7 @@ from typing import Final
 
 from dep2p.protocols.realm.clone_watch import CloneWatch
 from dep2p.protocols.realm.keys import RealmKeys
-from dep2p.protocols.realm.marks import HUB_MARK
+from dep2p.protocols.realm.marks import CROWDED_MARK, HUB_MARK
 from dep2p.protocols.realm.member_record import (
     LIFE_MS,
     SEQ_MAX,
@@ -52,6 +52,7 @@ class OwnRecord:
         self._keys = keys
         self._sign = sign
         self.features: tuple[str, ...] = tuple(features)
+        self.is_crowded: bool = False
         self.is_relay: bool = False
         self._addrs: tuple[str, ...] = ()
         self._seq_seen = 0
@@ -119,6 +120,7 @@ class OwnRecord:
     def issue(self, state: State, now: float, now_ms: int) -> SealedRecord:
         """Make the next record."""
         features = (*self.features, HUB_MARK) if self.is_relay else self.features
+        features += (CROWDED_MARK,) * self.is_crowded
         if self._clones is not None:
             self._clones.expire(now)
             features += self._clones.features()

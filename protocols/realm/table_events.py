@@ -34,6 +34,7 @@ class AddrsChanged(Struct, frozen=True):
 
     addrs: tuple[str, ...]
     is_relay: bool = False
+    is_crowded: bool = False
 
 
 class StatementChanged(Struct, frozen=True):

@@ -19,6 +19,7 @@ class Site:
 
     def __init__(self, nursery):
         self.network, self.nursery, self.nodes = MemoryNetwork(latency_s=0.05), nursery, []
+        self.options = {}
 
     async def add(self, via=None, *, relay=False, leaf=False, cut_from=(), **options):
         host = self.network.host(Identity(bytes([len(self.nodes) + 1]) * 32))
@@ -37,7 +38,7 @@ class Site:
 
     async def start(self, host, realm, **options):
         async def run(task_status):
-            async with Node.open(realm, host=host, identity=host.identity, **options) as node:
+            async with Node.open(realm, host=host, identity=host.identity, **self.options, **options) as node:
                 task_status.started(node)
                 await trio.sleep_forever()
 

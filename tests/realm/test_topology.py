@@ -9,7 +9,7 @@ import trio
 from dep2p.errors import PeerNotFoundError, RequestTimeoutError
 from dep2p.identity import Identity
 from dep2p.protocols.netcheck.state import NetworkState, RelayService
-from dep2p.protocols.realm import lookups
+from dep2p.protocols.realm import lookups, overlay
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.protocols.realm.statement import ServiceOffer
@@ -145,6 +145,7 @@ async def test_a_leaf_hears_nothing_of_idle_time_or_of_other_leaves(autojump_clo
 
 
 async def test_a_leaf_follows_what_it_has_looked_up_until_it_stops_asking(autojump_clock, monkeypatch):
+    monkeypatch.setattr(overlay, "SPARES_MAX", 0)
     monkeypatch.setattr(lookups, "QUERY_IDLE_S", 60)
     async with realm_nodes() as nodes:
         hubs, (leaf,) = await fleet(nodes, 1)
@@ -244,6 +245,7 @@ async def test_a_member_that_is_up_but_cannot_be_connected_to_is_a_problem_until
     async with realm_nodes() as nodes:
         hubs, (leaf,) = await fleet(nodes, 1)
         desk, peer = await join(nodes, hubs[0]), leaf.host.peer_id
+        desk.host.uses_relays = False
         nodes.network.partition(desk.host.peer_id, peer)
         await until(lambda: desk.state(leaf) == "up")
         with trio.move_on_after(0.1):

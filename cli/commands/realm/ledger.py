@@ -248,9 +248,11 @@ def warn_of_side_effects(run: Invocation, before: "LedgerReport", after: "Ledger
             f"it had admitted {', '.join(vouched[:16])}{' …' if vouched[16:] else ''}: they remain members, so check "
             "them"
         )
+    withdrawn = {each.id for each in after.invites if each.state == "withdrawn"}
     for invite in before.invites:
-        if invite.state == "open" and removed.intersection(invite.used_by):
-            run.warn(f"it knew the invite {invite.id}, which is now withdrawn: further devices need a new one")
+        if invite.state == "open" and invite.id in withdrawn:
+            how = "knew" if removed.intersection(invite.used_by) else "had created"
+            run.warn(f"it {how} the invite {invite.id}, which is now withdrawn: further devices need a new one")
 
 
 def _names(ledger: "LedgerReport") -> dict[str, str]:

@@ -9,6 +9,7 @@ import logging
 import math
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, Generic, Protocol, TypeVar
 
 import trio
@@ -17,7 +18,8 @@ from libp2p.io.exceptions import IOException
 from dep2p.base.limits import Limits
 from dep2p.errors import PeerNotFoundError, StreamClosedError
 from dep2p.host.addresses import Address, expect_peer
-from dep2p.host.connections.upgrade import UpgradeError
+from dep2p.host.connections.noise_yamux_upgrade import on_first_answer
+from dep2p.host.connections.upgrade import UpgradeError, peer_that_answered
 from dep2p.host.counters import Counters
 from dep2p.host.scopes import new_scope
 from dep2p.protocols.addresses.dial_order import dial_order
@@ -33,8 +35,11 @@ ATTEMPTS_IN_FLIGHT_MAX: Final = 16
 """The most concurrent attempts of one dial. A new one cancels the oldest, which has had four seconds by then."""
 ADDRS_PER_DIAL_MAX = 32
 DIALS_IN_FLIGHT_MAX = 64
+_SUCCESSORS_MAX: Final = 256
+SLOW_ANSWER_S: Final = 1.0
+"""A dial whose peer first answers this late goes on without its callers: starting again would only time out again."""
 AGAIN_FAILED_S: Final = 0.5
-AGAIN_SILENT_S: Final = 5.0
+AGAIN_SILENT_S: Final = 6.5
 """How soon a new caller triggers a retry of an address whose attempt failed, and of one whose attempt hangs. Successive
 callers keep one dial alive, during which the kernel retransmits the first packet ever more rarely.
 """
@@ -77,6 +82,14 @@ class _Flight(Generic[C]):
         """When each address that has left the queue may enter it again."""
         self.connection: C | None = None
         self.via: str | None = None
+        self.is_slow = False
+
+    def answered(self, address: Address, began_s: float) -> None:
+        now_s = trio.current_time()
+        if now_s - began_s >= SLOW_ANSWER_S and not self.is_slow:
+            self.is_slow = True
+            self.again_s[address.text] = end_s = now_s + 4 * (now_s - began_s) + AGAIN_SILENT_S
+            self.scope.deadline = min(self.scope.deadline, end_s)
 
     def add(self, addrs: Sequence[Address]) -> None:
         for address in dial_order(addrs):
@@ -116,6 +129,8 @@ class Dialer(Generic[C]):
         self._counters = counters
         self._flights: dict[PeerId, _Flight[C]] = {}
         self._slots = trio.CapacityLimiter(DIALS_IN_FLIGHT_MAX)
+        self.successors: dict[PeerId, tuple[PeerId, str]] = {}
+        """For the last peers at whose address another one answered: that one, and the address."""
 
     async def dial(self, peer: PeerId, addrs: Sequence[str], timeout_s: float | None) -> C:
         """Return a live connection to the peer. Raises PeerNotFoundError that names each address and its reason."""
@@ -174,7 +189,7 @@ class Dialer(Generic[C]):
                 await flight.done.wait()
         finally:
             flight.waiting -= 1
-            if flight.waiting == 0:
+            if flight.waiting == 0 and not flight.is_slow:
                 flight.scope.cancel()
                 self._retire(flight)
         connection = flight.connection or self._live(flight.peer)
@@ -198,6 +213,13 @@ class Dialer(Generic[C]):
             self._retire(flight)
             flight.done.set()
 
+    def _note_successor(self, peer: PeerId, address: Address, failure: str) -> None:
+        other = peer_that_answered(failure)
+        if other is not None and other != self._own_peer and address.transport != "circuit":
+            self.successors[peer] = other, f"{address.text}/p2p/{other}"
+            if len(self.successors) > _SUCCESSORS_MAX:
+                del self.successors[next(iter(self.successors))]
+
     def _retire(self, flight: _Flight[C]) -> None:
         """End a flight: from here on a new caller starts a new one."""
         if self._flights.get(flight.peer) is flight:
@@ -210,6 +232,7 @@ class Dialer(Generic[C]):
         async def attempt(address: Address, scope: trio.CancelScope) -> None:
             nonlocal finished
             began_s = trio.current_time()
+            on_first_answer.set(partial(flight.answered, address, began_s))
             connection: C | None = None
             try:
                 with scope:
@@ -229,6 +252,7 @@ class Dialer(Generic[C]):
                     return
             except (OSError, IOException, UpgradeError, StreamClosedError) as error:
                 flight.failures[address.text] = failure_reason(error)
+                self._note_successor(flight.peer, address, str(error))
                 if address.text in flight.again_s:
                     flight.again_s[address.text] = trio.current_time() + AGAIN_FAILED_S
                 logger.debug("dialing %s at %r: %s", flight.peer, address.text, error)

@@ -184,7 +184,7 @@ class Duplicates(Generic[C]):
 
     async def _answers(self, connection: C) -> bool:
         rtt_s = connection.rtt_s
-        within_s = PROBE_S if rtt_s is None else min(max(PROBE_MIN_S, PROBE_RTTS * rtt_s), PROBE_MAX_S)
+        within_s = PROBE_S if rtt_s is None else min(max(PROBE_MIN_S, PROBE_RTTS * rtt_s), PROBE_MAX_S + 2 * rtt_s)
         try:
             await self._probe(connection, within_s)
         except ProtocolNotSupportedError:

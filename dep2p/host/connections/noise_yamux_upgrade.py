@@ -5,6 +5,7 @@ this one is bounded in bytes, messages and time. The messages on the wire are th
 """
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Protocol
 
 import trio
@@ -27,6 +28,10 @@ from dep2p.host.yamux.connection import YamuxConnection
 
 OnUpgradeEvent = Callable[[str], None]
 """Called with ``security_failed``, ``security_timeout``, ``muxer_failed`` or ``muxer_timeout``."""
+
+
+on_first_answer: ContextVar[Callable[[], None]] = ContextVar("on_first_answer", default=lambda: None)
+"""Tells the dial in whose task an upgrade runs that the peer has answered."""
 
 
 class _ReadWriter(Protocol):
@@ -71,7 +76,7 @@ _FAILURES = (
 class HardenedUpgrader:
     """The two steps of py-libp2p's `TransportUpgrader`, with `NoiseTransport` and `YamuxConnection` only.
 
-    Each of the two upgrades takes at most ``limits.handshake_timeout_s``; one that fails or is cancelled closes the
+    Each round trip takes at most ``limits.handshake_timeout_s``. An upgrade that fails or is cancelled closes the
     connection.
     """
 
@@ -87,9 +92,12 @@ class HardenedUpgrader:
         if is_initiator and peer_id is None:
             raise ValueError("an outbound connection needs the id of the remote peer")
         done = False
-        with trio.move_on_after(self._limits.handshake_timeout_s):
+        with trio.move_on_after(self._limits.handshake_timeout_s) as scope:
             try:
                 await self._agree(raw_conn, noise.PROTOCOL_ID, is_initiator)
+                on_first_answer.get()()
+                round_trips = 1 if is_initiator else 2
+                scope.deadline = trio.current_time() + round_trips * self._limits.handshake_timeout_s
                 if is_initiator and peer_id is not None:
                     session = await self._noise.secure_outbound(raw_conn, peer_id)
                 else:

@@ -2,6 +2,7 @@
 cancellation can leave a slot taken."""
 
 import logging
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -21,11 +22,12 @@ from dep2p.host.connections.accept_pacing import AcceptPacing
 from dep2p.host.connections.circuit_limit import meter_of
 from dep2p.host.connections.connection import ConnectionContext, PeerConnection, Upgraded
 from dep2p.host.connections.duplicates import Duplicates
+from dep2p.host.connections.noise_yamux_upgrade import on_first_answer
 from dep2p.host.connections.ping import PingClient
 from dep2p.host.connections.protocol_gates import ProtocolGates
 from dep2p.host.connections.upgrade import UpgradeError, upgrade_inbound
 from dep2p.host.counters import Counters
-from dep2p.host.interface import Direction, HostEvent, PeerConnected, PeerDisconnected, StreamHandler
+from dep2p.host.interface import Direction, HostEvent, PeerConnected, PeerDisconnected, StreamHandler, with_round_trips
 from dep2p.host.resources.capacity import connections_max, inbound_share, unproven_connections_max
 from dep2p.host.resources.ledger import RELAYED_UNPROVEN_MAX, Ledger
 from dep2p.host.resources.turns import Turns
@@ -172,6 +174,12 @@ class Swarm:
             most, unproven_most = inbound_share(most), inbound_share(unproven_most)
         return self._total >= most or self.ledger.unproven_connections >= unproven_most
 
+    @property
+    def is_full_of_members(self) -> bool:
+        """Whether proven peers leave at most one place for an inbound connection."""
+        places = inbound_share(connections_max(self.limits, self._total))
+        return self._total - self.ledger.unproven_connections >= max(1, places - 1)
+
     def _is_in_realm(self) -> bool:
         return AUTH_PROTOCOL in self.handlers
 
@@ -283,6 +291,7 @@ class Swarm:
         try:
             with new_scope(trio.current_time() + self.limits.handshake_timeout_s) as scope:
                 self._pending[key] = scope
+                on_first_answer.set(partial(setattr, scope, "deadline", math.inf))  # the upgrade bounds the rest
                 pacing.enter(key)
                 try:
                     ready = raw if prepare is None else await prepare(raw)
@@ -335,7 +344,7 @@ class Swarm:
         async with slots:
             before = connection.received_bytes
             try:
-                await self.pings.ping(connection, PROBE_AGAIN_S)
+                await self.pings.ping(connection, with_round_trips(PROBE_AGAIN_S, 2, connection))
             except (RequestTimeoutError, StreamClosedError):
                 # On a slow path, data may precede the reply. A peer without ping is left to its liveness check.
                 if not connection.is_closed and connection.received_bytes == before:

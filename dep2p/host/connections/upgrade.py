@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 
 _OTHER_PEER = re.compile(r"the peer is (\w+), not \w+ as expected")  # NoiseHandshake says so
+_ANSWERED = re.compile(r"another node answers there: (\w+)")
 
 
 class UpgradeError(Exception):
@@ -81,6 +82,12 @@ def _other_peer(error: BaseException) -> str | None:
     """Return the peer that answered in place of the expected one; None when the handshake failed for another reason."""
     found = _OTHER_PEER.search(describe(error))
     return None if found is None else found[1]
+
+
+def peer_that_answered(failure: str) -> PeerId | None:
+    """Return the unexpected peer that the failure of a dial names, on any transport."""
+    found = _ANSWERED.search(failure)
+    return None if found is None else PeerId(found[1])
 
 
 def muxer_of(muxed: IMuxedConn) -> Muxer:

@@ -68,6 +68,10 @@ UNSENT_HELD_BYTES_MAX = 262_144
 such as public messages, has queues with bounds of their own and must not end the connection."""
 _SHORT_SEND_BYTES = 4 * PLAINTEXT_BYTES_MAX
 """The size of one send to a distant or unproven peer. Bytes that the socket does not accept delay all streams."""
+_OPENING_BYTES = 4_096
+"""A new connection has dozens of tiny writes. They share packets, whose headers would double what a device pays."""
+_GATHER_IDLE_STEPS = 4
+_GATHER_STEPS_MAX = 16
 FAR_RTT_S = 0.02
 """A peer with at least this round-trip time counts as distant: its packets cost more time than their encryption."""
 _NO_BYTES = memoryview(b"")
@@ -200,6 +204,7 @@ class YamuxConnection(IMuxedConn):
         self._flushed: trio.Event | None = None
         self._read_ended = Latch()
         self._pings = Pings(self, limits.liveness_interval_s, limits.liveness_timeout_s)
+        self._is_opening = True
         self._pacer: SendPacer | None = None
         self._timers: DueTimes | None = None
         self._pinged_at_bytes = -1  # only the first pong of a read has a write of its own
@@ -394,6 +399,8 @@ class YamuxConnection(IMuxedConn):
     async def _write_queued(self) -> None:
         core, send_queue, pipe = self._core, self._core.send_queue, self._pipe
         while core.error is None:
+            if self._is_opening and send_queue.has_output:
+                await self._gather()
             self._pace()
             if send_queue.has_output or pipe.unsent_bytes:
                 self._hold()
@@ -403,6 +410,17 @@ class YamuxConnection(IMuxedConn):
                 if self._flushed is not None:
                     self._flushed.set()
                 await self._writer.park()
+
+    async def _gather(self) -> None:
+        """Let other tasks add to a write, for as long as they keep doing so."""
+        core, idle_steps = self._core, 0
+        for _ in range(_GATHER_STEPS_MAX):
+            before = core.unsent_bytes + core.send_queue.control_bytes
+            await trio.lowlevel.checkpoint()
+            idle_steps = idle_steps + 1 if core.unsent_bytes + core.send_queue.control_bytes == before else 0
+            if idle_steps == _GATHER_IDLE_STEPS:
+                break
+        self._is_opening = core.send_queue.bytes_out < _OPENING_BYTES
 
     def _pace(self) -> None:
         """Limit the bytes in flight to a member. A goodbye lifts the limit: what is queued must leave now."""
@@ -420,7 +438,7 @@ class YamuxConnection(IMuxedConn):
                 self._core.ping(value)
                 has_ping = send_queue.control_bytes > 0
         # The peer decrypts whole Noise messages, so bulk data in the ping's message would delay the pong.
-        send_queue.limit(pacer.stop_bytes, 0 if has_ping else pacer.bulk_bytes, pacer.mark_bytes)
+        send_queue.limit(pacer.stop_bytes, 0 if has_ping else pacer.bulk_bytes, pacer.mark_bytes, pacer.limit_bytes / 2)
 
     def _fill_short(self, out: memoryview) -> int:
         return self._core.send_queue.fill(out[:_SHORT_SEND_BYTES])
@@ -447,7 +465,9 @@ class YamuxConnection(IMuxedConn):
     def send_urgently(self, stream: "YamuxStream", data: bytes | bytearray) -> bool:
         """Put a write of an open stream with nothing unsent on the wire from this step; False if that cannot be."""
         pipe = self._pipe
-        plaintext = self._core.send_queue.frame_now(stream, data) if pipe.can_send_now else None
+        plaintext = (
+            self._core.send_queue.frame_now(stream, data) if pipe.can_send_now and not self._is_opening else None
+        )
         if plaintext is None:
             return False
         try:

@@ -4,7 +4,7 @@ Once bytes are written, they wait in the kernel, in proxies and in the modem, wh
 options reach only the first of these buffers. So the sender puts yamux pings between its data: each pong says that
 everything before the ping has arrived, and gives a sample of the path's rate and delay.
 
-The limit is the rate times a target round trip: twice the base round trip, plus `QUEUE_S`. It grows with any sample,
+The limit is the rate times a target round trip: up to twice the base, plus `QUEUE_S`. It grows with any sample,
 about as fast as TCP's slow start, and shrinks only after a streak of slow samples. The sender then pauses until its own
 data has arrived, and measures the base again. So a delay that others cause, such as bulk data from the peer, raises the
 target and does not starve this connection.
@@ -18,10 +18,16 @@ from msgspec import Struct
 QUEUE_S: Final = 0.05
 FAST_BYTES_PER_S: Final = 8e6
 """From this rate on there is no limit."""
-LIMIT_BYTES_MIN: Final = 16_384
+LIMIT_BYTES_MIN: Final = 6_144
 FIRST_LIMIT_BYTES: Final = 65_536
 _FIRST_BYTES_PER_S: Final = 2.5e6
 """The rate that a distant path is assumed to have at first: each round trip of growth is expensive there."""
+_THIN_RTT_S: Final = 0.12
+_THIN_FIRST_BYTES: Final = 8_192
+"""A path with such a round trip may be a thin radio link, where that rate would queue minutes of data. It starts with
+this limit, and its first pongs show how much of that rate it has."""
+_EXTRA_S: Final = 0.3
+"""On a longer round trip the target adds only this, or half the base."""
 _GROWTH_MAX: Final = 4
 _SLOW_FACTOR: Final = 1.5
 """A sample is slow when it takes this many target round trips."""
@@ -63,6 +69,7 @@ class SendPacer:
         "_markers",
         "_streak_bytes_per_s",
         "_streak_end_s",
+        "_train",
         "_value",
         "limit_bytes",
         "mark_bytes",
@@ -76,6 +83,8 @@ class SendPacer:
         self._arrived_bytes, self._arrived_s = sent_bytes, now
         self._base_s, self._base_at_s = math.inf, now
         self._markers: list[_Marker] = []
+        self._train: _Marker | None = None
+        """The first of the pings that were sent together."""
         self._value = 0
         self._is_draining = False
         self._streak_end_s = math.inf
@@ -97,7 +106,7 @@ class SendPacer:
 
     @property
     def _target_s(self) -> float:
-        return 2 * self._base_s + QUEUE_S
+        return self._base_s + max(min(self._base_s, _EXTRA_S), self._base_s / 2) + QUEUE_S
 
     def next_marker(self, sent_bytes: int, now: float) -> int | None:
         """Return the value of a ping that must be sent next; None when none is needed."""
@@ -120,7 +129,10 @@ class SendPacer:
 
     def note_rtt(self, rtt_s: float) -> None:
         """Take the round trip of a liveness ping."""
-        if self._base_s == math.inf:
+        if self._base_s == math.inf and rtt_s >= _THIN_RTT_S:
+            self.limit_bytes = _THIN_FIRST_BYTES
+            self.mark_bytes = min(self.mark_bytes, self._arrived_bytes + self.limit_bytes / _MARKERS_PER_LIMIT)
+        elif self._base_s == math.inf:
             self.limit_bytes = max(self.limit_bytes, _FIRST_BYTES_PER_S * rtt_s)
         self._base_s = min(self._base_s, rtt_s)
 
@@ -140,12 +152,23 @@ class SendPacer:
             self._streak_bytes_per_s = 0.0
         elif not was_draining:
             self._take_sample(marker, rtt_s, now)
+            self._take_spacing(marker, now)
         if was_draining and not self._markers:
             self.mark_bytes = -1  # the path is empty: the next ping is the probe
         elif not self._is_draining:  # a limit that has shrunk must not stop the sender before its next ping
             last_bytes = self._markers[-1].sent_bytes if self._markers else marker.sent_bytes
             self.mark_bytes = min(self.mark_bytes, last_bytes + self.limit_bytes / _MARKERS_PER_LIMIT)
         return True
+
+    def _take_spacing(self, marker: _Marker, now: float) -> None:
+        """Grow by the least rate that explains how soon a burst has arrived. The slack bounds each step to eight."""
+        slack_s = self._base_s / 8
+        if self._train is None or marker.sent_s - self._train.sent_s > 2 * slack_s:
+            self._train = marker
+        elif self._base_s >= _THIN_RTT_S:
+            took_s = now - self._train.sent_s - self._base_s + slack_s
+            bytes_per_s = min(_FIRST_BYTES_PER_S, (marker.sent_bytes - self._train.sent_bytes) / took_s)
+            self.limit_bytes = max(self.limit_bytes, bytes_per_s * self._base_s)
 
     def _take_sample(self, marker: _Marker, rtt_s: float, now: float) -> None:
         size_bytes, interval_s = marker.sent_bytes - marker.arrived_bytes, max(now - marker.arrived_s, 1e-6)

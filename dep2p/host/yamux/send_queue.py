@@ -64,13 +64,15 @@ class YamuxSendQueue:
         least = self.bytes_out + HEADER_BYTES + _FRAGMENT_BYTES_MIN
         return bool((self._fresh and least <= self._fresh_stop) or (self._ring and least <= self._ring_stop))
 
-    def limit(self, stop_bytes: float, bulk_bytes: float, direct_bytes: float) -> None:
+    def limit(
+        self, stop_bytes: float, bulk_bytes: float, direct_bytes: float, ahead_bytes: float = FRESH_AHEAD_BYTES
+    ) -> None:
         """Set values of ``bytes_out`` as limits; the caller looks at `has_output` afterwards.
 
-        Streams with little to send may go `FRESH_AHEAD_BYTES` past ``stop_bytes``. Others end there or at
+        Streams with little to send may go ``ahead_bytes`` past ``stop_bytes``. Others end there or at
         ``bulk_bytes``, whichever is first. `frame_now` also declines beyond ``direct_bytes``.
         """
-        self._fresh_stop = int(min(stop_bytes + FRESH_AHEAD_BYTES, _NO_STOP))
+        self._fresh_stop = int(min(stop_bytes + min(ahead_bytes, FRESH_AHEAD_BYTES), _NO_STOP))
         self._ring_stop = int(min(stop_bytes, bulk_bytes, _NO_STOP))
         self._direct_stop = int(min(direct_bytes, self._ring_stop))
 

@@ -194,8 +194,9 @@ class Governance:
         up.sort(key=lambda each: (not overlay.has_mark(each.peer, HUB_MARK), each.peer not in overlay.hubs))
         if terms.is_leaf:  # a leaf tries the addresses in turn, so one that is away delays its start
             up = [each for each in up if not each.is_intermittent]
-        is_any_member = terms.is_bearer or terms.is_leaf
-        others = [each for each in up if is_any_member or self._core.ledger.is_admin(each.peer)][:_REDEEMERS_MAX]
+        if not (terms.is_bearer or terms.is_leaf):  # any other member must first pass the claim to an admin
+            up.sort(key=lambda each: not self._core.ledger.is_admin(each.peer))
+        others = up[:_REDEEMERS_MAX]
         addrs = list(addrs_for_others(self._host.listen_addrs()))
         for member in others:
             addrs += [addr for addr in member.addrs if addr.endswith(f"/p2p/{member.peer}")][:_ADDRS_PER_REDEEMER_MAX]

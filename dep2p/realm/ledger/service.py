@@ -22,7 +22,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.errors.outside_text import one_line
-from dep2p.host.interface import ByteStream, Connection, Host
+from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
 from dep2p.protocols.realm.handshake import LEDGER_FEATURE
 from dep2p.protocols.realm.ledger.admission import CATCH_UP_S, RealmAdmission
 from dep2p.protocols.realm.ledger.effects import (
@@ -263,9 +263,10 @@ class AdmissionService:
             self._timer.cancel()
 
     async def need(self, subjects: Iterable[str]) -> None:
-        """Do as `want`, and wait for the hub's answer, for `NEED_TIMEOUT_S` at most."""
+        """Do as `want`, and wait for the hub's answer, for `NEED_TIMEOUT_S` and a few round trips."""
         waiting = list(subjects)
-        with trio.move_on_after(NEED_TIMEOUT_S):
+        hub = next((each.connection for each in self._proved.values()), None)
+        with trio.move_on_after(with_round_trips(NEED_TIMEOUT_S, 3, hub)):
             while (waiting := [each for each in waiting if not self.knows(each)]) and self._nursery is not None:
                 self.want(waiting[: SUBJECTS_MAX // 2])
                 await self._answered.wait()
@@ -366,7 +367,7 @@ class AdmissionService:
 
     async def wait_for_admission(self, connection: Connection) -> None:
         """Wait until the connection is verified. Raises NotMemberError, StreamClosedError, RequestTimeoutError."""
-        with trio.move_on_after(CATCH_UP_S + self._limits.handshake_timeout_s):
+        with trio.move_on_after(with_round_trips(CATCH_UP_S + self._limits.handshake_timeout_s, 6, connection)):
             while not self._owner.is_verified(connection):
                 proved = self._proved.get(connection.id)
                 if proved is None or isinstance(proved.failure, StreamClosedError):

@@ -766,9 +766,10 @@ class RealmAdmission:
             if claim is None or not self._is_redeemable(claim, time):
                 continue
             admins = (n for n, each in self._full_links.items() if each.takes_excerpts and ledger.is_admin(each.peer))
+            is_bearer = not state.is_leaf and ledger.invitations[claim.signer][1].is_bearer
             if is_admin:
                 self._certify(state.peer, claim.signer, state.proposed_name, time)
-            elif not state.is_leaf or (admin := next(filter(self.is_admitted, admins), None)) is None:
+            elif is_bearer or (admin := next(filter(self.is_admitted, admins), None)) is None:
                 self._has_signed = True
                 ledger.add(claim, time.now_ms)
             elif state.forwarded_at is None or time.now >= state.forwarded_at + 2 * ENROL_TIMEOUT_S:

@@ -129,3 +129,18 @@ async def test_a_delay_that_others_cause_does_not_starve_the_stream_and_is_forgo
         flowing.down.delay_s = 0.01
         await flowing.measure(25)
         assert (await flowing.measure(3))[0] < 0.2
+
+
+@pytest.mark.parametrize("base_s", [0.2, 0.6, 3.0])
+@pytest.mark.parametrize("piece_bytes", [4_000, 65_536])
+async def test_small_messages_pass_bulk_data_on_a_thin_link_from_the_start(autojump_clock, base_s, piece_bytes):
+    async with traffic(8_000, base_s, piece_bytes=piece_bytes) as flowing:
+        assert (await flowing.measure(30))[0] < 2 * base_s + 0.6
+        rtt_s, bytes_per_s = await flowing.measure(90)
+    assert rtt_s < 2 * base_s + 0.6 and bytes_per_s > 6_500
+
+
+async def test_a_fast_link_with_a_long_round_trip_fills_within_a_few_of_them(autojump_clock):
+    async with traffic(20 * MBIT, 0.6) as flowing:
+        await flowing.measure(4)
+        assert (await flowing.measure(2))[1] > 0.8 * 20 * MBIT

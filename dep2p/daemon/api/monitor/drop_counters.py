@@ -396,6 +396,11 @@ SHOWN: Final = (
         "Make the receiving programs read faster, or raise limits.memory_bytes_max.",
     ),
     ShownCounters(
+        "realm_tunnels_refused_full", "refusals", "peers",
+        "This node is refusing to pass on further connections between members that share no relay",
+        "Let the members of all sites connect to one common relay.",
+    ),
+    ShownCounters(
         "host_relay_members_refused_*_max", "refusals", "peers",
         "This relay is refusing members because it is full",
         "Raise limits.relay_reservations_max and limits.relay_circuits_max, or add a relay.",

@@ -1,0 +1,175 @@
+"""Devices that sleep, are slow, or are far away."""
+
+import math
+import os
+import shutil
+from dataclasses import replace
+
+import pytest
+import trio
+
+from dep2p import Identity, InviteTerms, Limits, Node, Realm
+from dep2p.errors import NoPeersSubscribedError
+from dep2p.testing import MemoryNetwork
+from dep2p.testing.proxy import FaultProxy
+from tests.pubsub.nodes import until
+from tests.pubsub.test_hub_changes import hubs_of, open_site, two_hubs
+from tests.pubsub.test_topologies import echo, realm_of
+
+
+class ThinLinks(MemoryNetwork):
+    """``thin`` has the one-way delay and the rate of some peers' links."""
+
+    def __init__(self):
+        super().__init__()
+        self.thin = {}
+
+    def post(self, sender, receiver, *others):
+        self.latency_s, self.bytes_per_s = self.thin.get(sender) or self.thin.get(receiver) or (0.02, math.inf)
+        super().post(sender, receiver, *others)
+
+
+def padded(number, size_bytes):
+    return b"%d" % number + bytes(b" \t\n\r"[each % 4] for each in os.urandom(size_bytes))
+
+
+@pytest.mark.parametrize("link", [(0.3, 8_000), (1.5, 1_000)], ids=str)
+async def test_a_leaf_keeps_messages_until_the_certificate_behind_them_arrives(autojump_clock, link):
+    async with open_site() as site:
+        site.network = ThinLinks()
+        hub = await site.add()
+        server, device = [await site.add(hub, leaf=True) for _ in range(2)]
+        got = await site.read(device, "commands.>")
+        site.network.thin[device.peer_id] = link
+        for number in range(10):
+            await server.publish("commands.settings", padded(number, 10_000))
+            await trio.sleep(0.02)
+        await trio.sleep(200)
+        assert got == list(range(10))
+
+
+@pytest.mark.parametrize("author", ["leaf of the same hub", "leaf of another hub", "full member"])
+async def test_a_slow_device_delays_no_other_and_gets_everything_in_order(autojump_clock, author):
+    async with open_site() as site:
+        site.network, site.options = ThinLinks(), {"limits": Limits(pubsub_out_bytes_max=4 << 20)}
+        hubs, (slow, elsewhere) = await two_hubs(site)
+        fast, beside = [await site.add(hubs[0], leaf=True, cut_from=[hubs[1]]) for _ in range(2)]
+        server = {"leaf of the same hub": beside, "leaf of another hub": elsewhere}.get(author, site.nodes[0])
+        firmware, commands = await site.read(slow, "slow.>"), await site.read(fast, "fast.>")
+        site.network.thin[slow.peer_id], padding = (0.02, 80_000), padded(0, 50_000)[1:]
+
+        async def send_firmware():
+            for number in range(300):
+                await server.publish(f"slow.{number % 2}", b"%d" % number + padding)
+
+        site.nursery.start_soon(send_firmware)
+        for number in range(10):
+            await trio.sleep(10)
+            await server.publish("fast.valve", b"%d" % number)
+            await until(lambda: number in commands, within_s=2)  # noqa: B023
+        await trio.sleep(200)
+        assert firmware == list(range(300))
+
+
+@pytest.mark.parametrize("latency_s", [0.15, 1.5])
+@pytest.mark.parametrize("on_no_peers", ["error", "queue", "ok"])
+async def test_a_leaf_that_publishes_and_stops_has_sent_its_message(autojump_clock, on_no_peers, latency_s):
+    async with open_site() as site:
+        hub = await site.add()
+        got, host = await site.read(hub, "flow"), site.network.host()
+        invite = Realm.from_invite(await hub.governance().invite(InviteTerms(is_leaf=True)))
+        site.network.latency_s = latency_s
+        async with Node.open(invite.realm.with_bootstrap(invite.addrs), host=host, identity=host.identity) as device:
+            await device.publish("flow", b"0", on_no_peers=on_no_peers)
+        await trio.sleep(0.01)
+        assert got == [0]
+
+
+async def test_a_leaf_that_finds_no_hub_says_so(autojump_clock, caplog):
+    network = MemoryNetwork()
+    hub, host = network.host(), network.host()
+    hub.kill()
+    async with Node.open(
+        Realm.generate("farm"), host=host, identity=host.identity, bootstrap=[hub.addr], leaf=True
+    ) as leaf:
+        with pytest.raises(NoPeersSubscribedError):
+            await leaf.publish("flow", b"0")
+        assert (await leaf.publish("flow", b"1", on_no_peers="queue")).queued
+    assert "stops before 1 messages" in caplog.text
+
+
+async def exchange(server, device, got):
+    server.on_request("echo")(echo)
+    await device.publish("flow", b"0")
+    await (await device.publish_reliably("flow", b"1")).wait()
+    assert await device.request(server.peer_id, "echo", b"hello") == b"hello"
+    assert sorted(got) == [0, 1]
+
+
+async def test_a_round_trip_of_three_seconds_works(autojump_clock):
+    async with open_site() as site:
+        hub = await site.add(relay=True)
+        server = await site.add(hub, leaf=True)
+        got = await site.read(server, "flow")
+        site.network.latency_s = 1.5
+        with trio.fail_after(240):
+            await exchange(server, await site.add(hub, leaf=True), got)
+
+
+@pytest.mark.real
+@pytest.mark.long
+async def test_a_round_trip_of_three_seconds_works_on_real_hosts():
+    identity = Identity.generate()
+    realm = Realm.governed("farm", admin=identity.peer_id, authority=Identity.generate())
+    options = {"port_mapping": "off", "lossy_paths": "off"}
+    async with Node.open(realm, identity=identity, **options) as hub, FaultProxy.open() as link, open_site() as site:
+        link.delay_s, link.bytes_per_s = 1.5, 8_000
+        port = await link.forward("127.0.0.1", int(hub.listen_addrs()[0].split("/")[4]))
+        invite = Realm.from_invite(await hub.governance().invite(InviteTerms(is_leaf=True)))
+        invited = replace(invite.realm, bootstrap=(f"/ip4/127.0.0.1/tcp/{port}/p2p/{hub.peer_id}",))
+        got = await site.read(hub, "flow")
+        async with Node.open(invited, listen=[], **options) as device:
+            await exchange(hub, device, got)
+        assert link.counters["connections"] == 1
+
+
+@pytest.mark.parametrize("successor", ["member", "removed member"])
+async def test_a_sleeping_leaf_accepts_only_a_member_at_its_hubs_address(autojump_clock, tmp_path, successor):
+    async with open_site() as site:
+        admin = await site.add(relay=True)
+        old, new = await site.add(admin, relay=True), None
+        if successor == "removed member":
+            new = await site.add(admin)
+            for other in (admin, old):
+                site.network.partition(new.peer_id, other.peer_id)
+            await admin.governance().remove(new.peer_id)
+        leaf = await site.add(old, leaf=True, cut_from=[admin], data_dir=tmp_path / "before")
+        await trio.sleep(30)
+        for each in (leaf, old):
+            each.host.kill()
+        await admin.governance().remove(old.peer_id)
+        new = new or await site.add(admin, relay=True)
+        new.host.addr = old.host.addr.replace(old.peer_id, new.peer_id)
+        data_dir = shutil.copytree(tmp_path / "before", tmp_path / "after")
+        leaf = await site.start(site.network.host(leaf.identity), leaf.membership().realm, data_dir=data_dir)
+        await trio.sleep(60)
+        assert hubs_of(leaf) == ((new.peer_id,) if successor == "member" else ())
+
+
+async def test_full_members_leave_a_hub_that_has_run_out_of_connections(autojump_clock):
+    async with open_site() as site:
+        nodes = await realm_of(site, 11)
+        hub = next(each for each in nodes[1:] if each.pubsub().hubs.is_hub)
+        hub.host.is_full = True
+        await trio.sleep(120)
+        assert len(hub.host.connections()) <= 3
+
+
+async def test_a_full_member_enrols_through_a_member_that_is_no_admin(autojump_clock):
+    async with open_site() as site:
+        admin = await site.add()
+        await site.add(admin)
+        invite, host = Realm.from_invite(await admin.governance().invite(InviteTerms())), site.network.host()
+        site.network.partition(host.peer_id, admin.peer_id)
+        node = await site.start(host, invite.realm.with_bootstrap(invite.addrs))
+        await until(lambda: hubs_of(node), within_s=60)
