@@ -287,7 +287,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
                     nursery, public_pubsub, None if trace_json is None else Path(trace_json), parts.first_seqno
                 )
                 stack.enter_context(services.blocks.watched(pubsubs.block_in_public))
-                await services.start(nursery)
+                await services.start(nursery, is_leaf=leaf or any(each and each.is_leaf for each in (realm, *realms)))
                 parts.record(services)
                 node = cls(host, identity, limits, directory, nursery, pubsubs, services)
                 node._is_transient = is_transient

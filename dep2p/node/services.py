@@ -162,11 +162,13 @@ class NodeServices:
             queues or QueueSettings(), data_dir, host.peer_id, self.fairness, self.losses.add
         )
 
-    async def start(self, nursery: trio.Nursery) -> None:
+    async def start(self, nursery: trio.Nursery, *, is_leaf: bool) -> None:
         """Start the parts that all realms share, before the first one is joined. Raises StoreError."""
         if self._outbox_on_disk and self._data_dir is not None:
             path = self._data_dir / DELIVERY_STORE.file
-            store = await StoreCalls(str(path)).open(lambda: SqliteDeliveryStore(path, self.losses.add))
+            store = await StoreCalls(str(path)).open(
+                lambda: SqliteDeliveryStore(path, self.losses.add, is_on_device=is_leaf)
+            )
             self.journal = Journal(store)
             self.files[DELIVERY_STORE] = store
         await nursery.start(self.fairness.run)

@@ -3,7 +3,7 @@
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -699,9 +699,22 @@ class Membership(LedgerStanding):
             self._log_when_alone()
             self.topology.keep_hubs()
             self._perform(self.topology.probes_of_successors())
+            self._seek_admin()
             self._idle.look()
             if self.topology.is_leaf and self.admission.is_stale:
                 self._perform(self.topology.probes_of_spares())
+
+    def _seek_admin(self) -> None:
+        """Connect to an admin, if a newcomer waits for one to redeem its invite."""
+
+        async def connect(admin: PeerId) -> None:
+            with suppress(Dep2pError):
+                await self.connect(admin)
+
+        is_needed, self._core.needs_admin, ledger = self._core.needs_admin, False, self._core.ledger
+        admins = (each for each in ledger.admins if ledger.is_admin(each) and self._table.overlay.is_reported(each))
+        if is_needed and self._nursery is not None and (admin := next(admins, None)):
+            self._nursery.start_soon(connect, admin)
 
     def _look_at_addrs(self) -> None:
         relay = self._host.network_state().service

@@ -426,7 +426,14 @@ class SqliteDeliveryStore:
 
     is_durable = True
 
-    def __init__(self, path: Path, on_loss: OnLoss = log_loss, reserve_bytes: int = RESERVE_BYTES // 2) -> None:
+    def __init__(
+        self,
+        path: Path,
+        on_loss: OnLoss = log_loss,
+        reserve_bytes: int = RESERVE_BYTES // 2,
+        *,
+        is_on_device: bool = False,
+    ) -> None:
         self.path = path
         self.location: str = str(path)
         self._on_loss = on_loss
@@ -442,6 +449,8 @@ class SqliteDeliveryStore:
                 os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
             use_spare(path)
             self._db = connect(path)
+            if is_on_device and not path.stat().st_size:  # a commit writes whole pages, which wear out an SD card
+                self._db.execute("pragma page_size=1024")
         except (OSError, sqlite3.Error) as error:
             raise StoreError(f"cannot open the outbox {path}: {error}") from error
         self._db.text_factory = _text

@@ -153,6 +153,16 @@ def test_a_small_fleet_behind_a_nat_loses_nothing_and_survives_a_hub() -> None:
     assert results["devices/lost"]["value"] == 0 and results["devices/recovery"]["moved"] > 0
 
 
+@pytest.mark.real
+@pytest.mark.long
+def test_a_reading_and_a_wake_cost_a_small_multiple_of_the_bytes_of_mqtt() -> None:
+    if why_not() or not all(map(shutil.which, ("nft", "tc", "mosquitto"))):
+        pytest.skip("it needs root, nftables, tc and mosquitto")
+    done = run_bench("thin", "--json", "--tiny")
+    results = {each["name"]: each for each in json.loads(done.stdout.splitlines()[-1])["results"]}
+    assert results["thin/reading"]["ratio"] > 0.3 and results["thin/wake"]["ratio"] > 0.2 and "thin/alarm" in results
+
+
 def test_a_fleet_that_fails_late_still_prints_what_it_has_measured(monkeypatch, capsys):
     async def measure(_run, _plan, results):
         results.append(Result("devices/lost", "lost", "mosquitto", [Sample(0)], [Sample(0)]))

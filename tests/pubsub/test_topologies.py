@@ -1,14 +1,18 @@
 """Busy topics have a mesh, and topics cross every connected realm."""
 
+import os
 from collections import Counter
 from itertools import combinations, pairwise
 
 import pytest
 import trio
 
-from dep2p import Identity, Realm
+from dep2p import Identity, Node, Realm
+from dep2p.errors import StreamClosedError
 from dep2p.gossipsub.params import GossipParams
 from dep2p.pubsub.send_queue import PeerQueue
+from dep2p.realm import tunnels
+from dep2p.types import peer_id_bytes
 from tests.pubsub.nodes import until
 from tests.pubsub.test_hub_changes import hubs_of, open_site, up_at
 
@@ -147,3 +151,42 @@ async def test_a_leaf_uses_a_member_of_its_site_only_while_the_uplink_is_cut(aut
         site.network.heal()
         await trio.sleep(800)
         assert hubs_of(leaf) in [(first.peer_id,), (second.peer_id,)]
+
+
+async def test_a_member_enrols_at_the_far_end_of_a_chain(autojump_clock):
+    async with open_site() as site:
+        last = await site.add()
+        for _ in range(3):
+            last = await site.add(last, cut_from=site.nodes[:-1])
+            await until(lambda: hubs_of(site.nodes[-1]), within_s=90)
+
+
+@pytest.mark.real
+async def test_real_hosts_that_cannot_be_dialed_and_have_no_relay_connect_through_a_member():
+    realm, options = Realm.generate("farm"), {"port_mapping": "off"}
+    async with (
+        Node.open(realm, **options) as hub,
+        Node.open(realm, bootstrap=hub.listen_addrs(), listen=[], **options) as one,
+        Node.open(realm, bootstrap=hub.listen_addrs(), listen=[], **options) as other,
+    ):
+        other.on_request("echo")(echo)
+        await until(lambda: other.peer_id in up_at(one), within_s=60)
+        body = os.urandom(900_000)
+        assert await one.request(other.peer_id, "echo", body) == body
+        assert [each.circuit.is_tunnel for each in one.host.connections(other.peer_id)] == [True]
+        assert not one.membership().problems()
+
+
+@pytest.mark.parametrize("fault", ["short", "no hops", "unknown member", "stranger", "relays off", "full"])
+async def test_a_tunnel_is_refused(autojump_clock, monkeypatch, fault):
+    async with open_site() as site:
+        first, middle, last = await realm_of(site, 3, [(0, 1), (1, 2)])
+        middle.host.uses_relays = fault != "relays off"
+        monkeypatch.setattr(tunnels, "CARRIED_MAX", int(fault != "full"))
+        host = site.network.host() if fault == "stranger" else first.host
+        connection = await host.dial(middle.peer_id, middle.listen_addrs())
+        head = bytes([fault != "no hops"]) + (bytes(38) if fault == "unknown member" else peer_id_bytes(last.peer_id))
+        with pytest.raises(StreamClosedError):
+            stream = await connection.open_stream(f"/dep2p/tunnel/{first.realm().realm_id}/1.0.0")
+            await stream.write(head[:9] if fault == "short" else head)
+            await stream.read()

@@ -4,7 +4,14 @@ import math
 from collections import Counter
 
 from dep2p.base.limits import Limits
-from tests.simulation.plan import DAY_S, DEFAULT_TTL_S, NETWORK_FAULTS, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
+from tests.simulation.plan import (
+    DAY_S,
+    DEFAULT_TTL_S,
+    LARGE_TOPOLOGIES,
+    NETWORK_FAULTS,
+    SMALL_BACKLOG_BYTES,
+    SMALL_OUTBOX_ITEMS,
+)
 
 _NEWS_S = 5.0
 """The time that a subscription, a confirmation or a removal gets to spread while nothing is broken."""
@@ -124,7 +131,10 @@ class Excuses:
         sender, plan = self._actors[message[0]], self._plan
         path = {sender.machine, *self._stores(group), *(each.machine for each in group)}
         is_local = len(path) == 1
-        if not is_local and any(plan.is_hidden(each) or plan.is_leaf(each) for each in path):
+        is_indirect = plan.topology in LARGE_TOPOLOGIES or any(
+            plan.is_hidden(each) or plan.is_leaf(each) for each in path
+        )
+        if is_indirect and not is_local:
             path |= set(range(plan.hubs))
         for step in (each.step for each in self._during(from_s, until_s)):
             if step.actor:
@@ -169,7 +179,5 @@ class Excuses:
 
     def is_true_finding(self, kind, text):
         """Whether `check` is right to keep a finding after healing."""
-        if kind == "problem":  # no relay joins the two ends of a chain
-            return self._plan.topology == "chain" and "have no relay" in text
         queued = [each for each in self._plan.senders if each.channel.startswith("queue")]
         return kind == "no_consumer" and not all(map(self.has_readers, queued))

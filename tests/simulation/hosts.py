@@ -13,7 +13,7 @@ from dep2p.errors import PeerNotFoundError
 from dep2p.host.connections.peerstore import PeerStore
 from dep2p.host.connections.reconnect import RECONNECT_MAX_S, Reconnector
 from dep2p.host.counters import Counters
-from dep2p.host.interface import NetworkChanged
+from dep2p.host.interface import NetworkChanged, is_tunnelled
 from dep2p.identity import Identity
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.timing.reconnect import ReconnectPolicy
@@ -105,7 +105,8 @@ class MachineHost(MemoryHost):
             self._dials.pop(peer).set()
 
     def _admit(self, connection: MemoryConnection) -> None:
-        connection.remote_addr = connection.twin.host.addr
+        if not is_tunnelled(connection):
+            connection.remote_addr = connection.twin.host.addr
         with on_machine(self.number):
             named = [_place(connection.twin.host)]
             self.peer_store.set_named_addrs(connection.peer, named, _IDENTIFIED_TTL_S, AddressScope.PRIVATE)

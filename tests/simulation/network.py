@@ -9,7 +9,7 @@ from collections import deque
 import trio
 
 from dep2p.base.limits import Limits
-from dep2p.host.interface import CircuitUse
+from dep2p.host.interface import CircuitUse, is_tunnelled
 from dep2p.protocols.netcheck.state import NetworkState, RelayService
 from dep2p.testing.virtual_time import on_machine
 from tests.simulation.hosts import MachineHost, OfficeNetwork
@@ -85,7 +85,7 @@ class PlannedHost(MachineHost):
         self._plan = plan = network.plan
         network.by_number[number] = self
         network.changed()
-        if number < plan.hubs and plan.topology != "equals":
+        if number < plan.hubs and plan.topology not in ("equals", "line", "crowd"):
             self.network_said = NetworkState(service=RelayService(True, "members", 0, 0, 0, 0))
 
     def listen_addrs(self):
@@ -97,6 +97,10 @@ class PlannedHost(MachineHost):
     def _hears(self, remote):
         return self.network.passes(self.number, remote.number) and self.network.passes(remote.number, self.number)
 
+    def _answers(self, connection):
+        """A tunnel ends with any connection that carries it."""
+        return is_tunnelled(connection) or self._hears(connection.twin.host)
+
     def _reaches(self, remote, known):
         if not self._hears(remote):
             return False
@@ -106,7 +110,7 @@ class PlannedHost(MachineHost):
 
     def _admit(self, connection):
         other = connection.twin.host.number
-        if not self._plan.are_adjacent(self.number, other):
+        if connection.circuit is None and not self._plan.are_adjacent(self.number, other):
             relay = self.network.relay_between(self.number, other) or self.network.by_number[0]
             connection.circuit = CircuitUse(relay.peer_id, False)
         super()._admit(connection)
@@ -117,7 +121,7 @@ class PlannedHost(MachineHost):
         silent_s = {}
         while True:
             await trio.sleep(5)
-            silent = [each for each in self.connections() if each.twin.is_closed or not self._hears(each.twin.host)]
+            silent = [each for each in self.connections() if each.twin.is_closed or not self._answers(each)]
             silent_s = {each: silent_s.get(each, 0) + 5 for each in silent}
             for connection, seconds in silent_s.items():
                 if seconds >= _SILENCE_S:

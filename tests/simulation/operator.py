@@ -95,7 +95,8 @@ class Operator:
             else:
                 invite = await admin.invite()
         invite = Realm.from_invite(invite)
-        async with self._client(number % plan.hubs if plan.is_hidden(number) else 0) as hub:
+        first = number - 1 if plan.topology == "line" else number % plan.hubs if plan.is_hidden(number) else 0
+        async with self._client(first) as hub:
             return invite.realm, await hub.listen_addrs()
 
     async def _create_queues(self):

@@ -9,6 +9,8 @@ DEFAULT_TTL_S = 300.0
 SMALL_OUTBOX_ITEMS = 40
 SMALL_BACKLOG_BYTES = 2_000_000
 TOPOLOGIES = ("equals", "leaves", "nat", "chain", "lan")
+LARGE_TOPOLOGIES = ("line", "crowd")
+"""Drawn only for `--having`: five machines that each reach only the next, and more equals than stay connected."""
 CHANNELS = {
     "topic": (
         ("publish", "publish", "publish", "mqtt0", "mqtt1", "mqtt1", "mqtt2", "mqtt2"),
@@ -117,12 +119,14 @@ class Plan(Struct, frozen=True):
     def are_adjacent(self, one, other):
         """Whether packets can pass between them without a relay. In a chain, each site reaches only its own hub."""
         low, high = sorted((one, other))
+        if self.topology == "line":
+            return high - low == 1
         if not self.is_hidden(high):
             return True
         return low == high % self.hubs if self.topology == "chain" else low < self.hubs
 
     def relays(self, one, other):
-        hubs = (each for each in range(self.hubs) if each not in (one, other))
+        hubs = (each for each in range(self.hubs) if each not in (one, other) and self.topology != "line")
         return [hub for hub in hubs if self.are_adjacent(one, hub) and self.are_adjacent(hub, other)]
 
     def is_site(self, machine):
@@ -137,16 +141,19 @@ def plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
     """Draw a plan. Each uses only a few features and faults, so that these meet often."""
     rng = Random(f"plan {seed}")
     topology = rng.choice(topologies)
-    members = {"equals": rng.randint(2, 4), "chain": 4, "lan": 4}.get(topology, rng.randint(3, 4))
-    hubs = {"equals": members, "chain": 2, "lan": 1}.get(topology, rng.randint(1, members - 2 or 1))
+    members = {"equals": rng.randint(2, 4), "chain": 4, "lan": 4, "line": 5, "crowd": 11}.get(
+        topology, rng.randint(3, 4)
+    )
+    hubs = {"equals": members, "line": members, "crowd": members, "chain": 2, "lan": 1}.get(
+        topology, rng.randint(1, members - 2 or 1)
+    )
     odds = {"governed": 0.5, "sealed": 0.25, "small-limits": 0.15, "outsider": 0.4}
     options = [name for name, chance in odds.items() if rng.random() < chance]
     options = tuple(each for each in options if each != "outsider" or "governed" in options)
     senders, readers = [], []
     for number in range(rng.randint(1, 3)):
         kind = rng.choice(["topic"] * 5 + ["direct", "direct", "queue", "queue", "session", "value", "value", "status"])
-        # No relay joins the two ends of a chain, so a channel has only one of them.
-        places = [0, 1, rng.choice([2, 3])] if topology == "chain" else list(range(members))
+        places = list(range(members))
         _add_channel(rng, kind, f"{kind}{number}", places, senders, readers)
     if topics := [each.channel for each in senders if each.channel.startswith(("topic", "value"))]:
         if "outsider" in options:
@@ -161,7 +168,8 @@ def plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
 
 def plans_having(seeds, features):
     """Yield the plans of those seeds that have all the features. ``kill,stop`` stands for either."""
-    for plan in map(plan_of, seeds):
+    large = [each for each in LARGE_TOPOLOGIES if each in ",".join(features).split(",")]
+    for plan in (plan_of(seed, topologies=large or TOPOLOGIES) for seed in seeds):
         if all(plan.features.intersection(each.split(",")) for each in features):
             yield plan
 
@@ -216,4 +224,4 @@ def _steps(rng, kinds, senders, readers):
 def _is_possible(step, plan):
     if step.kind == "removal":
         return "governed" in plan.options and step.machine >= (2 if plan.topology == "equals" else plan.hubs)
-    return step.kind != "uplink" or plan.topology != "equals"
+    return step.kind != "uplink" or plan.topology not in ("equals", *LARGE_TOPOLOGIES)

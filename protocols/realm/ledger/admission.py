@@ -127,6 +127,8 @@ class RealmAdmission:
         """None while this node keeps the whole ledger."""
         self.has_only_excerpts: bool = False
         """Whether this full member got its ledger from leaves in this run, and has admitted no full member since."""
+        self.needs_admin: bool = False
+        """Whether a claim waits for a link to an admin. The shell resets it."""
         self._identity = identity
         self._own = identity.peer_id
         self._rng = rng
@@ -772,6 +774,7 @@ class RealmAdmission:
             elif is_bearer or (admin := next(filter(self.is_admitted, admins), None)) is None:
                 self._has_signed = True
                 ledger.add(claim, time.now_ms)
+                self.needs_admin |= claim.id not in ledger.entries
             elif state.forwarded_at is None or time.now >= state.forwarded_at + 2 * ENROL_TIMEOUT_S:
                 state.forwarded_at = time.now
                 forwarded.append(SendLedger(admin, LedgerEnrol(claim.encoded, state.proposed_name)))
