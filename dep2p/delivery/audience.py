@@ -47,6 +47,7 @@ class ReaderLanes:
         self._log = log
         self._known = known
         self._is_reachable = membership.topology.is_reachable
+        self._lacks_way = membership.topology.unreached.lacks_way
 
     def lane(self, peer: PeerId, topic: str, is_from_client: bool) -> PeerSender:
         """Return a reader's lane. Messages follow those that were accepted before it was known to have lanes."""
@@ -72,7 +73,8 @@ class ReaderLanes:
         waiting = (
             each
             for each in lanes
-            if has_lanes(each.peer) or (each.backlog and not (each.is_unreachable and each.peer in present))
+            if has_lanes(each.peer)
+            or (each.backlog and not (each.is_unreachable and each.peer in present and self._lacks_way(each.peer)))
         )
         return [each.peer for each in waiting][:MARKS_MAX]
 

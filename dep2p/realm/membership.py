@@ -926,6 +926,8 @@ class Membership(LedgerStanding):
 
     async def probe(self, peer: PeerId, addrs: Sequence[str]) -> None:
         """Dial a member once; success shows as a verified connection."""
+        if await self.topology.is_dial_needless():
+            return
         self._counts["probes"] += 1
         try:
             with trio.move_on_after(self._limits.dial_timeout_s + self._limits.handshake_timeout_s):

@@ -274,8 +274,24 @@ class Topology:
         now = trio.current_time()
         self._started_at = min(self._started_at, now)
         choice = self._overlay.choice
-        choice.tried_seeds = sorted(self._seeds, key=choice.lot)[: 1 + int((now - self._started_at) / SEED_TURN_S)]
+        # A leaf that knows members from its last run has dialed the best of them already.
+        turns = int((now - self._started_at) / SEED_TURN_S) + (not self._overlay.full)
+        count = max(len(choice.tried_seeds), 0 if self._is_attaching else turns)
+        choice.tried_seeds = sorted(self._seeds, key=choice.lot)[:count]
         return list(choice.tried_seeds)
+
+    @property
+    def _is_attaching(self) -> bool:
+        """Whether this starting leaf has reached a peer, and their handshakes are not overdue."""
+        now, connections = trio.current_time(), self._host.connections() if self.awaits_first_hub else ()
+        return any(now - each.opened_at_s < with_round_trips(0, CONNECT_ROUND_TRIPS, each) for each in connections)
+
+    async def is_dial_needless(self) -> bool:
+        """Wait while a starting leaf attaches to a hub, and return whether it has: a second dial would be wasted."""
+        was_attaching = self._is_attaching
+        while self._is_attaching:  # noqa: ASYNC110  (once in a life)
+            await trio.sleep(_ADDRESS_POLL_S)
+        return was_attaching and bool(self._overlay.hubs)
 
     @property
     def awaits_first_hub(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Final
 import trio
 
 from dep2p.errors import PeerNotFoundError
+from dep2p.protocols.realm.marks import CHAINS_FEATURE
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.types import PeerId
 
@@ -41,6 +42,10 @@ class UnreachedMembers:
     def forget(self, peer: PeerId) -> None:
         """Drop the failure of a member that has connected, or has gone down."""
         self._failed_at.pop(peer, None)
+
+    def lacks_way(self, peer: PeerId) -> bool:
+        """Whether a failed dial is likely to fail again, because neither a relay nor a tunnel leads to the member."""
+        return peer in self._failed_at or not self._table.overlay.has_mark(peer, CHAINS_FEATURE)
 
     def problems(self) -> list[str]:
         """Return a sentence if such a dial has failed lately."""

@@ -25,8 +25,6 @@ QUERIES_MAX: Final = 128
 QUERY_IDLE_S: Final = 3_600.0
 """A leaf stops watching a query that it has not used for this long."""
 HUBS_QUERY: Final = MemberQuery("hubs")
-SPARES_MAX: Final = 2
-"""Full members near a leaf that its hub names, for the time when no hub can be reached."""
 _SPARES_AFTER_S: Final = 10.0
 """A leaf that only wakes to send a reading is off again by then, and keeps the spares that it knows."""
 UP_QUERY: Final = MemberQuery("up")

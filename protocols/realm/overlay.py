@@ -7,8 +7,6 @@ The member table reports links, records and messages, and then collects the cons
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from itertools import takewhile
-from operator import eq
 from typing import Final, Protocol
 
 from dep2p.base.token_bucket import TokenBucket
@@ -28,11 +26,11 @@ from dep2p.protocols.realm.hub_messages import (
     encode_attach,
     encode_call,
 )
-from dep2p.protocols.realm.lookups import HUBS_QUERY, SPARES_MAX, HubAnswers, LeafQueries
+from dep2p.protocols.realm.lookups import HUBS_QUERY, HubAnswers, LeafQueries
 from dep2p.protocols.realm.marks import CHAINS_FEATURE, HUBS_FEATURE, LEAF_MARK
-from dep2p.protocols.realm.member_record import TRANSIENT_FEATURE
 from dep2p.protocols.realm.presence_feed import Audience, PresenceFeed
 from dep2p.protocols.realm.record_store import RecordStore
+from dep2p.protocols.realm.spares import Spares, places_of
 from dep2p.protocols.realm.table_events import CallRequested, LinkOpened, QueryAsked
 from dep2p.types import PeerId, Rng
 
@@ -115,7 +113,7 @@ class Overlay:
         self._unlinked_since: dict[PeerId, float] = {}
         self._apart: dict[PeerId, None] = {}
         """The members of a small realm that only others reach."""
-        self._spares: list[PeerId] = []
+        self._spares = Spares()
         self._apart_due = math.inf
         self._is_on = HUBS_FEATURE in features
         self._table = table
@@ -166,25 +164,17 @@ class Overlay:
         return entry.peer if entry is not None and entry.takes_chains else None
 
     def _spares_for(self, leaf: PeerId) -> list[PeerId]:
-        """Return the full members that are most likely at a leaf's site: behind its router, or in its subnet."""
+        return self._spares.near(self._places(leaf))
 
-        def hosts(peer: PeerId) -> set[str]:
-            return {self._links[link].host for link in self._linked.get(peer, ())} - {""}
+    def _places(self, peer: PeerId) -> tuple[str, ...]:
+        sealed = self._store.get(peer)
+        seen_at = [self._links[link].host for link in self._linked.get(peer, ())]
+        return places_of(seen_at, sealed.record.addrs if sealed else ())
 
-        def addrs(peer: PeerId) -> list[str]:
-            sealed = self._store.get(peer)
-            return [each for each in (sealed.record.addrs if sealed else ()) if "/p2p-circuit" not in each]
-
-        own_hosts = hosts(leaf)
-        places = [each.partition("/tcp/")[0] for each in addrs(leaf)] + [f"/ip4/{each}" for each in sorted(own_hosts)]
-
-        def distance(peer: PeerId) -> tuple[bool, int, PeerId]:
-            shared = max(
-                (sum(takewhile(bool, map(eq, one, other))) for one in places for other in addrs(peer)), default=0
-            )
-            return own_hosts.isdisjoint(hosts(peer)), -shared, peer
-
-        return sorted(filter(addrs, self._spares), key=distance)[:SPARES_MAX]
+    def _may_be_spare(self, peer: PeerId) -> bool:
+        sealed = self._store.get(peer)
+        is_direct = sealed is not None and any("/p2p-circuit" not in each for each in sealed.record.addrs)
+        return is_direct and peer not in self.choice.core and self._is_up(peer) and self._carries(peer)
 
     def keeps(self, peer: PeerId) -> bool:
         """Whether a member is worth a connection although it is no hub and nothing is sent to it."""
@@ -421,10 +411,8 @@ class Overlay:
                 self._touch(self.queries.named)
         else:
             self._change.frames += self._answers.set_hubs(self.choice.core)
-            spares = [peer for peer in self.full if peer not in self.choice.core and self._carries(peer)]
-            spares = [peer for peer in spares if not self.has_mark(peer, TRANSIENT_FEATURE) or self._is_up(peer)]
-            if spares != self._spares:
-                self._spares = spares
+            spares = filter(self._may_be_spare, self.full if serves else ())
+            if self._spares.replace({peer: self._places(peer) for peer in spares}):
                 self._change.frames += self._answers.refresh_spares()
         if self.is_small:
             self._try_direct_paths()

@@ -85,6 +85,28 @@ async def test_a_leaf_that_publishes_and_stops_has_sent_its_message(autojump_clo
         assert got == [0]
 
 
+@pytest.mark.parametrize("latency_s", [0.05, 0.4])
+async def test_a_waking_leaf_dials_one_hub_and_sends_its_reliable_reading_before_it_stops(
+    autojump_clock, tmp_path, latency_s
+):
+    async with open_site() as site:
+        hubs, (leaf, _) = await two_hubs(site)
+        got, network = await site.read(hubs[0], "flow"), site.network
+        realm = leaf.membership().realm.with_bootstrap([each.host.addr for each in (site.nodes[0], *hubs)])
+        leaf.host.kill()
+        for number in range(3):
+            host, events = network.host(leaf.identity), []
+            host.subscribe(events.append)
+            async with Node.open(realm, host=host, identity=host.identity, data_dir=tmp_path) as device:
+                await device.publish_reliably("flow", b"%d" % number)
+                await trio.sleep(0 if number else 60)
+            host.kill()
+            network.latency_s = latency_s
+            await trio.sleep(60)
+        assert got == [0, 1, 2]
+        assert {each.connection.peer for each in events} == {hubs[0].peer_id}
+
+
 async def test_a_leaf_that_finds_no_hub_says_so(autojump_clock, caplog):
     network = MemoryNetwork()
     hub, host = network.host(), network.host()

@@ -9,7 +9,7 @@ import trio
 from dep2p.errors import PeerNotFoundError, RequestTimeoutError
 from dep2p.identity import Identity
 from dep2p.protocols.netcheck.state import NetworkState, RelayService
-from dep2p.protocols.realm import lookups, overlay
+from dep2p.protocols.realm import lookups, spares
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.protocols.realm.statement import ServiceOffer
@@ -145,7 +145,7 @@ async def test_a_leaf_hears_nothing_of_idle_time_or_of_other_leaves(autojump_clo
 
 
 async def test_a_leaf_follows_what_it_has_looked_up_until_it_stops_asking(autojump_clock, monkeypatch):
-    monkeypatch.setattr(overlay, "SPARES_MAX", 0)
+    monkeypatch.setattr(spares, "SPARES_MAX", 0)
     monkeypatch.setattr(lookups, "QUERY_IDLE_S", 60)
     async with realm_nodes() as nodes:
         hubs, (leaf,) = await fleet(nodes, 1)

@@ -17,7 +17,7 @@ from dep2p.base.seams import time as node_time
 from dep2p.testing.virtual_time import machine
 from tests.simulation.contract import Breach, breaches_of
 from tests.simulation.expected import is_expected
-from tests.simulation.plan import plan_of, plans_having
+from tests.simulation.plan import plans_having
 from tests.simulation.real import real_plan_of, run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
@@ -41,7 +41,7 @@ def main(arguments):
     plans = list(plans_having(range(options.seed, options.seed + (options.seeds or 1)), options.having))
     if not plans:
         parser.error("no seed has these features: see their names in tests/simulation/plan.py, or raise --seeds")
-    return _run_many(plans, options) if options.seeds else _run_one(options)
+    return _run_many(plans, options) if options.seeds else _run_one(plans[0], options)
 
 
 def _judged(history, options):
@@ -58,12 +58,12 @@ def _report(history, options):
     return [each.kind for each, fails in judged.items() if fails]
 
 
-def _run_one(options):
+def _run_one(plan, options):
     if options.real:
         with tempfile.TemporaryDirectory(prefix="dep2p-simulation-") as root:
             history = trio.run(run_on_daemons, real_plan_of(options.seed), Path(root), options.verbose and print)
     else:
-        history = simulate(plan_of(options.seed))
+        history = simulate(plan)
     plan, kinds = history.plan, _report(history, options)
     if kinds and options.shrink > 0 and not options.real:
         plan = shrink(plan, lambda each: kinds[0] in dict(breaches_of(simulate(each))), options.shrink)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.simulation.contract import breaches_of
 from tests.simulation.expected import is_expected
-from tests.simulation.plan import CHANNELS, FAULTS, TOPOLOGIES, Actor, Plan, Step, plan_of
+from tests.simulation.plan import CHANNELS, FAULTS, LARGE_TOPOLOGIES, TOPOLOGIES, Actor, Plan, Step, plan_of
 from tests.simulation.real import run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
@@ -25,6 +25,16 @@ def test_a_seed_keeps_the_contract(seed):
     history = simulate(plan_of(seed))
     assert unexpected(history) == []
     assert any(each.what == "got" for each in history.events)
+
+
+@pytest.mark.long_except("line")
+@pytest.mark.parametrize("topology", LARGE_TOPOLOGIES)
+def test_a_large_topology_keeps_the_contract(topology):
+    assert unexpected(simulate(plan_of(2, topologies=[topology]))) == []
+
+
+def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():
+    assert breaches_of(simulate(plan_of(6, topologies=["chain"]))) == []
 
 
 def test_the_fixed_seeds_have_every_topology_fault_sender_and_reader():

@@ -18,6 +18,7 @@ from dep2p.gossipsub.effects import (
     Effect,
     HoldPeer,
     Lane,
+    MeshesInUse,
     OpenStream,
     PublishAccepted,
     PublishExpired,
@@ -348,7 +349,9 @@ class World:
             other = self._dialable(effect)
             if other is not None:
                 self.dial(number, other)
-        elif isinstance(effect, PublishExpired | ResetStream | HoldPeer | Send | Deliver | TopicsNotJoined):
+        elif isinstance(
+            effect, PublishExpired | ResetStream | HoldPeer | Send | Deliver | MeshesInUse | TopicsNotJoined
+        ):
             return
         elif self._trace is not None:
             self._trace.write(effect, self.peers[number], now)
