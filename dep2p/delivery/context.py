@@ -26,6 +26,7 @@ from dep2p.protocols.wire.payload import payload_bytes_max
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.fairness import Fairness
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
+from dep2p.realm.topology import Topology
 from dep2p.storage.wall_clock import WallClock
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng
@@ -42,6 +43,9 @@ class DeliveryGate(RealmGate, Protocol):
     def realm_id(self) -> RealmId: ...
 
     def subscribe_verified(self, on_verified: Callable[[Connection], None]) -> Callable[[], None]: ...
+
+    @property
+    def topology(self) -> Topology: ...
 
     def may_answer(self, peer: PeerId) -> bool: ...
 
@@ -128,7 +132,7 @@ class DeliveryContext:
         sealer = self.gate.sealer
         with suppress(SealedContentError):
             return sealer.open(kind, name, sealed)
-        with trio.move_on_after(_KEY_WAIT_S):
+        with trio.move_on_after(self.gate.topology.timeout_s(_KEY_WAIT_S, 4)):
             while sealer.awaits_key(sealed):
                 changed = trio.Event()
                 unsubscribe = self.gate.rights.subscribe(changed.set)

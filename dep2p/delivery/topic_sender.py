@@ -44,6 +44,7 @@ _SIGNED_OVERHEAD_BYTES: Final = 512
 """Bytes that the signature, its proof and a seal add to a message in a capture."""
 _OWN_HEADERS_BYTES: Final = 32
 """Bytes that the single form adds to an app's headers, without the topic's name."""
+_DRAIN_POLL_S: Final = 0.05
 _ASK_S: Final = 10.0
 _CLIENT_ASK_S: Final = 1.0
 """How long a leaf waits for its hub's answer before it keeps the question for later."""
@@ -169,9 +170,20 @@ class DeliveryTopics:
             end()
 
     async def drain(self) -> None:
-        """Store who subscribes."""
+        """Store who subscribes. A leaf also sends to the readers that are up: it may never run for longer than now."""
         self.known.save()
+        hubs, log = self._pubsub.hubs, self._log
+        lanes = [each for each in log.lanes.values() if hubs.is_leaf and each.backlog and each.peer != self._rights.own]
+        with trio.move_on_after(log.context.limits.drain_timeout_s):
+            if lanes:
+                await hubs.wait_while_starting()
+            while any(map(self._is_sending, lanes)):  # noqa: ASYNC110  (many lanes; once in a life)
+                await trio.sleep(_DRAIN_POLL_S)
         await trio.lowlevel.checkpoint()
+
+    def _is_sending(self, lane: PeerSender) -> bool:
+        has_work = lane.backlog > lane.waiting_for_programs and not lane.is_unreachable
+        return has_work and self._membership.may_answer(lane.peer)
 
     def counters(self) -> dict[str, int]:
         """Return no counts: they are among those of delivery."""
@@ -241,6 +253,8 @@ class DeliveryTopics:
             if self._subscribers.must_connect:  # for the subscribers that only gossip reaches
                 await self._subscribers.connect(topic)
         else:
+            if self._pubsub.hubs.is_starting:
+                await self._pubsub.hubs.wait_while_starting()
             is_asked = await self._unasked.ask(topic, _ASK_S)
             peers = (
                 await self._subscribers.expected(topic, ttl_s) if is_asked else self._subscribers.known(topic, ttl_s)

@@ -17,7 +17,7 @@ from dep2p.gossipsub.scoring.params import ScoreParams, standard_scores
 from dep2p.gossipsub.subscriptions import PATTERNS_PER_PEER_MAX
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
-from dep2p.pubsub.network import NoUplink, PubSubNetwork
+from dep2p.pubsub.network import NoHubLink, PubSubNetwork
 from dep2p.pubsub.peers import Neighbours, PublicNeighbours, RealmNeighbours
 from dep2p.pubsub.service import PubSub, params_from
 from dep2p.pubsub.wire_formats import PublicPubSub, PublicWire, RealmWire, Wire
@@ -136,7 +136,7 @@ class PubSubs:
                 gate=membership,
                 want_certificates=(lambda _authors: None) if membership is None else membership.admission.want,
                 knows_certificate=(lambda _author: True) if membership is None else membership.admission.knows,
-                uplink=NoUplink() if membership is None else membership.topology,
+                uplink=NoHubLink() if membership is None else membership.topology,
                 options=options,
                 fairness=self._fairness,
                 first_seqno=first_seqno,

@@ -10,7 +10,7 @@ from dep2p.errors import RequestTimeoutError
 from dep2p.gossipsub.events import Event, SetHub, WatchTopic
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import Extent
-from dep2p.pubsub.network import Uplink
+from dep2p.pubsub.network import HubLink
 from dep2p.types import PeerId
 
 _ANSWER_S: Final = 10.0
@@ -20,7 +20,7 @@ _LOOK_S: Final = 0.5
 class PubSubHubs:
     """The shell of `dep2p.gossipsub.hubs`. Its questions do nothing on a full member, which is told everything."""
 
-    def __init__(self, router: Router, handle: Callable[[Event], None], uplink: Uplink, *, is_leaf: bool) -> None:
+    def __init__(self, router: Router, handle: Callable[[Event], None], uplink: HubLink, *, is_leaf: bool) -> None:
         self._router = router
         self._handle = handle
         self._uplink = uplink

@@ -22,7 +22,7 @@ def within_limits(params: GossipParams, limits: Limits) -> GossipParams:
     )
 
 
-class Uplink(Protocol):
+class HubLink(Protocol):
     """This node's link to the rest of its realm; see `Topology`."""
 
     @property
@@ -30,8 +30,8 @@ class Uplink(Protocol):
     def timeout_s(self, usual_s: float, round_trips: int) -> float: ...
 
 
-class NoUplink:
-    """The `Uplink` of a network without hubs."""
+class NoHubLink:
+    """The `HubLink` of a network without hubs."""
 
     expects_hub: bool = False
 
@@ -62,4 +62,4 @@ class PubSubNetwork:
     """Has a leaf fetch the certificates of authors that it does not know."""
     knows_certificate: Callable[[PeerId], bool] = lambda _author: True
     """False while a leaf's hub has not answered that."""
-    uplink: Uplink = field(default_factory=NoUplink)
+    uplink: HubLink = field(default_factory=NoHubLink)

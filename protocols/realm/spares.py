@@ -1,4 +1,4 @@
-"""The full members that a hub names to a leaf, for the time when its site is cut off (docs/spec/realm.md §6.4). Pure."""
+"""The full members that a hub names to a leaf, in case its site is cut off (docs/spec/realm.md §6.4). Pure."""
 
 from collections.abc import Iterable, Mapping
 from itertools import chain, islice

@@ -420,7 +420,7 @@ class YamuxConnection(IMuxedConn):
             idle_steps = idle_steps + 1 if core.unsent_bytes + core.send_queue.control_bytes == before else 0
             if idle_steps == _GATHER_IDLE_STEPS:
                 break
-        self._is_opening = core.send_queue.bytes_out < _OPENING_BYTES
+        self._is_opening = core.send_queue.bytes_out + core.unsent_bytes < _OPENING_BYTES
 
     def _pace(self) -> None:
         """Limit the bytes in flight to a member. A goodbye lifts the limit: what is queued must leave now."""

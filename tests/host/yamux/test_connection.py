@@ -161,6 +161,7 @@ async def test_an_urgent_write_is_on_the_wire_before_the_caller_goes_on(open_pai
         stream = as_bytes(await one.open_stream())
         wire: Any = other.secured_conn
         socket = wire._socket.socket._sock
+        stream.write_nowait(bytes(5_000))  # the first writes of a connection are gathered
         await trio.testing.wait_all_tasks_blocked()
         before = len(socket.recv(65_536, trio.socket.MSG_PEEK))
         stream.write_nowait(b"now", urgent=True)
