@@ -68,7 +68,15 @@ class Excuses:
             is_newer = fault.step.machine == sender.machine and self._accepted.get(message, math.inf) >= fault.began_s
             if is_newer or fault.step.machine in stores:
                 return True
-        return all(self._has_left(each, tried_s) for each in group)
+        return all(self._has_left(each, tried_s) or self._stays_away(each, sender, tried_s) for each in group)
+
+    def _stays_away(self, reader, sender, tried_s):
+        """Whether a subscriber had been out of reach for longer than both an hour and the message's time to live."""
+        if reader.kind != "program" and not reader.is_mqtt:
+            return False
+        longest_s = max(_LIMITS.pubsub_absent_subscriber_s, _MQTT_TTL_S if sender.is_mqtt else sender.ttl_s or 0)
+        absences = self._during(-math.inf, tried_s - longest_s, ["absence"])
+        return reader.machine != sender.machine and any(tried_s <= self._spread_s(each.ended_s) for each in absences)
 
     def _has_left(self, reader, tried_s):
         if reader.kind == "session":  # it lives in its server's memory, and a reset reports its end
@@ -76,9 +84,6 @@ class Excuses:
             return bool(resets and self._during(tried_s - _RECOVERY_S))
         if reader.kind not in ("program", "shared"):
             return False
-        for fault in self._during(-math.inf, kinds=["absence"]):
-            if fault.step.amount > _LIMITS.pubsub_absent_subscriber_s and tried_s <= self._spread_s(fault.ended_s):
-                return True
         return any(tried_s <= self._spread_s(each.at_s) for each in self._events[reader.name, "subscribed"][1:])
 
     def _may_be_full(self, sender):

@@ -3,11 +3,7 @@
 from fnmatch import fnmatchcase
 
 EXPECTED = (
-    ("concurrent disorder: *", "", "Calls that wait for a link or for room resume in any order."),
-    ("disorder: publish to [pm]*", "", "Gossip overtakes the outbox."),
-    ("false receipt: publish to [pms]*", "", "A publisher does not know an absent or distant reader."),
-    ("*loss*: mqtt[12] to [pcd]*", "", "MQTT reaches programs and captures through the outbox, or by gossip."),
-    ("disorder: mqtt[12] to program", "", "Gossip overtakes the outbox."),
+    ("false receipt: publish to shared", "", "Each site decides by itself whose turn it is."),
     ("check stays red: queue_twins", "capture", "Copies that are created at the same moment both claim their name."),
     ("disagreement: mqtt-watcher", "", "An older retained message can arrive after a newer one."),
     ("check stays red: delays", "chain", "The keepers at the two ends of a chain try to compare their values."),
