@@ -6,8 +6,8 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MqttConfig:
-    """[mqtt]: let MQTT 3.1.1 and 5 clients use the realm's topics. On loopback every program on this machine can then
-    use them; on any other address the password must be a token."""
+    """[mqtt]: let MQTT clients use the realm's topics. On loopback every program on this machine can then
+    use them; on any other address a client needs a token or another login."""
 
     listen: str = ""
     """HOST:PORT for MQTT over TCP, such as "127.0.0.1:1883"; "" disables it."""
@@ -24,12 +24,22 @@ class MqttConfig:
     auth: Literal["auto", "always"] = "auto"
     """Where the password must be a token from `dep2p token create`: "auto" means beyond loopback, and "always" means
     on every listener."""
+    password_file: str = ""
+    """A password file of Mosquitto. With it, every listener needs one of its logins or a token."""
+    acl_file: str = ""
+    """An ACL file of Mosquitto, for all clients that have no token; "" lets them use every topic."""
+    allow_anonymous: bool = False
+    """Accept clients without a login on every listener."""
     realm: str = ""
     """Name of the realm whose topics MQTT clients use; "" means the node's only realm."""
     tls_cert_file: str = "auto"
     """Certificate in PEM. "auto" creates <data_dir>/mqtt.crt if a listener uses TLS."""
     tls_key_file: str = "auto"
     """Its private key in PEM, mode 0600 or 0640; "auto": <data_dir>/mqtt.key."""
+    tls_client_ca_file: str = ""
+    """Authorities in PEM. With it, clients of the TLS listeners need a certificate that one of them has signed."""
+    tls_client_is_user: bool = False
+    """Take the common name of a client's certificate as its user name, and ask for no password."""
     connections_max: int = 16_384
     """Connections to all listeners; above it the oldest one that has not sent CONNECT is closed."""
     sessions_max: int = 65_536

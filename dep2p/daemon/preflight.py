@@ -19,6 +19,7 @@ from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.listeners import check_socket_path, read_token
 from dep2p.daemon.lock import check_data_dir
 from dep2p.daemon.mqtt.listeners import mqtt_certificate
+from dep2p.daemon.mqtt.logins import MqttLogins
 from dep2p.daemon.nsq.listeners import addresses_of, nsq_certificate
 from dep2p.daemon.queue_settings import queue_settings
 from dep2p.daemon.recorded_start import check_recorded_node
@@ -121,7 +122,9 @@ def _check_listeners(config: Config) -> _Ports:
     if certificate := nsq_certificate(config.nsq, data_dir):
         certificate.check(config.nsq.tls_client_ca_file)
     if config.mqtt.addresses and (certificate := mqtt_certificate(config.mqtt, data_dir)):
-        certificate.check()
+        certificate.check(config.mqtt.tls_client_ca_file)
+    if config.mqtt.addresses:
+        MqttLogins(config.mqtt)
     addresses = {
         "[control] tcp": control.tcp,
         "[control] tls": control.tls,

@@ -1,22 +1,23 @@
 """The sessions of one daemon: their start and end, their subscriptions and their wills."""
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.protocols.fairness.shares import SHARE_OF_FREE
+from dep2p.protocols.mqtt.acl import AclRights
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
 from dep2p.protocols.mqtt.federation import Federation, counted_from, random_id
 from dep2p.protocols.mqtt.outlet import Outlet
-from dep2p.protocols.mqtt.packets import FilterOptions, Will
+from dep2p.protocols.mqtt.packets import FilterOptions, MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.mqtt.session import MqttSession, SessionRecord
 from dep2p.protocols.mqtt.site import SHARES_MAX
-from dep2p.protocols.mqtt.topics import TopicFilter, is_hidden, parse_filter
-from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind, RightSet, denial_text
+from dep2p.protocols.mqtt.topics import TopicFilter, is_hidden, is_local, parse_filter
+from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind, RightSet, denial_text, includes
 from dep2p.types import Rng
 
 _LEVEL_BYTES: Final = 320
@@ -38,6 +39,12 @@ class ClientAccess(Struct, frozen=True):
     rights: RightSet = ALL_RIGHTS
 
 
+class LoginRights(Protocol):
+    """Returns the present rights of a token's name, or of a user's client; None if no client can connect with it."""
+
+    def __call__(self, token: str, client_id: str = "", /) -> RightSet | None: ...
+
+
 def _filter_bytes(text: str) -> int:
     return _LEVEL_BYTES * (text.count("/") + 2) + 3 * len(text)
 
@@ -46,7 +53,7 @@ def _may_subscribe(rights: RightSet, parsed: TopicFilter) -> bool:
     """A client with part of a filter gets that part. In a shared subscription, it may be chosen for any message."""
     if parsed.is_shared:
         return rights.allows(RightKind.SUBSCRIBE, parsed.names[0])
-    return any(rights.within(RightKind.SUBSCRIBE, name) for name in parsed.names)
+    return isinstance(rights, AclRights) or any(rights.within(RightKind.SUBSCRIBE, name) for name in parsed.names)
 
 
 class MqttBroker:
@@ -60,8 +67,9 @@ class MqttBroker:
         self.sessions: dict[str, MqttSession] = {}
         self.needs_new_cover: bool = False
         """Whether the node may follow more names than the clients need."""
-        self.rights_of: Callable[[str], RightSet | None] = lambda _token: ALL_RIGHTS
-        """Returns the present rights of a token's name; None if no client can connect with it."""
+        self.rights_of: LoginRights = lambda _token, _client_id="": ALL_RIGHTS
+        self.sys_values: dict[str, MqttMessage] = {}
+        """The broker's own retained messages, by native name."""
         self._by_token: dict[str, dict[MqttSession, None]] = {}
         self._table = dispatch.table
         self._rng = rng
@@ -121,6 +129,17 @@ class MqttBroker:
         for text, options in record.filters.items():
             self._add_filter(session, text, parse_filter(text), options)
         return session
+
+    def refresh_rights(self) -> None:
+        """Give every session the rights that its login has now."""
+        for session in self.sessions.values():
+            rights, will = self.rights_of(session.record.token, session.client_id), session.record.will
+            if rights is not None and rights != session.rights:
+                self._change_rights(session, rights)
+                if will is not None and not rights.allows(
+                    RightKind.PUBLISH, self._table.route(will.message.topic).name
+                ):
+                    self.take_will(session)
 
     def _change_rights(self, session: MqttSession, rights: RightSet) -> None:
         """Apply the rights of a token that was issued again under the same name."""
@@ -207,7 +226,7 @@ class MqttBroker:
         return will
 
     def _publish_will(self, session: MqttSession, now: float) -> None:
-        will, rights = self.take_will(session), self.rights_of(session.record.token)
+        will, rights = self.take_will(session), self.rights_of(session.record.token, session.client_id)
         if will is None or rights is None:
             return
         if rights.allows(RightKind.PUBLISH, self._table.route(will.message.topic).name):
@@ -263,16 +282,21 @@ class MqttBroker:
 
     def catch_up(self, session: MqttSession, text: str, patterns: tuple[str, ...], now: float) -> None:
         """Send a new subscription its retained messages, or what has waited for a shared one."""
-        options, realm = session.record.filters[text], self.dispatch.realm
+        options = session.record.filters[text]
         for pattern in patterns:
             parts = session.rights.within(RightKind.SUBSCRIBE, pattern)
-            for name, message in dict(each for part in parts for each in realm.retained(part)).items():
+            for name, message in dict(each for part in parts for each in self._retained(part)).items():
                 if session.may_read(name) and not is_hidden(pattern, name):
                     session.deliver(
                         BacklogEntry(message, min(message.qos, options.qos), True, options.identifiers), now
                     )
         if (group := self._table.groups.get(text)) is not None:
             self.dispatch.rebalance(group, now)
+
+    def _retained(self, pattern: str) -> Iterable[tuple[str, MqttMessage]]:
+        if is_local(pattern):
+            return [each for each in self.sys_values.items() if includes(pattern.split("."), each[0].split("."))]
+        return self.dispatch.realm.retained(pattern)
 
     def unsubscribe(self, session: MqttSession, text: str) -> bool:
         """Remove a subscription, and return whether it existed."""

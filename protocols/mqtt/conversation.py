@@ -6,6 +6,7 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.protocols.mqtt import packets
+from dep2p.protocols.mqtt.acl import AclRights
 from dep2p.protocols.mqtt.broker import ClientAccess, MqttBroker
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_acknowledgement, encode_connack, encode_packet
@@ -69,13 +70,16 @@ def _note_receivers(
         pending.packets[len(pending.names)] = session.backlog.partition, packet.packet_id
 
 
+def _acl_denies(rights: RightSet, route: TopicRoute | None) -> bool:
+    """Whether an ACL file forbids a publish. That never ends a connection."""
+    return isinstance(rights, AclRights) and route is not None and not rights.allows(RightKind.PUBLISH, route.name)
+
+
 class MqttConversation:
     """Turns a client's bytes into calls of the broker, and packets in its outlet."""
 
-    def __init__(
-        self, broker: MqttBroker, outlet: Outlet, authenticate: Callable[[bytes | None], ClientAccess]
-    ) -> None:
-        """``authenticate`` gets the password, and may raise MqttError."""
+    def __init__(self, broker: MqttBroker, outlet: Outlet, authenticate: Callable[[str], ClientAccess]) -> None:
+        """``authenticate`` gets the client id, and may raise MqttError."""
         self._broker = broker
         self._dispatch = broker.dispatch
         self._counts = broker.space.counts
@@ -162,16 +166,14 @@ class MqttConversation:
 
     def _connect(self, packet: packets.ConnectPacket, now: float) -> None:
         outlet, limits, numbers = self.outlet, self._broker.limits, packet.properties.numbers
-        outlet.is_v5 = self.decoder.is_v5
+        outlet.is_v5, outlet.version = self.decoder.is_v5, self.decoder.version
         outlet.receive_max = min(IN_FLIGHT_MAX, numbers.get(Property.RECEIVE_MAXIMUM, IN_FLIGHT_MAX))
         outlet.packet_bytes_max = numbers.get(Property.MAXIMUM_PACKET_SIZE, outlet.packet_bytes_max)
-        access = self._admit(packet)
+        client_id = packet.client_id or self._broker.new_client_id()
+        access = self._admit(packet, client_id)
         persistent_s = 0 if outlet.is_v5 or packet.is_clean else limits.session_expiry_max_s
         wanted_s = numbers.get(Property.SESSION_EXPIRY, persistent_s)
-        expiry_s, client_id = (
-            min(wanted_s, limits.session_expiry_max_s),
-            packet.client_id or self._broker.new_client_id(),
-        )
+        expiry_s = min(wanted_s, limits.session_expiry_max_s)
         properties = b"" if packet.client_id else encode_property(Property.ASSIGNED_CLIENT_ID, client_id)
         if expiry_s != wanted_s:
             properties += encode_property(Property.SESSION_EXPIRY, expiry_s)
@@ -182,10 +184,14 @@ class MqttConversation:
             raise MqttError(ReasonCode.PACKET_TOO_LARGE, "the client's maximum packet size is too small for CONNACK")
         self.session, has_session = self._broker.open(client_id, access, packet.is_clean, expiry_s, now)
         self.keep_alive_s = packet.keep_alive_s
+        has_session &= outlet.version != "3.1"  # its CONNACK has no such flag
         connack = encode_connack(outlet.is_v5, ReasonCode.SUCCESS, properties, has_session=has_session)
-        self._broker.attach(self.session, outlet, packet.will, connack, now)
+        will = packet.will
+        if will is not None and _acl_denies(access.rights, self._dispatch.table.route(will.message.topic)):
+            will = None
+        self._broker.attach(self.session, outlet, will, connack, now)
 
-    def _admit(self, packet: packets.ConnectPacket) -> ClientAccess:
+    def _admit(self, packet: packets.ConnectPacket, client_id: str) -> ClientAccess:
         if Property.AUTHENTICATION_METHOD in packet.properties.strings:
             raise MqttError(ReasonCode.BAD_AUTHENTICATION_METHOD, "send a token as the password instead")
         if Property.AUTHENTICATION_DATA in packet.properties.strings:
@@ -194,9 +200,15 @@ class MqttConversation:
             raise MqttError(ReasonCode.CLIENT_ID_INVALID, f"the client id has more than {CLIENT_ID_BYTES_MAX} bytes")
         if not (packet.client_id or packet.is_clean or self.outlet.is_v5):
             raise MqttError(ReasonCode.CLIENT_ID_INVALID, "a persistent session needs a client id")
-        access = self._authenticate(packet.password)
+        access = self._authenticate(client_id)
         if packet.will is not None:
-            self._require_publish(access.rights, self._dispatch.table.route(packet.will.message.topic))
+            route = self._dispatch.table.route(packet.will.message.topic)
+            try:
+                self._require_publish(access.rights, route)
+            except MqttError as error:
+                if not _acl_denies(access.rights, route):
+                    raise
+                self._refused("publishes_refused", error)
             if not self._broker.space.has_room(0, message_bytes(packet.will.message), access.token):
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "there is no room for the will: raise mqtt.memory_bytes_max")
         return access
@@ -204,7 +216,7 @@ class MqttConversation:
     def _require_publish(self, rights: RightSet, route: TopicRoute) -> None:
         is_allowed = rights.allows(RightKind.PUBLISH, route.name)
         if not (is_allowed and self._dispatch.may_publish(route)):
-            holder = "this node" if is_allowed else "the token"
+            holder = "this node" if is_allowed else "the user" if isinstance(rights, AclRights) else "the token"
             raise MqttError(ReasonCode.NOT_AUTHORIZED, denial_text(holder, RightKind.PUBLISH, route.name))
         self._allowed = route
 
@@ -213,6 +225,7 @@ class MqttConversation:
         if packet.properties.numbers:
             self._apply_properties(message, packet.properties.numbers, now)
         kind = packets.PUBACK if message.qos == 1 else packets.PUBREC
+        route = None
         try:
             route = self._dispatch.table.route(message.topic)
             if route is not self._allowed:
@@ -221,7 +234,9 @@ class MqttConversation:
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the daemon's disk is full: send the message again later")
         except MqttError as error:
             # MQTT 3.1.1 has no negative acknowledgement, and a positive one would hide the loss.
-            if error.reason in _FATAL or (message.qos and not self.outlet.is_v5):
+            if error.reason in _FATAL or (
+                message.qos and not self.outlet.is_v5 and not _acl_denies(session.rights, route)
+            ):
                 raise
             self._refused("publishes_refused", error)
             if message.qos:

@@ -7,10 +7,16 @@ from dep2p.protocols.mqtt import packets
 from dep2p.protocols.mqtt.fields import FORWARDED, NO_PROPERTIES, MqttFieldReader, Properties, Property
 from dep2p.protocols.mqtt.packets import PUBLISH, AckPacket, ClientPacket, MqttMessage, PublishPacket
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode, malformed, violation
+from dep2p.protocols.mqtt.topics import SHARE_PREFIX
 
 CONTROL_BYTES_MAX: Final = 131_072
 """The limit for packets other than PUBLISH. It also bounds what a client can send before it is authenticated."""
 
+_VERSIONS: Final = {(b"MQIsdp", 3): "3.1", (b"MQTT", 4): "3.1.1", (b"MQTT", 5): "5"}
+_BRIDGE: Final = 0x80
+"""Mosquitto's bridges set this bit of the protocol level. They want no echo, and the RETAIN flag as published."""
+_RESENT: Final = tuple(each | packets.DUP for each in (packets.PUBREL, packets.SUBSCRIBE, packets.UNSUBSCRIBE))
+"""Only MQTT 3.1 marks these packets when it repeats them."""
 _ACKS: Final = (packets.PUBACK, packets.PUBREC, packets.PUBREL, packets.PUBCOMP)
 _OTHERS: Final = (*_ACKS, packets.SUBSCRIBE, packets.UNSUBSCRIBE, packets.PINGREQ, packets.DISCONNECT)
 _UNEXPECTED: Final = (
@@ -40,14 +46,16 @@ _OF_ACK: Final = (Property.REASON_STRING, Property.USER)
 class MqttDecoder:
     """The decoder of one connection. It learns the protocol version from CONNECT."""
 
-    __slots__ = ("_bytes_max", "_has_connect", "_needed", "_rest", "is_v5")
+    __slots__ = ("_bytes_max", "_has_connect", "_is_bridge", "_needed", "_rest", "is_v5", "version")
 
     def __init__(self, packet_bytes_max: int) -> None:
         self._bytes_max = packet_bytes_max
         self._rest = bytearray()
         self._needed = 0
         self._has_connect = False
+        self._is_bridge = False
         self.is_v5: bool = False
+        self.version: str = ""
 
     @property
     def buffered_bytes(self) -> int:
@@ -75,6 +83,8 @@ class MqttDecoder:
             end = start + length
             is_publish = first & 0xF0 == PUBLISH and self._has_connect
             if not is_publish or end - at > self._bytes_max:
+                if first in _RESENT and self.version == "3.1":
+                    first ^= packets.DUP
                 self._check_header(first, end - at, is_publish)
             if end > size:
                 self._needed = end - at
@@ -147,6 +157,8 @@ class MqttDecoder:
                 raise malformed("reserved bits of a subscription's options are set")
             if 3 in (bits & 3, bits >> 4):
                 raise violation("a subscription's QoS or retain handling is 3")
+            if self._is_bridge and not text.startswith(SHARE_PREFIX):
+                bits |= 4 | 8
             filters.append(
                 (text, packets.FilterOptions(bits & 3, bool(bits & 4), bool(bits & 8), bits >> 4, identifier))
             )
@@ -167,9 +179,10 @@ class MqttDecoder:
         name, level = reader.binary(), reader.number(1)
         if name not in (b"MQTT", b"MQIsdp"):
             raise malformed("the protocol name is not MQTT")
-        if name != b"MQTT" or level not in (4, 5):
-            raise MqttError(ReasonCode.UNSUPPORTED_VERSION, "set the client's protocol version to 3.1.1 or 5")
-        self._has_connect, self.is_v5 = True, level == 5
+        self.version, self._is_bridge = _VERSIONS.get((name, level & ~_BRIDGE), ""), bool(level & _BRIDGE)
+        if not self.version:
+            raise MqttError(ReasonCode.UNSUPPORTED_VERSION, "set the client's protocol version to 3.1, 3.1.1 or 5")
+        self._has_connect, self.is_v5 = True, self.version == "5"
         flags, keep_alive_s = reader.number(1), reader.number(2)
         has_will, will_qos, will_retain = flags & 0x04, flags >> 3 & 3, bool(flags & 0x20)
         has_password, has_user = flags & 0x40, flags & 0x80
@@ -185,7 +198,7 @@ class MqttDecoder:
                 own.numbers.get(Property.WILL_DELAY, 0),
                 own.numbers.get(Property.MESSAGE_EXPIRY),
             )
-        if has_user:
-            reader.text()
-        password = reader.binary() if has_password else None
-        return packets.ConnectPacket(client_id, bool(flags & 2), keep_alive_s, password, will, properties)
+        is_strict = self.version != "3.1"  # there, a packet may end before the fields that its flags announce
+        user = reader.text() if has_user and (is_strict or reader.has_more) else ""
+        password = reader.binary() if has_password and (is_strict or reader.has_more) else None
+        return packets.ConnectPacket(client_id, bool(flags & 2), keep_alive_s, password, will, properties, user)

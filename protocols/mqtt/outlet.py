@@ -28,6 +28,7 @@ class Outlet:
         self.size_bytes: int = 0
         """The bytes that are not written yet."""
         self.is_v5 = False
+        self.version = ""
         self.is_accepted = False
         self.is_closed: bool = False
         self.error: MqttError | None = None
@@ -70,6 +71,7 @@ class Outlet:
             self._space.counts["messages_dropped_too_large"] += 1
             return "too large"
         if self._space.has_room(self.size_bytes, len(data), self.token):
+            self._space.counts["messages_sent"] += 1
             self.put(data)
             return ""
         self._space.counts["messages_dropped_slow_reader"] += 1

@@ -53,7 +53,7 @@ class Will(Struct, array_like=True, frozen=True):
 
 
 class ConnectPacket(Struct, frozen=True):
-    """CONNECT, without the user name, which this server ignores."""
+    """CONNECT."""
 
     client_id: str
     is_clean: bool
@@ -61,6 +61,7 @@ class ConnectPacket(Struct, frozen=True):
     password: bytes | None
     will: Will | None
     properties: Properties
+    user: str = ""
 
 
 class PublishPacket(Struct, gc=False):

@@ -69,6 +69,8 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
         elif key.startswith(SESSION_KEY):
             record = decode(value, type=SessionRecord)
             rights = RightSet(record.rights).for_name(record.token) if record.token else ALL_RIGHTS
+            if ":" in record.token:  # not a token, so its rights come from the settings
+                rights = broker.rights_of(record.token, name) or rights
             session = broker.add(name, record, rights)
             session.is_stored = True
             if progress := definitions.get(PROGRESS_KEY + name):

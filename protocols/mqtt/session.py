@@ -200,6 +200,7 @@ class MqttSession:
             return
         if is_new:
             self.progress.sent = seq
+            self._space.counts["messages_sent"] += 1
             self.save_progress(is_urgent=entry.qos == 2)
         self.in_flight[packet_id] = seq
         ticket = self._space.journal.ticket if entry.qos == 2 or self.backlog.partition else 0

@@ -174,7 +174,7 @@ class RightSet:
         answer = self._answers.get((kind, name))
         if answer is None:
             tokens = name.split(".")
-            answer = any(_includes(pattern, tokens) for pattern in self._patterns.get(kind, ()))
+            answer = any(includes(pattern, tokens) for pattern in self._patterns.get(kind, ()))
             if len(name) <= _KEPT_NAME_LENGTH_MAX:
                 if len(self._answers) >= _ANSWERS_KEPT_MAX:
                     self._answers.clear()
@@ -189,7 +189,7 @@ class RightSet:
         """
         if self.allows(kind, pattern):
             return [pattern]
-        parts = (_overlap(each, pattern.split(".")) for each in self._patterns.get(kind, ()))
+        parts = (overlap(each, pattern.split(".")) for each in self._patterns.get(kind, ()))
         return [".".join(part) for part in parts if part]
 
     def allows_some(self, kind: RightKind) -> bool:
@@ -246,7 +246,8 @@ def denial_text(holder: str, kind: RightKind, name: str = EVERY_NAME) -> str:
     return f"{holder} lacks the right {kind.value}" + ("" if name == EVERY_NAME else f":{name[:256]}")
 
 
-def _includes(pattern: list[str], name: list[str]) -> bool:
+def includes(pattern: list[str], name: list[str]) -> bool:
+    """Whether a pattern matches all that a name or pattern does. Both are lists of tokens."""
     for wanted, token in zip(pattern, name, strict=False):
         if wanted == EVERY_NAME:
             return True
@@ -255,7 +256,8 @@ def _includes(pattern: list[str], name: list[str]) -> bool:
     return len(pattern) == len(name)
 
 
-def _overlap(first: list[str], second: list[str]) -> list[str]:
+def overlap(first: list[str], second: list[str]) -> list[str]:
+    """Return the tokens of the pattern for what two patterns both match; none if there is nothing."""
     both: list[str] = []
     for index, (one, other) in enumerate(zip(first, second, strict=False)):
         if EVERY_NAME in (one, other):

@@ -47,7 +47,7 @@ def _converse(pieces, meanwhile=lambda _broker: None):
     limits = MqttLimits(packet_bytes_max=1_000, sessions_max=4, session_expiry_max_s=60)
     broker = MqttBroker(MqttDispatch(space, _OpenRealm(), PatternSet()), limits, random.Random(0))
     outlet = Outlet(space, "", lambda: None)
-    conversation = MqttConversation(broker, outlet, lambda _password: ClientAccess())
+    conversation = MqttConversation(broker, outlet, lambda _client_id: ClientAccess())
     for piece in pieces:
         if not outlet.is_closed:
             list(conversation.receive(piece, 0.0))

@@ -14,9 +14,9 @@ class MqttClientSummary(Reply, frozen=True, kw_only=True):
     address: str
     """The client's HOST:PORT; empty without a connection."""
     version: str
-    """Either "3.1.1" or "5"; empty without a connection."""
+    """One of "3.1", "3.1.1" and "5"; empty without a connection."""
     token: str
-    """The name of its token; empty without one."""
+    """The name of its token, or ``user:NAME`` for another login; empty without one."""
     persistent: bool
     expires_at_s: float | None
     """The Unix time at which a disconnected session ends."""

@@ -9,13 +9,17 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.daemon.mqtt.logins import USER_PREFIX, MqttLogins
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.daemon.mqtt.transport import ClientBytes, acknowledge_segments
 from dep2p.daemon.shared_pool import SharedPool
 from dep2p.daemon.tokens import SECRET_PREFIX, IssuedToken, TokenTable
 from dep2p.protocols.mqtt.broker import ClientAccess
 from dep2p.protocols.mqtt.conversation import MqttConversation
+from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.outlet import Outlet
+from dep2p.protocols.mqtt.packets import ConnectPacket
+from dep2p.protocols.mqtt.passwords import PasswordHash
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 
 READ_BYTES: Final = 65_536
@@ -24,6 +28,7 @@ _BORROWED_PIECE_BYTES: Final = 32_768
 """Each of a thousand clients may hold a piece of the same payload."""
 _BUSY_MESSAGES: Final = 4
 _REFILL_S: Final = 0.002
+_LOGGED_NAME_MAX: Final = 256
 _LINGER_S: Final = 2.0
 """The timeout for the last packets of a connection."""
 
@@ -32,6 +37,7 @@ class ListenerParts(Struct, frozen=True):
     """What all connections share."""
 
     tokens: TokenTable
+    logins: MqttLogins
     places: SharedPool
     """The connections that have a token."""
     incomplete: SharedPool
@@ -46,12 +52,24 @@ class MqttConnection:
     _nursery: trio.Nursery
 
     def __init__(
-        self, site: RealmBroker, parts: ListenerParts, stream: ClientBytes, address: str, *, needs_token: bool
+        self,
+        site: RealmBroker,
+        parts: ListenerParts,
+        stream: ClientBytes,
+        address: str,
+        *,
+        needs_token: bool,
+        login: str = "",
     ) -> None:
+        """``login``: who the transport has proved the client to be, as `ClientAccess.token` names it."""
         self._site = site
         self._parts = parts
         self._stream = stream
         self._needs_token = needs_token
+        self._login = login
+        self._hash: PasswordHash | None = None
+        self._client_id = self._user = ""
+        self._password = b""
         self._token: IssuedToken | None = None
         self._outlet = Outlet(site.broker.space, address, self._wake)
         self._conversation = MqttConversation(site.broker, self._outlet, self._authenticate)
@@ -64,9 +82,17 @@ class MqttConnection:
 
     @property
     def name(self) -> str:
-        """The client id and the address, for the log."""
-        session = self._conversation.session
-        return self._outlet.address if session is None else f"{session.client_id} at {self._outlet.address}"
+        """The client id, the address and the login, for the log."""
+        name = f"{self._client_id} at {self._outlet.address}" if self._client_id else self._outlet.address
+        if self._token is not None:
+            return f"{name}, token {self._token.name}"
+        user = self._login.removeprefix(USER_PREFIX) or self._user
+        return f"{name}, user {user}" if user else name
+
+    def review_password(self) -> None:
+        """End the connection if its entry in the password file has changed."""
+        if self._hash is not None and self._hash != self._parts.logins.hash_of(self._login.removeprefix(USER_PREFIX)):
+            self.close(MqttError(ReasonCode.NOT_AUTHORIZED, "the user was removed, or has a new password"))
 
     def close(self, error: MqttError | None) -> None:
         """End the connection. Idempotent."""
@@ -77,8 +103,7 @@ class MqttConnection:
         try:
             async with trio.open_nursery() as self._nursery:
                 try:
-                    while not (self._outlet.is_accepted or self._outlet.is_closed):
-                        await self._process(await self._read(math.inf))
+                    await self._read_connect()
                     if self._outlet.is_accepted:
                         on_accepted()
                     await (self._read_all() if self._token is None else self._read_with(self._token))
@@ -91,20 +116,60 @@ class MqttConnection:
                 self._parts.places.add(self._holder, -1)
         return self._outlet.error
 
-    def _authenticate(self, password: bytes | None) -> ClientAccess:
+    async def _read_connect(self) -> None:
+        """Look at CONNECT before the conversation does, because that cannot wait for a hash."""
+        decoder = MqttDecoder(self._site.broker.limits.packet_bytes_max)
+        while not (self._outlet.is_accepted or self._outlet.is_closed):
+            data = await self._read(math.inf)
+            with suppress(MqttError):  # the conversation finds it too
+                if isinstance(packet := next(decoder.feed(data), None), ConnectPacket):
+                    await self._identify(packet)
+            await self._process(data)
+        self._password = b""
+
+    async def _identify(self, packet: ConnectPacket) -> None:
+        self._client_id, self._user = (
+            "(a token)" if each.startswith(SECRET_PREFIX) else each[:_LOGGED_NAME_MAX]
+            for each in (packet.client_id, packet.user)
+        )
+        logins, self._password = self._parts.logins, packet.password or b""
+        if self._login:
+            return
         # Some programs insist on sending a password. A token counts even where none is needed.
-        if not self._needs_token and not (password or b"").startswith(SECRET_PREFIX.encode()):
+        if self._password.startswith(SECRET_PREFIX.encode()) and (
+            logins.hash_of(packet.user) is None or self._parts.tokens.find(self._password)
+        ):
+            self._needs_token = True
+        elif logins.is_used:
+            host = self._outlet.address.rpartition(":")[0]
+            user = await logins.user_of(packet.user, packet.password, host, needs_login=self._needs_token)
+            if user is not None:
+                self._login, self._hash = USER_PREFIX + user, logins.hash_of(user)
+
+    def _authenticate(self, client_id: str) -> ClientAccess:
+        self._client_id = self._client_id or client_id
+        access = self._access(client_id)
+        if access.token:
+            if not self._parts.places.has_share(access.token):
+                raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the token has too many clients: raise mqtt.connections_max")
+            self._parts.places.add(access.token, 1)
+            self._parts.incomplete.hold(self, 0)
+            self._holder, self._incomplete_bytes = access.token, 0
+        return access
+
+    def _access(self, client_id: str) -> ClientAccess:
+        if self._login and (rights := self._site.broker.rights_of(self._login, client_id)) is not None:
+            return ClientAccess(self._login, rights)
+        has_users = self._login or self._parts.logins.is_used
+        if not (self._needs_token or has_users):
             return ClientAccess()
-        token = self._token = self._parts.tokens.find(password or b"")
-        if token is None:
-            reason = ReasonCode.BAD_PASSWORD if password else ReasonCode.NOT_AUTHORIZED
-            raise MqttError(reason, "the password must be a valid token from `dep2p token create`")
-        if not self._parts.places.has_share(token.name):
-            raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the token has too many clients: raise mqtt.connections_max")
-        self._parts.places.add(token.name, 1)
-        self._parts.incomplete.hold(self, 0)
-        self._holder, self._incomplete_bytes = token.name, 0
-        return ClientAccess(token.name, token.rights)
+        token = self._token = self._parts.tokens.find(self._password)
+        if token is not None:
+            return ClientAccess(token.name, token.rights)
+        if has_users:
+            raise MqttError(ReasonCode.NOT_AUTHORIZED, "the user name or the password is wrong or missing")
+        reason = ReasonCode.BAD_PASSWORD if self._password else ReasonCode.NOT_AUTHORIZED
+        raise MqttError(reason, "the password must be a valid token from `dep2p token create`")
 
     async def _read_with(self, token: IssuedToken) -> None:
         with self._parts.tokens.in_use(token) as scope:
@@ -143,6 +208,7 @@ class MqttConnection:
 
     async def _process(self, data: bytes) -> None:
         conversation, site = self._conversation, self._site
+        site.broker.space.counts["bytes_received"] += len(data)
         self._window_bytes = 0
         for publications in conversation.receive(data, site.clock()):
             assert conversation.session is not None
@@ -195,5 +261,6 @@ class MqttConnection:
         # After a failure the reader goes on to its end: the client's last packets may still be unread.
         with suppress(*BROKEN):
             await self._stream.send_all(piece)
+        self._site.broker.space.counts["bytes_sent"] += len(piece)
         self._outlet.written(len(piece), is_borrowed=is_borrowed)
         self._reader.wake()

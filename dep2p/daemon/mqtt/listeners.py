@@ -11,6 +11,12 @@ from dep2p.errors import ConfigError
 def mqtt_certificate(config: MqttConfig, data_dir: Path) -> ListenerCertificate | None:
     """Check the listeners' settings, and return their certificate if they need one. Raises ConfigError."""
     certificate = ListenerCertificate("mqtt", config.tls_cert_file, config.tls_key_file, data_dir)
+    if config.allow_anonymous and config.auth == "always":
+        raise ConfigError('[mqtt] allow_anonymous contradicts auth = "always". Remove one of them.')
+    if config.tls_client_is_user and not config.tls_client_ca_file:
+        raise ConfigError("[mqtt] tls_client_is_user needs tls_client_ca_file, the authority of the certificates.")
+    if config.tls_client_ca_file and not (config.tls or config.websocket_tls):
+        raise ConfigError("[mqtt] tls_client_ca_file needs a listener with TLS. Set tls or websocket_tls.")
     for kind, host in hosts_of("mqtt", config.addresses).items():
         if not (is_loopback(host) or kind.endswith("tls") or config.allow_plain):
             raise ConfigError(

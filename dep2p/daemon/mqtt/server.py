@@ -1,6 +1,7 @@
 """The listeners of [mqtt], and the broker of their realm while the node is in it."""
 
 import logging
+import ssl
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,9 +17,11 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.http.client_listeners import ClientListener, hosts_of, open_client_listeners
 from dep2p.daemon.mqtt.connection import BROKEN, READ_BYTES, ListenerParts, MqttConnection
 from dep2p.daemon.mqtt.listeners import mqtt_certificate
+from dep2p.daemon.mqtt.logins import USER_PREFIX, MqttLogins
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.daemon.mqtt.session_file import SessionFile
 from dep2p.daemon.mqtt.summaries import client_summary, site_summary
+from dep2p.daemon.mqtt.sys_topics import publish_sys_topics
 from dep2p.daemon.mqtt.transport import ClientBytes, open_transport
 from dep2p.daemon.node_interface import NodeInterface
 from dep2p.daemon.shared_pool import SharedPool
@@ -63,10 +66,20 @@ class MqttServer:
         self._node = node
         self._data_dir = data_dir
         self._parts = ListenerParts(
-            tokens, SharedPool(config.connections_max), SharedPool(max(1, config.memory_bytes_max // 4)), self._log
+            tokens,
+            MqttLogins(config),
+            SharedPool(config.connections_max),
+            SharedPool(max(1, config.memory_bytes_max // 4)),
+            self._log,
         )
         self._origins = [each.lower().rstrip("/") for each in config.origins]
-        self._lines = TokenBucket(0.2, 20)
+        self._lines = {
+            "connects": TokenBucket(10, 2_000),
+            "refusals": TokenBucket(1, 200),
+            "errors": TokenBucket(0.2, 20),
+        }
+        """Each kind of log line has its own rate, so that strangers cannot crowd out the others."""
+        self._unlogged: Counter[str] = Counter()
         self._unproven: dict[trio.CancelScope, None] = {}
         """The connections that are not accepted yet, oldest first."""
         self._accepted: set[trio.CancelScope] = set()
@@ -84,7 +97,7 @@ class MqttServer:
         config = self._config
         if certificate := mqtt_certificate(config, self._data_dir):
             hosts = [host for kind, host in hosts_of("mqtt", config.addresses).items() if kind.endswith("tls")]
-            self.tls = certificate.serve(hosts)
+            self.tls = certificate.serve(hosts, config.tls_client_ca_file)
             certificate.warn_of_missing_addresses(hosts)
         self.listeners = open_client_listeners("mqtt", config.addresses, config.auth)
 
@@ -125,6 +138,7 @@ class MqttServer:
                 for kind, each in self.listeners.items():
                     nursery.start_soon(trio.serve_listeners, partial(self._accept, kind, each), [each.socket])
                     _logger.info("MQTT clients are served", extra={kind: each.address})
+                nursery.start_soon(self._parts.logins.watch, self._apply_logins, self.counts)
                 task_status.started()
                 while True:
                     try:
@@ -162,18 +176,27 @@ class MqttServer:
             else:
                 self.site, self._open_error = site, ""
                 self._attached.set()
+                nursery.start_soon(publish_sys_topics, site)
                 await joined.ended.wait()
                 failure = NotInRealmError("this node has left the realm")
                 self._close_all(str(failure))
                 nursery.cancel_scope.cancel()
         raise failure
 
-    def _rights_of(self, token_name: str) -> RightSet | None:
+    def _apply_logins(self) -> None:
+        for connection in list(self.connections):
+            connection.review_password()
+        if self.site is not None:
+            self.site.broker.refresh_rights()
+
+    def _rights_of(self, token_name: str, client_id: str = "") -> RightSet | None:
+        if token_name.startswith(USER_PREFIX):
+            return self._parts.logins.rights(token_name.removeprefix(USER_PREFIX), client_id)
         if token_name:
             token = self._parts.tokens.named(token_name)
             return None if token is None else token.rights
         demands = {each.demands.token for each in self.listeners.values()}
-        return None if self._config.auth == "always" or demands == {True} else ALL_RIGHTS
+        return None if self._config.auth == "always" or demands == {True} or self._parts.logins.is_used else ALL_RIGHTS
 
     def _close_all(self, why: str) -> None:
         self.site, self._problem, self._attached = None, why, trio.Event()
@@ -208,9 +231,8 @@ class MqttServer:
         self._unproven[scope] = None
         try:
             with scope, suppress(*BROKEN):
-                context = self.tls.context() if self.tls and kind.endswith("tls") else None
-                stream = await open_transport(socket, context, self._origins if "websocket" in kind else None)
-                address, error = await self._converse(stream, address, scope, needs_token)
+                stream, login = await self._shake_hands(socket, address, kind)
+                address, error = await self._converse(stream, address, scope, needs_token, login)
                 with trio.move_on_after(_CLOSE_S):
                     if error is not None and error.reason in _WHILE_SENDING:
                         await _discard_rest(stream)
@@ -226,10 +248,27 @@ class MqttServer:
             await trio.aclose_forcefully(socket)
         if error is not None and error.reason is not ReasonCode.SHUTTING_DOWN:
             self._count(error.reason, was_accepted)
-            self._log(address, error)
+            self._log(address, error, "errors" if was_accepted else "refusals")
+        elif was_accepted:
+            self._log_line("connects", f"the MQTT client {address!r} has disconnected")
+        elif scope.cancelled_caught:
+            self._log_line("refusals", f"the MQTT client {address!r} did not log in within its time")
+
+    async def _shake_hands(self, socket: trio.abc.Stream, address: str, kind: str) -> tuple[ClientBytes, str]:
+        """Return the client's stream, and the login that its certificate proves."""
+        context = self.tls.context() if self.tls and kind.endswith("tls") else None
+        if context is not None and self._config.tls_client_ca_file:
+            context.verify_mode = ssl.CERT_REQUIRED
+        try:
+            stream, name = await open_transport(socket, context, self._origins if "websocket" in kind else None)
+        except trio.BrokenResourceError as error:
+            cause = str(error.__cause__ or error)
+            self._log_line("refusals", f"the MQTT client {address!r} failed the handshake of mqtt.{kind}: {cause!r}")
+            raise
+        return stream, USER_PREFIX + name if name and self._config.tls_client_is_user else ""
 
     async def _converse(
-        self, stream: ClientBytes, address: str, scope: trio.CancelScope, needs_token: bool
+        self, stream: ClientBytes, address: str, scope: trio.CancelScope, needs_token: bool, login: str
     ) -> tuple[str, MqttError | None]:
         if self.site is None:
             with trio.move_on_after(_REALM_WAIT_S):
@@ -246,8 +285,9 @@ class MqttServer:
             self._unproven.pop(scope, None)
             self._accepted.add(scope)
             scope.deadline = float("inf")
+            self._log_line("connects", f"the MQTT client {connection.name!r} has connected")
 
-        connection = MqttConnection(self.site, self._parts, stream, address, needs_token=needs_token)
+        connection = MqttConnection(self.site, self._parts, stream, address, needs_token=needs_token, login=login)
         self.connections[connection] = None
         self.counts["connections_opened"] += 1
         try:
@@ -268,9 +308,16 @@ class MqttServer:
         else:  # any stranger can cause the second, so `check` does not show it
             self.counts["packets_refused" if was_accepted else "connections_denied"] += 1
 
-    def _log(self, client: str, error: MqttError) -> None:
-        if not self._lines.take(trio.current_time()):
-            _logger.info("the MQTT client %r got %r: %r", client, error.reason.name, str(error))
+    def _log(self, client: str, error: MqttError, kind: str = "errors") -> None:
+        self._log_line(kind, f"the MQTT client {client!r} got {error.reason.name!r}: {str(error)!r}")
+
+    def _log_line(self, kind: str, text: str) -> None:
+        if self._lines[kind].take(trio.current_time()):
+            self._unlogged[kind] += 1
+        elif omitted := self._unlogged.pop(kind, 0):
+            _logger.info("%s (%d such lines were left out)", text, omitted)
+        else:
+            _logger.info("%s", text)
 
 
 async def _discard_rest(stream: ClientBytes) -> None:

@@ -12,7 +12,7 @@ def client_summary(session: MqttSession) -> MqttClientSummary:
         client_id=session.client_id,
         connected=outlet is not None,
         address="" if outlet is None else outlet.address,
-        version="" if outlet is None else "5" if outlet.is_v5 else "3.1.1",
+        version="" if outlet is None else outlet.version,
         token=record.token,
         persistent=bool(record.expiry_s),
         expires_at_s=None if record.left_at_s is None else record.left_at_s + record.expiry_s,

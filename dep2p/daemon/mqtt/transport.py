@@ -4,7 +4,7 @@ import ssl
 import sys
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import trio
 
@@ -34,10 +34,17 @@ def acknowledge_segments(stream: ClientBytes) -> None:
 
 async def open_transport(
     socket: trio.abc.Stream, context: ssl.SSLContext | None, origins: Collection[str] | None
-) -> ClientBytes:
-    """Do the handshakes; ``origins`` turns on WebSocket. Raises ``trio.BrokenResourceError``, PermissionError."""
-    stream = socket
+) -> tuple[ClientBytes, str]:
+    """Do the handshakes, and return the stream with the common name of the client's certificate, or "".
+
+    ``origins`` turns on WebSocket. Raises ``trio.BrokenResourceError``, PermissionError.
+    """
+    stream, name = socket, ""
     if context is not None:
         stream = secured = trio.SSLStream(socket, context, server_side=True, https_compatible=True)
         await secured.do_handshake()
-    return stream if origins is None else await accept_websocket(stream, _SUBPROTOCOL, origins)
+        certificate: dict[str, Any] = secured.getpeercert() or {}
+        name = next(
+            (value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"), ""
+        )
+    return stream if origins is None else await accept_websocket(stream, _SUBPROTOCOL, origins), name

@@ -117,7 +117,7 @@ async def test_a_bad_packet_closes_only_its_connection_with_its_reason(autojump_
 
 async def test_connect_is_refused_with_the_code_of_the_clients_version(autojump_clock):
     async with open_sites() as (site,):
-        assert (await site.connect(version=3)).connack == b"\0\1"
+        assert (await site.connect(version=6)).connack == b"\0\1"
         assert (await site.connect(version=4, clean=False)).connack == b"\0\2"
         assert (await site.connect("x" * 257)).reason == 0x85
         assert (await site.connect(properties=b"\x15" + string("SCRAM"))).reason == 0x8C

@@ -99,7 +99,7 @@ async def test_native_subscribers_get_a_busy_clients_messages_in_order(autojump_
 
 async def test_sys_topics_stay_on_their_daemon(autojump_clock):
     async with open_sites(2) as sites:
-        readers = [await each.subscriber("$SYS/#") for each in sites]
+        readers = [await each.subscriber("$SYS/+") for each in sites]
         await readers[1].subscribe("#")
         await readers[0].publish("$SYS/a", b"x", 1)
         assert [await each.payloads() for each in readers] == [[b"x"], []]

@@ -53,8 +53,8 @@ def connect_packet(client_id="", *, version=5, clean=True, keep_alive=0, propert
         tail += (sized(more.get("will_properties", b"")) if version == 5 else b"") + b"".join(map(string, will))
     if password := more.get("password"):
         flags |= 0xC0
-        tail += string("user") + string(password)
-    head = string("MQTT") + bytes([version, flags]) + keep_alive.to_bytes(2)
+        tail += string(more.get("user", "user")) + string(password)
+    head = string("MQIsdp" if version & 127 == 3 else "MQTT") + bytes([version, flags]) + keep_alive.to_bytes(2)
     return packet(0x10, head + (sized(properties) if version == 5 else b"") + tail)
 
 

@@ -489,6 +489,11 @@ SHOWN: Final = (
         "The log names each client and the cause, such as a missing right or mqtt.packet_bytes_max.",
     ),
     ShownCounters(
+        "mqtt_login_reloads_failed", "refusals", "log",
+        "The MQTT password file or ACL file cannot be used, so its changes do not apply",
+        "The log names the file and the line.",
+    ),
+    ShownCounters(
         "mqtt_connections_refused_full", "refusals", "log",
         "MQTT clients were refused because a limit is reached",
         "Raise mqtt.connections_max, mqtt.sessions_max or mqtt.memory_bytes_max.",

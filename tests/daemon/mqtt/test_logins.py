@@ -1,0 +1,132 @@
+"""Devices keep the logins and rules that they had with Mosquitto, and operators see them."""
+
+import hashlib
+import logging
+from base64 import b64encode
+
+import pytest
+import trio
+
+from dep2p.config.mqtt import MqttConfig
+from dep2p.daemon.mqtt.logins import MqttLogins
+from dep2p.errors import ConfigError
+from dep2p.protocols.mqtt.acl import AclFile
+from dep2p.protocols.mqtt.topics import native_name
+from dep2p.protocols.rights.right_set import RightKind
+from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet, string
+
+ACL = "pattern home/%c/#\nuser ha\ntopic #\ntopic deny home/+/secret\n"
+HA, PLUG = {"user": "ha", "password": "pw"}, {"user": "plug", "password": "pw"}
+
+
+def password_line(user, password="pw"):
+    salt = b"twelve bytes"
+    digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, 101)
+    return f"{user}:$7$101${b64encode(salt).decode()}${b64encode(digest).decode()}\n"
+
+
+@pytest.fixture
+def files(tmp_path):
+    (tmp_path / "passwords").write_text(password_line("ha") + password_line("plug"))
+    (tmp_path / "acl").write_text(ACL)
+    return {"password_file": str(tmp_path / "passwords"), "acl_file": str(tmp_path / "acl")}
+
+
+async def test_each_login_is_checked_and_logged_without_its_password(autojump_clock, files, caplog):
+    caplog.set_level(logging.INFO)
+    async with open_sites(**files) as (site,):
+        tries = [HA, {}, HA | {"password": "hunter2"}, HA | {"user": "no\nbody"}]
+        assert [(await site.connect("id", **each)).reason for each in tries] == [0, 0x87, 0x87, 0x87]
+        await trio.sleep(1)
+    assert "'id at client:1, user ha' has connected" in caplog.text
+    assert r"user no\nbody' got 'NOT_AUTHORIZED'" in caplog.text
+    assert "hunter2" not in caplog.text
+
+
+async def test_wrong_passwords_slow_down_only_their_user_at_their_host(autojump_clock, files):
+    logins = MqttLogins(MqttConfig(**files))
+    for _ in range(30):
+        assert await logins.user_of("ha", b"old", "a", needs_login=True) is None
+    assert (now := trio.current_time()) >= 19
+    for user, host in (("plug", "a"), ("ha", "b")):
+        assert await logins.user_of(user, b"pw", host, needs_login=True) == user
+    assert trio.current_time() == now
+
+
+@pytest.mark.parametrize("version", [3, 4, 5])
+async def test_what_the_acl_denies_is_counted_and_ends_no_connection(autojump_clock, files, version):
+    async with open_sites(**files) as (site,):
+        ha = await site.subscriber("#", **HA)
+        plug = await site.connect("p", version=version, will=("other", b"will"), **PLUG)
+        for topic in ("home/q/state", "home/p/secret", "home/p/state"):
+            assert await plug.publish(topic, topic.encode(), 2, retain=True) is not None
+        await plug.drop()
+        assert await ha.payloads() == await (await site.subscriber("#", **HA)).payloads() == [b"home/p/state"]
+        assert site.server.counts["publishes_refused"] == 2
+        assert await ha.subscribe("$share/g/home/#") == 0x87
+
+
+@pytest.mark.parametrize("name", ["#", "+", "a/b", "a.b", "*", ">", "{name}", "%c", "%u", "$SYS", "x" * 2000], ids=len)
+def test_no_name_widens_a_right(name):
+    acl = AclFile("pattern %u/#\npattern %c/#")
+    for rights in (acl.rights(name, "id"), acl.rights("user", name)):
+        assert not any(rights.allows(RightKind.SUBSCRIBE, native_name(each)) for each in ("a", "a/b/c", "$SYS/x"))
+
+
+async def test_sessions_follow_the_files_through_restarts_and_edits(autojump_clock, files, tmp_path):
+    async with open_sites(**files) as (site,):
+        await (await site.subscriber("#", "p", **PLUG, **PERSISTENT)).drop()
+        await site.restart()
+        ha = await site.connect(**HA)
+        for topic in ("home/p/set", "home/q/set"):
+            await ha.publish(topic, topic.encode(), 1)
+        plug = await site.connect("p", **PLUG, **PERSISTENT)
+        assert await plug.payloads() == [b"home/p/set"]
+        for text, expected in (("topc", [b"x"]), ("user ha\ntopic #", [])):
+            (tmp_path / "acl").write_text(text)
+            await trio.sleep(5)
+            await ha.publish("home/p/set", b"x", 1)
+            assert await plug.payloads() == expected
+        assert site.server.counts["login_reloads_failed"]
+        (tmp_path / "passwords").write_text(password_line("ha") + password_line("plug", "new"))
+        assert await plug.end_reason() == 0x87
+        assert await ha.publish("a", b"", 1) == 0
+
+
+@pytest.mark.parametrize(
+    ("key", "line"),
+    [
+        *(("acl_file", each) for each in ("user", "topic reed a", "topic a/#/b", "topic deny $share/g/a")),
+        *(("password_file", each) for each in ("ha:hunter2", "hunter2", password_line("ha")[:-5])),
+    ],
+)
+def test_a_wrong_line_is_named_but_not_quoted(tmp_path, key, line):
+    (tmp_path / "file").write_text(f"# comment\r\n{line}", encoding="utf-16")
+    with pytest.raises(ConfigError, match="line 2") as caught:
+        MqttLogins(MqttConfig(**{key: str(tmp_path / "file")}))
+    assert "hunter2" not in str(caught.value)
+
+
+async def test_mqtt_3_1_has_no_session_flag_and_may_mark_a_repeated_subscribe(autojump_clock):
+    async with open_sites() as (site,):
+        await (await site.connect("old", version=3, clean=False)).drop()
+        client = await site.connect("old", version=3, clean=False)
+        await client.send(packet(0x8A, b"\0\1" + string("a") + b"\1"))
+        assert (client.connack, await client.read(9, wait_s=5)) == (b"\0\0", (0x90, b"\0\1\1"))
+        assert site.server.clients()[0].version == "3.1"
+
+
+@pytest.mark.parametrize("level", [0x83, 0x84])
+async def test_a_bridge_of_mosquitto_gets_no_echo_and_the_retain_flag(autojump_clock, level):
+    async with open_sites() as (site,):
+        bridge = await site.subscriber("#", "bridge", version=level)
+        await bridge.publish("a", b"own", 1)
+        await (await site.connect()).publish("a", b"other", 1, retain=True)
+        assert [(each.payload, each.retain) for each in await bridge.messages()] == [(b"other", True)]
+
+
+async def test_sys_topics_come_at_once_and_then_when_they_change(autojump_clock):
+    async with open_sites() as (site,):
+        client, other = await site.subscriber("$SYS/broker/+/connected"), await site.subscriber("#")
+        assert await client.payloads(wait_s=30) == [b"0", b"2"]
+        assert not await other.payloads()
