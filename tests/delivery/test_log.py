@@ -143,6 +143,21 @@ async def test_a_subscriber_hears_once_of_what_expired_before_the_publisher_rest
 
 
 @in_a_fleet
+async def test_a_gap_is_reported_although_it_travels_with_a_repeated_message(fleet):
+    async with fleet.hub.subscribe("a") as messages, fleet.running("device") as device:
+        await device.publish_reliably("a", b"unconfirmed", ttl_s=WEEK_S)
+        await trio.sleep(1)
+        await fleet.cut(device, fleet.hub)
+        for connection in device.host.connections(fleet.hub.peer_id):
+            connection.abort("the link is cut")
+        assert await read(messages, 1) == [b"unconfirmed"]
+        await device.publish_reliably("a", b"brief", ttl_s=1)
+        await trio.sleep(5)
+        fleet.network.heal()
+        assert await read(messages) == [Lagged(1)]
+
+
+@in_a_fleet
 async def test_a_leaf_without_its_hub_finds_the_readers_later(fleet):
     async with fleet.running("device", is_leaf=True) as device:
         await fleet.cut(device, fleet.hub)

@@ -37,6 +37,10 @@ def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():
     assert breaches_of(simulate(plan_of(6, topologies=["chain"]))) == []
 
 
+def test_concurrent_calls_keep_their_order_while_they_wait_for_their_link():
+    assert unexpected(simulate(plan_of(121))) == []
+
+
 def test_the_fixed_seeds_have_every_topology_fault_sender_and_reader():
     kinds = {kind for sides in CHANNELS.values() for side in sides for kind in side}
     assert {*TOPOLOGIES, *FAULTS, *kinds} - {each for seed in SEEDS for each in plan_of(seed).features} == set()
