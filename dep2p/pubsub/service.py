@@ -18,22 +18,13 @@ from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.seams import time
 from dep2p.errors import (
     Dep2pError,
-    ProtocolError,
-    SealedContentError,
     TooManyTopicsError,
 )
 from dep2p.gossipsub.effects import (
     Deliver,
-    Dial,
-    Disconnect,
     Effect,
-    HoldPeer,
     Lane,
-    MeshesInUse,
-    OpenStream,
     PublishAccepted,
-    PublishExpired,
-    ResetStream,
     Send,
     Validate,
 )
@@ -50,14 +41,13 @@ from dep2p.gossipsub.events import (
     SetHub,
     Verdict,
 )
-from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader, message_headers, reply_wanted
+from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.interest import RealmInterest
 from dep2p.gossipsub.missed import PublishLog
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX, RPC_OVERHEAD_BYTES, GossipParams
-from dep2p.gossipsub.patterns import PatternSet, has_wildcard, matches, pattern_tokens
-from dep2p.gossipsub.reasons import MISUSES
+from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.router import Router
-from dep2p.gossipsub.rpc import IHave, PeerInfo, Rpc
+from dep2p.gossipsub.rpc import IHave, Rpc
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.signing.policy import MessageSigning
 from dep2p.gossipsub.topic_types import (
@@ -68,17 +58,18 @@ from dep2p.gossipsub.topic_types import (
     OnNoPeers,
     PublishResult,
     TopicMessage,
-    TopicQuestion,
 )
 from dep2p.gossipsub.tracing.libp2p_events import TRACE_TYPES, TraceBuffer
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
 from dep2p.protocols.realm.statement import TopicGroup
-from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
-from dep2p.pubsub.access import TopicAccess, author_id
+from dep2p.pubsub.access import TopicAccess
 from dep2p.pubsub.hubs import PubSubHubs
+from dep2p.pubsub.joined_topics import JoinedTopics
+from dep2p.pubsub.local_delivery import LocalDelivery
 from dep2p.pubsub.logged import LoggedTopics
 from dep2p.pubsub.network import PubSubNetwork, within_limits
+from dep2p.pubsub.peer_effects import PeerEffects
 from dep2p.pubsub.peer_links import PeerTurns, PubSubLinks
 from dep2p.pubsub.publisher import Publishing
 from dep2p.pubsub.rpc_receiver import RpcReceiver
@@ -90,13 +81,10 @@ from dep2p.pubsub.types import DistantReaders, GroupReaders, ProgramOutcomes, Re
 from dep2p.pubsub.validation import Validation
 from dep2p.traces.schema import Depth
 from dep2p.tracing.event_log import TraceLog
-from dep2p.types import PeerId, RealmId, Rng, parse_peer_id, peer_id_bytes, peer_id_from_bytes
+from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
 
 logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
-_NAMED_TTL_S: Final = 600.0
-_MATCHED_MAX: Final = 4_096
-"""Topics whose matching patterns are cached."""
 _REST_S: Final = 300.0
 """Seconds between the heartbeats of a quiet router, which only free memory."""
 _LISTS_OF_READERS: Final = frozenset({OwnHeader.CAPTURED_BY, OwnHeader.LOGGED_FOR})
@@ -119,14 +107,6 @@ def params_from(limits: Limits) -> GossipParams:
     )
 
 
-def _take_singly(states: Sequence[SharedTopic]) -> bool:
-    """Whether a group or a tap needs each message by itself."""
-    for state in states:
-        if state.groups or state.activity.taps:
-            return True
-    return False
-
-
 @has_old_names
 class PubSub:
     """Pub/sub of one realm, or of the public network. Everything but `run` may be called while `run` runs."""
@@ -137,7 +117,6 @@ class PubSub:
         self.realm_id: RealmId | None = network.realm_id
         self.params = params
         self._own = identity.peer_id
-        self._host = host
         self._limits = limits
         self._wire = wire
         self.counters_by_name: Counter[str] = Counter()
@@ -164,21 +143,16 @@ class PubSub:
         self.hubs: PubSubHubs = PubSubHubs(self._router, self.handle, network.uplink, is_leaf=network.options.is_leaf)
         self._rests = False
         self._trace = RouterTrace(self._router, self.traces, self.realm_id)
-        self._topics: dict[str, SharedTopic] = {}
+        self._joined = JoinedTopics(params.topic_bytes_max)
+        self._topics, self._matching = self._joined.by_name, self._joined.matching
         self.held_topics: int = 0
         """The number of topics that have a handle."""
-        self._patterns: PatternSet[SharedTopic] = PatternSet()
-        """Those of `_topics` that are patterns."""
-        self._matched: dict[str, Sequence[SharedTopic]] = {}
-        self._recorders: dict[TopicRecorder, str] = {}
         self.retaining: dict[object, list[RouterMessage]] = {}
         """By stamp, the retained publishes in progress. Each list gets the message."""
         self.check_signature: Callable[[RouterMessage], str | None] = wire.check_signature
         """Returns why the signature of a message does not hold, or None."""
         self._timer = DeadlineTimer(self._on_time)
         self._bursts_at_s = float("-inf")
-        self._wall_offset_s = time.time() - trio.current_time()
-        """The Unix time at the zero of trio's clock, refreshed at each heartbeat."""
         self._holds: dict[object, None] = {}
         self._released = trio.lowlevel.ParkingLot()
         self.outcomes: ProgramOutcomes | None = None
@@ -203,9 +177,11 @@ class PubSub:
             self.counters_by_name,
             PeerTurns(network.fairness, _PUBLIC_LINE if network.realm_id is None else None),
         )
+        self._peer_effects = PeerEffects(host, self._links, self.hubs)
         self._sending = RpcSender(self._links, wire, self._send_dropped)
         self._send = self._sending.send
         self._publishing = Publishing(self, self._router, self._links, limits, params, self._sending, self._trace)
+        self._local = LocalDelivery(self, self._joined, self._links, self._publishing.backpressure, access, self._trace)
         self.published: PublishLog = self._publishing.log
         self.logged: LoggedTopics = LoggedTopics(self, self._router, self._publishing, self._matching, self._own)
         self._validation = Validation(
@@ -267,7 +243,7 @@ class PubSub:
         self.perform(self._router.on_deadline(now), now)
         if now >= self._bursts_at_s:
             self._bursts_at_s = now + self.params.heartbeat_interval_s
-            self._wall_offset_s = time.time() - now
+            self._local.wall_offset_s = time.time() - now
             self._announce_bursts()
             self._validation.review_early(now)
         self._rests = has_beaten and self._router.is_quiet
@@ -277,7 +253,7 @@ class PubSub:
         """Resume the heartbeats. Call it before the router gets an event."""
         if self._rests:
             self._rests, now = False, trio.current_time()
-            self._wall_offset_s = time.time() - now
+            self._local.wall_offset_s = time.time() - now
             self._router.resume(now)
             self.schedule_deadline()
 
@@ -328,7 +304,7 @@ class PubSub:
                     "leave one, or subscribe to a pattern such as sensors.*.temp"
                 )
             self.handle(Join(name))
-            state = self._topics[name] = SharedTopic(self, name)
+            state = self._joined.add(SharedTopic(self, name))
             self.held_topics += 1
             self._review_readers()
         state.handles += 1
@@ -342,11 +318,11 @@ class PubSub:
     def recording(self, name: str, recorder: TopicRecorder) -> Generator[None, None, None]:
         """Give the messages of a topic or pattern to a recorder, which may `hold` the network. Raises as `join`."""
         state = self.join_name(name)
-        state.activity.taps[recorder], self._recorders[recorder] = recorder, name
+        state.activity.taps[recorder], self._joined.recorders[recorder] = recorder, name
         try:
             yield
         finally:
-            del state.activity.taps[recorder], self._recorders[recorder]
+            del state.activity.taps[recorder], self._joined.recorders[recorder]
             self.leave(state)
 
     def complete(self, message: RouterMessage) -> None:
@@ -359,9 +335,7 @@ class PubSub:
         state = self._topics.get(pattern)
         if state is None or not state.is_pattern:
             self.handle(JoinMatching(pattern))
-            state = self._topics[pattern] = SharedTopic(self, pattern, is_pattern=True)
-            self._patterns.add(pattern_tokens(pattern), state)
-            self._matched.clear()
+            state = self._joined.add(SharedTopic(self, pattern, is_pattern=True))
             self._review_readers()
         state.handles += 1
         return state
@@ -375,11 +349,8 @@ class PubSub:
             self._forget(state)
 
     def _forget(self, state: SharedTopic) -> None:
-        del self._topics[state.name]
-        if state.is_pattern:
-            self._patterns.remove(pattern_tokens(state.name))
-            self._matched.clear()
-        else:
+        self._joined.remove(state)
+        if not state.is_pattern:
             self.held_topics -= 1
         state.end()
         self._review_readers()
@@ -401,20 +372,6 @@ class PubSub:
     def add_neighbour(self, peer: PeerId) -> None:
         """Exchange topics with a connected member directly."""
         self._links.add(peer)
-
-    def _matching(self, topic: str) -> Sequence[SharedTopic]:
-        """Return the joined topic and the joined patterns that get the messages of a topic."""
-        state = self._topics.get(topic)
-        if not self._patterns.count:
-            return () if state is None else (state,)
-        patterns = self._matched.get(topic)
-        if patterns is None:
-            if len(self._matched) >= _MATCHED_MAX:
-                self._matched.clear()
-            patterns = self._patterns.match(topic)
-            if len(topic) <= self.params.topic_bytes_max:
-                self._matched[topic] = patterns
-        return patterns if state is None or state.is_pattern else (state, *patterns)
 
     @property
     def topics_by_name(self) -> Mapping[str, SharedTopic]:
@@ -642,7 +599,7 @@ class PubSub:
         """Publish messages with the same routes. Returns False, with nothing done, if they must go one by one."""
         if self._access is None or topics[0] in self._validation.by_topic or not all([one.is_plain for one in headers]):
             return False
-        states, readers = self._matching(topics[0]), self._local_readers(topics[0], origin)
+        readers = self._joined.local_readers(topics[0], origin)
         size_bytes = sum(map(len, bodies)) + sum([each.size_bytes for each in headers]) if readers else 0
         if not all(one.has_ample_room(len(bodies), size_bytes) for one in readers):
             return False
@@ -650,18 +607,9 @@ class PubSub:
         needs_peers = on_no_peers != "ok" and not (readers and on_no_peers == "error")
         data = self._access.outgoing_all(topics, bodies)
         messages = self._publishing.publish_run(topics, data, headers, needs_peers=needs_peers)
-        if not messages or not states:
-            return bool(messages)
-        if self._trace.log is not None or _take_singly(states):
-            for message in messages:
-                self.deliver_local(message, origin)
-            return True
-        for state in states:
-            state.activity.published += len(messages)
-        if readers:
-            self.counters_by_name["messages_delivered_local"] += len(messages)
-            self._put_all(readers, messages, bodies, None, trio.current_time())
-        return True
+        if messages and self._matching(topics[0]):
+            self._local.deliver_own_run(messages, bodies, readers, origin)
+        return bool(messages)
 
     def outgoing(self, topic: str, body: bytes) -> bytes:
         """Return the payload of an own publish. Raises AccessDeniedError, SealedContentError. Called by the log."""
@@ -679,39 +627,16 @@ class PubSub:
 
     def deliver_local(self, message: RouterMessage, origin: object | None) -> int:
         """Give a publish of ``origin`` to the other subscriptions of this node; return their number."""
-        if self.retaining and (signed := self.retaining.get(message.headers.own.get(OwnHeader.RETAIN))) is not None:
-            signed.append(message)
-        if self.params.emit_self:  # the router delivers them itself then
-            return 0
-        readers: list[Subscription] = []
-        for state in self._matching(message.topic):
-            state.activity.note(message, None)
-            if state.subscriptions:
-                chosen = state.chosen(message.id, self.groups) if state.groups else state.subscriptions
-                readers += [one for one in chosen if one.hears(origin)]
-        if readers:
-            now = trio.current_time()
-            delivered = self.public_message(message, None, now)
-            self.counters_by_name["messages_delivered_local"] += 1
-            self._trace.delivered_locally(message, len(readers), now)
-            for subscription in readers:
-                subscription.put_local(delivered)
-        return len(readers)
+        return self._local.deliver_local(message, origin)
 
     def has_local_readers(self, topic: str, origin: object | None) -> bool:
         """Whether a subscription or a recorder of this node gets what ``origin`` publishes to the topic."""
-        return bool(self._local_readers(topic, origin) or self._recorders_of(topic))
-
-    def _recorders_of(self, topic: str) -> list[TopicRecorder]:
-        return [recorder for recorder, name in self._recorders.items() if matches(name, topic)]
-
-    def _local_readers(self, topic: str, origin: object | None) -> list[Subscription]:
-        return [one for state in self._matching(topic) for one in state.subscriptions if one.hears(origin)]
+        return bool(self._joined.local_readers(topic, origin) or self._joined.recorders_of(topic))
 
     async def _wait_for_local_readers(self, topic: str, origin: object | None) -> None:
         """Until no subscription with the policy "pause" is full. One that is full holds this network: see `hold`."""
-        while any(one.holds_publishers for one in self._local_readers(topic, origin)) or any(
-            recorder in self._holds for recorder in self._recorders_of(topic)
+        while any(one.holds_publishers for one in self._joined.local_readers(topic, origin)) or any(
+            recorder in self._holds for recorder in self._joined.recorders_of(topic)
         ):
             self.counters_by_name["publishes_delayed_local_reader"] += 1
             await self._released.park()
@@ -778,18 +703,13 @@ class PubSub:
 
     def public_message(self, message: RouterMessage, peer: PeerId | None, now: float) -> TopicMessage:
         """Return a message in the form for apps. ``now``: when it came, on trio's clock. Raises SealedContentError."""
-        author, data = message.author, message.data
-        if data[:MARK_BYTES] == MARK and self._access is not None:
-            data = self._access.opened(message)
-        sender = author_id(author) if author else None
-        seqno = int.from_bytes(message.seqno, "big") if message.seqno else None
-        made = TopicMessage(
-            message.topic, data, sender, seqno, message.id, peer, message.headers, now + self._wall_offset_s
-        )
-        if message.headers is NO_HEADERS or self.give_answer is None or sender is None:
-            return made
-        wanted = reply_wanted(message.headers, now)
-        return made if wanted is None else TopicQuestion(made, sender, wanted, self.give_answer)
+        return self._local.public_message(message, peer, now)
+
+    def deliver_all(
+        self, messages: Sequence[RouterMessage], bodies: list[bytes], peer: PeerId, now: float, is_plain: bool
+    ) -> None:
+        """Deliver a run with the same routes, whose opened payloads are ``bodies``. Called by the receiver."""
+        self._local.deliver_all(messages, bodies, peer, now, is_plain)
 
     # Effects
 
@@ -814,61 +734,13 @@ class PubSub:
             if kind is Send:
                 self._send(effect)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
             elif kind is Deliver:
-                self._deliver(effect, now)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+                self._local.deliver(effect, now)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
             elif kind is Validate:
                 self._validate(effect)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
             elif kind is PublishAccepted:
                 self._publishing.published = effect  # type: ignore[assignment]  # pyright: ignore[reportAttributeAccessIssue]
             elif kind not in TRACE_TYPES:
-                self._perform_other(effect, now)
-
-    def _perform_other(self, effect: Effect, now: float) -> None:
-        match effect:
-            case OpenStream(peer):
-                self._links.open(peer)
-            case ResetStream(peer, _):
-                self._links.reset_inbound(peer)
-            case HoldPeer(peer, seconds):
-                self.counters_by_name["peers_held_control_rate"] += 1
-                self._links.hold_for(peer, seconds)
-            case Disconnect(peer, reason):
-                self.counters_by_name[f"disconnect_hints_{reason.replace(' ', '_')}"] += 1
-                logger.info("%s cannot be used for pub/sub: %s", peer, reason)
-                if reason in MISUSES:
-                    self._links.disconnect(peer)
-                # While the connection lives the router tries on, with pauses of up to half a minute.
-                self._links.open(peer)
-            case PublishExpired(_, message):
-                logger.warning("a publish to %r found no peer in time: dropped", message.topic)
-            case MeshesInUse(names):
-                self.hubs.on_busy(names)
-            case Dial(peer, info):
-                if peer is not None:
-                    self._links.dial(peer)
-                elif info is not None:
-                    self._dial_named(info)
-            case _:
-                pass
-
-    def _dial_named(self, info: PeerInfo) -> None:
-        """Dial a peer that a trusted neighbour named when it pruned us, at the addresses that this node knows.
-
-        The peer's signed record adds the addresses that it signed. Other addresses of a PRUNE are ignored.
-        """
-        try:
-            peer = parse_peer_id(peer_id_from_bytes(info.peer))
-        except ValueError:
-            self.counters_by_name["px_peers_malformed"] += 1
-            return
-        if info.record:
-            try:
-                self._host.add_signed_record(peer, info.record, ttl_s=_NAMED_TTL_S)
-                self.counters_by_name["px_records_taken"] += 1
-            except ProtocolError as error:
-                self.counters_by_name["px_records_refused"] += 1
-                logger.debug("the record of %s that a neighbour passed on does not hold: %s", peer, error)
-        self.counters_by_name["px_peers_dialed"] += 1
-        self._links.dial(peer)
+                self._peer_effects.perform(effect)
 
     @property
     def router_trace(self) -> RouterTrace:
@@ -901,93 +773,6 @@ class PubSub:
             return
         has_signature = self._wire.has_signatures and validate.authenticate
         self._validation.put(validate.ticket, message, validate.peer, has_signature=has_signature)
-
-    def _deliver(self, deliver: Deliver, now: float) -> None:
-        states, is_read = self._matching(deliver.message.topic), False
-        if self._links.pressed and self.hubs.is_hub and deliver.peer is not None:
-            self._publishing.backpressure.hold_back(deliver.peer, deliver.message.topic)
-        if not deliver.message.headers.is_plain and self.logged.is_brought(deliver.message.headers):
-            return
-        for state in states:
-            state.activity.note(deliver.message, deliver.peer)
-            if self.on_heard is not None and deliver.peer is not None:
-                self.on_heard(state, deliver.message.author, int.from_bytes(deliver.message.seqno), 1)
-            is_read = is_read or bool(state.subscriptions)
-        if is_read:
-            try:
-                message = self.public_message(deliver.message, deliver.peer, now)
-            except SealedContentError:  # the validation has counted it
-                pass
-            else:
-                self.counters_by_name["messages_delivered"] += self._put(states, message)
-                return
-        elif not states:
-            self.counters_by_name["messages_carried"] += 1
-        elif not self._recorders_of(deliver.message.topic):
-            self.counters_by_name["messages_without_subscription"] += 1
-        else:
-            self.counters_by_name["messages_only_captured"] += 1
-        if self.outcomes is not None:
-            self.outcomes.unread(deliver.message.id)
-
-    def _put(self, states: Sequence[SharedTopic], message: TopicMessage) -> bool:
-        """Give a message to the subscriptions, and return whether any of them is chosen for it."""
-        chosen: list[Subscription] = []
-        for state in states:
-            chosen += state.chosen(message.id, self.groups) if state.groups else state.subscriptions
-        for subscription in chosen:
-            subscription.put(message)
-        if not chosen and any(state.groups for state in states):
-            # Another reader of the group has it: as far as its author is concerned, this node is done with it.
-            self.message_handled(message.id)
-        return bool(chosen)
-
-    def deliver_all(
-        self, messages: Sequence[RouterMessage], bodies: list[bytes], peer: PeerId, now: float, is_plain: bool
-    ) -> None:
-        """Deliver a run with the same routes, whose opened payloads are ``bodies``. Called by the receiver."""
-        if self._trace.log is not None:
-            self._trace.delivered_all(messages, peer, now, is_plain)
-        first = messages[0]
-        states = self._matching(first.topic)
-        if not is_plain or _take_singly(states):
-            for message in messages:
-                self._deliver(Deliver(message, peer), now)
-            return
-        if self._links.pressed and self.hubs.is_hub:
-            self._publishing.backpressure.hold_back(peer, first.topic)
-        readers: list[Subscription] = []
-        for state in states:
-            readers += state.subscriptions
-            state.activity.note_all(messages, peer)
-            if self.on_heard is not None:
-                self.on_heard(state, first.author, int.from_bytes(first.seqno), len(messages))
-        if readers:
-            self.counters_by_name["messages_delivered"] += len(messages)
-            self._put_all(readers, messages, bodies, peer, now)
-            return
-        self.counters_by_name["messages_without_subscription" if states else "messages_carried"] += len(messages)
-        if self.outcomes is not None:
-            for message in messages:
-                self.outcomes.unread(message.id)
-
-    def _put_all(
-        self,
-        readers: Sequence[Subscription],
-        messages: Sequence[RouterMessage],
-        bodies: Sequence[bytes],
-        peer: PeerId | None,
-        now: float,
-    ) -> None:
-        sender, at_s, number = author_id(messages[0].author), now + self._wall_offset_s, int.from_bytes
-        made: list[TopicMessage] = []
-        size_bytes = 0
-        for index, each in enumerate(messages):
-            body, headers = bodies[index], each.headers
-            made.append(TopicMessage(each.topic, body, sender, number(each.seqno), each.id, peer, headers, at_s))
-            size_bytes += len(body) + headers.size_bytes
-        for subscription in readers:
-            subscription.put_all(made, size_bytes)
 
     def has_seen(self, message_id: bytes) -> bool:
         """Whether a message was taken, or judged, within the time that the node remembers."""
