@@ -46,6 +46,11 @@ def pubsub_protocol(realm_id: RealmId, version: str = "1.2.0") -> str:
     return f"/dep2p/app/{realm_id}/pubsub/{version}"
 
 
+_ENCODED_MAX: Final = 8
+_ENCODED_BYTES_MAX: Final = 131_072
+"""The number and the size of the batches whose encoding is kept."""
+
+
 @dataclass(frozen=True, slots=True)
 class Pace:
     """How fast messages go to one peer: ``messages`` at once, and as many again after each ``interval_s``.
@@ -159,6 +164,7 @@ class RealmWire:
     """GOSSIP frames of one realm."""
 
     def __init__(self, identity: Identity, psk: bytes, realm_id: RealmId, params: GossipParams) -> None:
+        self._encoded: dict[object, list[bytes]] = {}
         self._framings: dict[str, FrameMessages] = {
             pubsub_protocol(realm_id): partial(self._frame_messages, encode_batch),
             pubsub_protocol(realm_id, "1.1.0"): partial(self._frame_messages, encode_uniform_batch),
@@ -193,6 +199,18 @@ class RealmWire:
     def framing(self, protocol: str) -> FrameMessages:
         return self._framings[protocol]
 
+    def _encode_once(self, encode_whole: FrameMessages, batch: Sequence[RpcMessage]) -> list[bytes]:
+        """The writers of all neighbours in a mesh take the same batches, one after the other."""
+        key = encode_whole, batch[0].batch
+        parts = self._encoded.get(key)
+        if parts is None:
+            parts = encode_whole(batch)
+            if sum(map(len, parts)) <= _ENCODED_BYTES_MAX:
+                self._encoded[key] = parts
+            if len(self._encoded) > _ENCODED_MAX:
+                del self._encoded[next(iter(self._encoded))]
+        return parts
+
     def _frame_messages(self, encode_whole: FrameMessages, messages: Sequence[RpcMessage]) -> list[bytes]:
         pieces: list[bytes] = []
         start = 0
@@ -201,7 +219,7 @@ class RealmWire:
             if not message.signature:
                 self._codec.sign_waiting()
             if message.batch is not None and (batch := whole_batch_at(messages, start)):
-                parts = encode_whole(batch)
+                parts = self._encode_once(encode_whole, batch)
                 if parts and (size := sum(map(len, parts))) <= self._payload_bytes_max:
                     pieces += (encode_header(_GOSSIP, size), *parts)
                     start += len(batch)
