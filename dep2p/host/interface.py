@@ -120,7 +120,8 @@ ROUND_TRIP_MAX_S: Final = 8.0
 
 def with_round_trips(timeout_s: float, count: int, connection: Connection | None) -> float:
     """Return a timeout plus the time of that many round trips on a connection."""
-    return timeout_s + count * min((connection and connection.rtt_s) or 0.0, ROUND_TRIP_MAX_S)
+    rtt_s = None if connection is None else connection.rtt_s
+    return timeout_s + count * min(rtt_s or 0.0, ROUND_TRIP_MAX_S)
 
 
 def is_tunnelled(connection: Connection) -> bool:

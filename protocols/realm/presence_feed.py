@@ -114,7 +114,9 @@ class PresenceFeed:
                     changes[audience].append((peer, hops))
                 if hops:
                     told[peer] = hops
-        kinds = {link: (each, self._hops_max[link]) for link, each in self._audiences.items() if changes[each]}
+        kinds: dict[int, tuple[Audience, int]] = {
+            link: (each, self._hops_max[link]) for link, each in self._audiences.items() if changes[each]
+        }
         frames = {kind: _encoded(changes[kind[0]], kind[1]) for kind in dict.fromkeys(kinds.values())}
         return [SendFrames(link, frames[kind], is_reply=False, is_vital=True) for link, kind in kinds.items()]
 
