@@ -68,6 +68,8 @@ class OwnHeader(IntEnum):
     """Bytes, in a reliable publish that gossip carries too: the members that ignore that copy."""
     MQTT_UPDATED = 19
     """Bytes: the sites whose clients get the message in an update, and not from the log."""
+    MQTT_LOST_SITE = 20
+    """The site in whose place a will is published."""
 
 
 _ONLY_STAMP: Final = bytes([0xA1, OwnHeader.RETAIN, 0x1B])

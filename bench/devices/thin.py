@@ -6,7 +6,6 @@ hub, as a broker is for MQTT. In the rows ``…/beyond-hub`` it is another serve
 
 import os
 import re
-import subprocess
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -39,7 +38,6 @@ _READING: Final = b'{"celsius":21.53,"battery":87}'
 _PEER: Final = "MQTT over TLS"
 _RTT_S: Final = 0.6
 _WAKES: Final = 3
-_CERTIFICATE: Final = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert"
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +166,7 @@ async def _written_bytes(data_dir: str) -> int:
 
 
 def _mqtt(network: CarrierNetwork, plan: ThinPlan, costs: _Costs, folder: Path) -> None:
-    subprocess.run([*_CERTIFICATE.split(), "-subj", "/CN=broker"], cwd=folder, capture_output=True, check=True)
+    servers.create_certificate(folder)
     network.devices.run("nft", "insert rule ip closed in iifname lo accept")  # paho connects to itself
     listener = f"user root\nlistener 8883 {SERVER_IPS[0]}\ncertfile {folder}/cert\nkeyfile {folder}/key\n"
     try:

@@ -203,6 +203,12 @@ def nats(settings: str = "", *, syncs: bool = True) -> Server:
     return Server(f"nats://127.0.0.1:{port}", [_nats_program(), "-c", str(folder / "conf")], port, folder)
 
 
+def create_certificate(folder: Path) -> None:
+    """Write a broker's self-signed ``cert`` and its ``key``."""
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert"
+    subprocess.run([*command.split(), "-subj", "/CN=broker"], cwd=folder, capture_output=True, check=True)
+
+
 def mosquitto(settings: str = "") -> Server:
     """A new MQTT broker, not started. It sends a subscriber any number of retained messages."""
     program = shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin")

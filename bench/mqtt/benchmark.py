@@ -1,5 +1,6 @@
 """mqtt: `mosquitto_pub` to `mosquitto_sub` through one broker and through two, and the memory of idle clients."""
 
+import base64
 import os
 import shutil
 import socket
@@ -18,6 +19,7 @@ from bench.harness.processes import WorkerError
 from bench.harness.report import Result, Sample
 from bench.harness.servers import missing
 from bench.mqtt.brokers import RunningBroker, daemons, mosquittos
+from bench.mqtt.idle import idle_sites
 from dep2p.base.system.process import raise_descriptors_max
 from dep2p.protocols.mqtt import packets
 from dep2p.protocols.mqtt.encoder import encode_packet
@@ -26,7 +28,8 @@ from dep2p.protocols.mqtt.fields import prefixed
 _LINE: Final = b"x" * 100 + b"\n"
 _MESSAGES_PER_S: Final = (50_000, 5_000)
 """The messages of a round for each second of the effort, by QoS."""
-_TARGETS: Final = (0.5, 0.3)
+_TARGETS: Final = (0.5, 0.5)
+_BYTES_RATIO_MAX: Final = 1.6
 _CLIENT_KB_MAX: Final = 20
 _CONNECTING_MAX: Final = 50
 _WAIT_S: Final = 60.0
@@ -36,7 +39,12 @@ async def mqtt(run: Run) -> list[Result]:
     """Measure all cases. Raises WorkerError."""
     if shutil.which("mosquitto_pub") is None:
         raise WorkerError(str(missing("mosquitto-clients")))
-    return [*await _rates(run, "local", 1, [0]), *await _rates(run, "sites", 2, [0, 1]), await _memory(run)]
+    return [
+        *await _rates(run, "local", 1, [0]),
+        *await _rates(run, "sites", 2, [0, 1]),
+        await _memory(run),
+        *await idle_sites(run),
+    ]
 
 
 async def _rates(run: Run, name: str, brokers: int, levels: Sequence[int]) -> list[Result]:
@@ -48,6 +56,11 @@ async def _rates(run: Run, name: str, brokers: int, levels: Sequence[int]) -> li
             flows = [await open_flow(stack, side, qos) for side in sides]
             ours, theirs = await alternate(run, [partial(each.measure, count) for each in flows])
             results.append(Result(f"mqtt/{name}/qos{qos}", "msg/s", "mosquitto", ours, theirs, target=_TARGETS[qos]))
+            if qos and shutil.which("ss") is not None:
+                ours, theirs = [[await each.measure_bytes(count)] for each in flows]
+                results.append(
+                    Result(f"mqtt/{name}/bytes", "B", "mosquitto", ours, theirs, target=1 / _BYTES_RATIO_MAX)
+                )
     return results
 
 
@@ -75,11 +88,17 @@ class MqttFlow:
             return
         raise WorkerError(f"mosquitto_sub got nothing in {_WAIT_S:g} s")
 
-    async def measure(self, count: int) -> Sample:
+    async def measure_bytes(self, count: int) -> Sample:
+        """Count the bytes between the brokers for a message that hardly compresses. Raises WorkerError."""
+        before = self._brokers[0].uplink_bytes()
+        await self.measure(count, b"".join(base64.b85encode(os.urandom(80)) + b"\n" for _ in range(count)))
+        return Sample((self._brokers[0].uplink_bytes() - before) / count)
+
+    async def measure(self, count: int, lines: bytes = b"") -> Sample:
         """Time so many messages. Raises WorkerError."""
         end, began_s, cpu_s = self._size() + count * len(_LINE), trio.current_time(), self._cpu_s()
         with trio.move_on_after(_WAIT_S):
-            await self._lines.send_all(_LINE * count)
+            await self._lines.send_all(lines or _LINE * count)
             while self._size() < end:  # noqa: ASYNC110  (a pipe would wake this process for each message)
                 await trio.sleep(0.002)
         if self._size() != end:

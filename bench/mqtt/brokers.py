@@ -1,7 +1,11 @@
 """MQTT brokers on loopback: daemons of one realm, or bridged Mosquittos."""
 
+import re
+import subprocess
+import tempfile
 from contextlib import AsyncExitStack
-from typing import NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from bench.apps.servers import DAEMON_OPTIONS
 from bench.harness import servers
@@ -10,6 +14,8 @@ from bench.messaging.daemon import ready_daemon
 from dep2p import Realm
 from dep2p.client import Client
 
+_SEGMENT_HEADER_BYTES: Final = 52
+
 
 class RunningBroker(NamedTuple):
     """A broker's process and its MQTT port."""
@@ -17,6 +23,13 @@ class RunningBroker(NamedTuple):
     pid: int
     port: int
     data_dir: str = ""
+
+    def uplink_bytes(self) -> int:
+        """Return the IP bytes of its open TCP connections to other brokers, in both directions. Needs ss."""
+        listing = subprocess.check_output(["ss", "-HOtinp", f"sport != :{self.port}"], text=True)
+        own = "".join(line + " " for line in listing.splitlines() if f"pid={self.pid}," in line)
+        segments = sum(map(int, re.findall(r" segs_(?:in|out):(\d+)", own)))
+        return sum(map(int, re.findall(r" bytes_(?:sent|received):(\d+)", own))) + _SEGMENT_HEADER_BYTES * segments
 
 
 async def daemons(stack: AsyncExitStack, count: int) -> list[RunningBroker]:
@@ -33,15 +46,19 @@ async def daemons(stack: AsyncExitStack, count: int) -> list[RunningBroker]:
 
 
 def mosquittos(stack: AsyncExitStack, count: int) -> list[RunningBroker]:
-    """Start Mosquittos, each with a bridge to the one before. Raises WorkerError."""
+    """Start Mosquittos, each with a bridge over TLS to the one before. Raises WorkerError."""
     brokers, bridge = list[RunningBroker](), ""
+    servers.create_certificate(folder := Path(stack.enter_context(tempfile.TemporaryDirectory())))
     for _ in range(count):
+        port = servers.free_port()
+        listener = f"user root\nlistener {port} 127.0.0.1\ncertfile {folder}/cert\nkeyfile {folder}/key\n"
         try:
-            server = servers.mosquitto(bridge)
+            server = servers.mosquitto(listener + bridge)
         except servers.NotInstalledError as error:
             raise WorkerError(str(error)) from None
         stack.callback(server.remove)
         server.start()
-        bridge = f"connection site\naddress 127.0.0.1:{server.port}\nnotifications false\ntopic # both 1\n"
+        bridge = f"connection site\naddress 127.0.0.1:{port}\nnotifications false\ntopic # both 1\n"
+        bridge += f"bridge_cafile {folder}/cert\nbridge_insecure true\n"  # it does not name the address
         brokers.append(RunningBroker(server.pid, server.port))
     return brokers

@@ -48,13 +48,18 @@ class MqttConfig:
     """Size of a client's packet; a larger one closes the connection. It is capped at 32 KiB below
     limits.message_bytes_max."""
     backlog_bytes_max: int = 67_108_864
-    """Bytes of the messages that wait for one session, or for one site's shared subscriptions; more are dropped."""
+    """Bytes of the messages that wait for one session, one shared subscription or one site; more are dropped."""
     memory_bytes_max: int = 536_870_912
     """Memory for all backlogs, subscriptions and unread packets. Incomplete packets may take a quarter more."""
     session_expiry_max_s: float = 2_592_000.0
     """Seconds for which a persistent session, or the backlog of another site, is kept while it is away."""
     site_timeout_s: float = 10.0
     """Seconds for which another site must be unreachable before the wills of its clients are published."""
+    local_topics: tuple[str, ...] = ()
+    """MQTT filters, such as "camera/#", whose messages and retained values stay among this daemon's clients."""
+    failover_sites: tuple[str, ...] = ()
+    """Peer ids of the sites that serve the same clients. A client that connects to one of them ends its session here,
+    if it has the same client id and login."""
 
     @property
     def addresses(self) -> dict[str, str]:

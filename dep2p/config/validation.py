@@ -16,6 +16,7 @@ from dep2p.config.sections import QUEUE_CHECKS, check_size
 from dep2p.config.trace import TRACE_CHECKS
 from dep2p.config.values import ConfigKey, nearest
 from dep2p.errors import ConfigError
+from dep2p.types import parse_peer_id
 
 _ADDRESS_STARTS: Final = ("ip4", "ip6", "dns", "dns4", "dns6", "dnsaddr")
 _MAY_BE_ZERO: Final = (
@@ -218,6 +219,14 @@ def _check_seconds(value: object, where: str) -> None:
         raise ConfigError(f"{where}: {value} is out of range: it must be at least 1 second.")
 
 
+def _check_peer_ids(value: object, where: str) -> None:
+    for text in map(str, value if is_sequence(value) else ()):
+        try:
+            parse_peer_id(text)
+        except ValueError:
+            raise ConfigError(f"{where}: {text!r} is not a peer id: `dep2p id` prints a member's") from None
+
+
 _check_nsq: Final = partial(_check_listener, 4150)
 _MQTT_PORTS: Final = {"listen": 1883, "tls": 8883, "websocket": 8083, "websocket_tls": 8084}
 _MQTT_SIZES: Final = ("connections_max", "sessions_max", "packet_bytes_max", "backlog_bytes_max", "memory_bytes_max")
@@ -251,6 +260,7 @@ _CHECKS: Final[dict[str, Callable[[object, str], None]]] = {
     **{f"nsq.{name}": _check_rate for name in ("topics_per_s", "messages_per_s")},
     **{f"mqtt.{name}": partial(_check_listener, port) for name, port in _MQTT_PORTS.items()},
     **{f"mqtt.{name}": check_size for name in _MQTT_SIZES},
+    "mqtt.failover_sites": _check_peer_ids,
     "mqtt.origins": _check_origins,
     "mqtt.session_expiry_max_s": _check_seconds,
     "mqtt.site_timeout_s": _check_seconds,

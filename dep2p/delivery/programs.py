@@ -60,6 +60,7 @@ class ProgramFilters:
         self.armed_at = math.inf
         self._context = context
         self._on_gone = on_gone
+        self.on_opened: Callable[[], None] = lambda: None
         self._open: dict[str, None] = {}
         self._ended: dict[str, float] = {}
         """When each one's last subscription ended, the earliest first."""
@@ -84,11 +85,17 @@ class ProgramFilters:
             self._open[name] = None
             self._ended.pop(name, None)
             self._returning.pop(name, None)
+            self.on_opened()
         else:
             del self._open[name]
             self._ended[name] = now
         self._save_at_s = min(self._save_at_s, now if is_open else now + SHUTDOWN_S)
         self._context.due.schedule(self)
+
+    def names(self) -> list[str]:
+        """Return the subscriptions that are open, expected back, or may have ended only because the node stops."""
+        since_s = trio.current_time() - SHUTDOWN_S
+        return [*self._open, *self._returning, *(name for name, at_s in self._ended.items() if at_s > since_s)]
 
     def prefixes(self) -> frozenset[str]:
         """Return what separates the subscriptions into lanes."""

@@ -15,7 +15,7 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.audience import Audience, ReaderLanes
 from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.programs import ProgramFeed
+from dep2p.delivery.programs import ProgramFeed, ProgramFilters
 from dep2p.delivery.readers import KnownReaders
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.record_entry import record_receipts
@@ -142,6 +142,7 @@ class DeliveryTopics:
         self._captures = captures
         self._rights = membership.rights
         self._programs = ProgramFeed(log.context, pubsub, lambda name: delivery.inbound.app_came(("topic", name)))
+        self.program_filters: ProgramFilters = self._programs.filters
         self.known: KnownReaders = KnownReaders(log.context, pubsub, membership)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, captures, self._programs)
         self._lanes = ReaderLanes(log, self.known, membership)

@@ -6,6 +6,7 @@ asks it to pause only the slow reader's topic, so that one slow device delays no
 
 import logging
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Final
 
@@ -28,6 +29,8 @@ _STALLED_S: Final = 10.0
 """A peer that reads nothing for this many seconds while others wait for it is slow, even if it is the only one."""
 _PAUSE_AFTER_S: Final = 1.0
 """A shorter burst is not worth a pause, which lets the author's other topics overtake."""
+ROOM_DEADLINE: Final = ContextVar("room_deadline", default=float("inf"))
+"""The time from which the task's publishes stop waiting for a peer's full queue, which then drops them."""
 
 
 class Backpressure:
@@ -55,7 +58,8 @@ class Backpressure:
 
     async def wait_for_space(self, topic: str, size: int | None) -> None:
         """Wait until every peer that would get the message has room, except peers that are too slow."""
-        await self._wait_while(partial(self._blocking, topic, size, None))
+        with trio.move_on_at(ROOM_DEADLINE.get()):
+            await self._wait_while(partial(self._blocking, topic, size, None))
 
     def hold_back(self, sender: PeerId, topic: str) -> None:
         """Have a hub slow a neighbour while the queue of a subscriber is half full, as an author would wait for it.

@@ -58,6 +58,8 @@ class BrokerSpace:
         self.journal: BrokerJournal = BrokerJournal()
         self.counts = counts
         self.on_dropped: Callable[[str, MqttMessage, str], None] = lambda _client_id, _message, _reason: None
+        self.on_room: Callable[[str, float], None] = lambda _share, _now: None
+        """Called with a shared subscription and the time, when one of its workers may have room again."""
         self.backlog_bytes_max = backlog_bytes_max
         self.free_bytes: int = bytes_max
         self._tokens = MemberShares[str](bytes_max)

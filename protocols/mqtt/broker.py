@@ -10,16 +10,18 @@ from dep2p.protocols.fairness.shares import SHARE_OF_FREE
 from dep2p.protocols.mqtt.acl import AclRights
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
+from dep2p.protocols.mqtt.failover import Failover
 from dep2p.protocols.mqtt.federation import Federation, counted_from, random_id
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import FilterOptions, MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.mqtt.session import MqttSession, SessionRecord
-from dep2p.protocols.mqtt.site import SHARES_MAX
+from dep2p.protocols.mqtt.site import SHARES_MAX, MqttSite
 from dep2p.protocols.mqtt.topics import TopicFilter, is_hidden, is_local, parse_filter
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind, RightSet, denial_text, includes
 from dep2p.types import Rng
 
+_SPARKPLUG: Final = b"spBv1.0/"
 _LEVEL_BYTES: Final = 320
 """The memory that each level of a filter may take in the routing table."""
 
@@ -63,8 +65,9 @@ class MqttBroker:
         self.dispatch = dispatch
         self.limits = limits
         self.space: BrokerSpace = dispatch.space
-        self.federation: Federation = Federation(dispatch, rng)
         self.sessions: dict[str, MqttSession] = {}
+        self.failover: Failover = Failover(self.sessions, self._end_moved)
+        self.federation: Federation = Federation(dispatch, self.failover, rng)
         self.needs_new_cover: bool = False
         """Whether the node may follow more names than the clients need."""
         self.rights_of: LoginRights = lambda _token, _client_id="": ALL_RIGHTS
@@ -161,6 +164,8 @@ class MqttBroker:
             delay_s = min(will.delay_s, session.record.expiry_s)
             self.federation.lodge(will.message.will_id, replace(will, delay_s=delay_s))
         session.record.will, session.record.left_at_s = will, None
+        self.failover.stamp(session, now)
+        self.federation.connected(session.client_id)
         outlet.token = session.record.token
         outlet.put(connack, session.save())
         outlet.is_accepted = True
@@ -178,6 +183,19 @@ class MqttBroker:
         self._presence_changed(session, now)
         self._review(session, now)
 
+    def _dismiss(self, session: MqttSession, error: MqttError, now: float) -> None:
+        """End the connection of a client that is known to be alive, and so without its will."""
+        self.take_will(session)
+        if session.outlet is not None:
+            session.outlet.close(error)
+            self.detach(session, now)
+
+    def _end_moved(self, session: MqttSession, now: float) -> None:
+        self._dismiss(session, MqttError(ReasonCode.SESSION_TAKEN_OVER, "the client has moved to another site"), now)
+        if not session.is_over:
+            self.space.counts["messages_dropped_session_expired"] += len(session.backlog.entries)
+            self.end(session, now)
+
     def _presence_changed(self, session: MqttSession, now: float) -> None:
         for text in session.record.filters:
             if (group := self._table.groups.get(text)) is not None:
@@ -188,6 +206,7 @@ class MqttBroker:
         """Publish the wills and end the sessions that are due."""
         for session in [session for session, at_s in self._due.items() if at_s <= now]:
             self._review(session, now)
+        self.dispatch.jobs.keep_only(self._table.groups, now)
 
     def _review(self, session: MqttSession, now: float) -> None:
         record = session.record
@@ -214,6 +233,7 @@ class MqttBroker:
         self.dispatch.reassign(session, now)
         self._publish_will(session, now)
         session.discard()
+        self.dispatch.jobs.keep_only(self._table.groups, now)
 
     # Wills
 
@@ -240,6 +260,21 @@ class MqttBroker:
             if session.outlet and status and will and is_replaced(self._table.route(status.topic).name, will):
                 self.dispatch.publish_for_client(status, now)
 
+    def prompt_births(self, site: MqttSite, now: float) -> None:
+        """Disconnect the clients whose wills a site has wrongly delivered, and that only they can undo.
+
+        A client that would lose waiting messages with its session is spared. Sparkplug's commands have QoS 0.
+        """
+        error = MqttError(ReasonCode.UNSPECIFIED_ERROR, "another site has published the will: connect again")
+        for session in list(self.sessions.values()):
+            record, will = session.record, session.record.will
+            if session.outlet is None or will is None or will.message.retain or session.status:
+                continue
+            topic = will.message.topic
+            would_lose = not record.expiry_s and any(each.qos for each in record.filters.values())
+            if site in self._table.route(topic).sites and (topic.startswith(_SPARKPLUG) or not would_lose):
+                self._dismiss(session, error, now)
+
     # Subscriptions
 
     def subscribe(self, session: MqttSession, text: str, options: FilterOptions) -> tuple[str, ...]:
@@ -256,6 +291,8 @@ class MqttBroker:
             )
         self.dispatch.realm.follow(parsed.names)
         self._add_filter(session, text, parsed, options)
+        if parsed.is_shared and options.qos:
+            session.store_backlog()
         wants_retained = options.retain_handling == 0 or (options.retain_handling == 1 and is_new)
         return parsed.names if wants_retained and not parsed.is_shared else ()
 
@@ -269,6 +306,7 @@ class MqttBroker:
     def _add_filter(self, session: MqttSession, text: str, parsed: TopicFilter, options: FilterOptions) -> None:
         if text not in session.record.filters:
             self._charge(session, _filter_bytes(text))
+            session.shares += (text,) * parsed.is_shared
         session.record.filters[text] = options
         if parsed.is_shared:
             self._table.group(text).sessions[session] = options
@@ -305,6 +343,7 @@ class MqttBroker:
         self._charge(session, -_filter_bytes(text))
         self.needs_new_cover = True
         if (parsed := parse_filter(text)).is_shared:
+            session.shares = tuple(each for each in session.shares if each != text)
             self._table.leave_group(text, session)
             self.federation.interest_changed()
         else:

@@ -6,10 +6,12 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import SHARED_BYTES_MIN, BacklogEntry, BrokerSpace, SharedPayload
+from dep2p.protocols.mqtt.local_values import LocalValues
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.routing import PatternIndex, RoutingTable, SharedGroup, TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
+from dep2p.protocols.mqtt.waiting_jobs import WaitingJobs
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.group_choice import chosen_reader
 from dep2p.types import PeerId
@@ -50,6 +52,10 @@ class BrokerRealm(Protocol):
         """Whether a site is known to read this node's log."""
         ...
 
+    def is_leaf(self, peer: PeerId) -> bool:
+        """Whether a member, which may be this node, keeps a connection only to its hub."""
+        ...
+
     def wake(self, site: MqttSite) -> None:
         """Send the news for a site."""
         ...
@@ -69,8 +75,13 @@ class MqttDispatch:
         self.table: RoutingTable = RoutingTable(
             patterns, lambda peer, name: realm.allows(peer, RightKind.SUBSCRIBE, name)
         )
-        self.on_retained: Callable[[TopicRoute, MqttMessage], None] = lambda _route, _message: None
-        """Called with each retained message that no local client has sent."""
+        self.on_retained: Callable[[TopicRoute, MqttMessage, MqttSession | None], None] = lambda *_: None
+        """Called with each retained message, and the local session that has sent it."""
+        self.on_room_changed: Callable[[], None] = lambda: None
+        """Called when `SharedGroup.is_full` changes."""
+        self.local_values: LocalValues = LocalValues(space)
+        self.jobs: WaitingJobs = WaitingJobs(space)
+        space.on_room = self.hand_out
 
     def may_publish(self, route: TopicRoute) -> bool:
         """Whether this node has the right to publish to a topic."""
@@ -89,6 +100,8 @@ class MqttDispatch:
     ) -> Sequence[MqttSite]:
         """Deliver a message that starts at this site, and return its `updated_sites`."""
         self.to_sessions(route, message, author, now)
+        if message.retain and self.table.is_confined(route.name):
+            self.local_values.put(route.name, message)
         updated = self.updated_sites(route) if route.sites and (message.qos or message.will_id) else ()
         for site in updated:
             site.deliver(BacklogEntry(message, message.qos))
@@ -113,8 +126,8 @@ class MqttDispatch:
 
     def to_sessions(self, route: TopicRoute, message: MqttMessage, author: MqttSession | None, now: float) -> None:
         """Deliver to the local subscriptions that are not shared."""
-        if message.retain and author is None:
-            self.on_retained(route, message)
+        if message.retain:
+            self.on_retained(route, message, author)
         is_shared = len(route.targets) > 1 and message.qos and len(message.payload) >= SHARED_BYTES_MIN
         shared = SharedPayload(message.payload) if is_shared else None
         for each in route.targets:
@@ -129,7 +142,34 @@ class MqttDispatch:
         return [each for each in group.sites if each in route.sites] if self.may_pass_on(route, message) else []
 
     def to_group(self, group: SharedGroup, sites: list[MqttSite], message: MqttMessage, now: float) -> None:
-        """Deliver to one client of a shared subscription, here or at one of the sites."""
+        """Deliver to one client of a shared subscription, here or at one of the sites, or wait until one has room."""
+        if message.qos and (self.jobs.first(group.text) is not None or group.is_busy(sites)):
+            self.jobs.add(group.text, message)
+        else:
+            self._assign(group, sites, message, now)
+        self.hand_out(group.text, now)
+
+    def expect_workers(self, now: float) -> None:
+        """Keep the jobs of the sessions that this daemon's stop or crash ends."""
+        self.jobs.expect_workers([*self.table.groups, *self.jobs.backlogs], now)
+
+    def hand_out(self, text: str, now: float) -> None:
+        """Give the waiting jobs of a shared subscription to the connected workers that have room."""
+        if (group := self.table.groups.get(text)) is None:
+            return
+        while (message := self.jobs.first(text)) is not None:
+            sites = self.sites_of(group, message)
+            if group.is_busy(sites) or not (group.connected() or group.active(sites)):
+                break
+            self.jobs.remove_first(text)
+            if group in self.table.route(message.topic).groups:
+                self._assign(group, sites, message, now)
+            else:  # another site has sent it under a filter that does not match
+                self.space.counts["messages_dropped_denied"] += 1
+        if group.review_room():
+            self.on_room_changed()
+
+    def _assign(self, group: SharedGroup, sites: list[MqttSite], message: MqttMessage, now: float) -> None:
         chosen = group.choose(sites, self.table.route(message.topic).name)
         if isinstance(chosen, MqttSession):
             options = group.sessions[chosen]
@@ -161,6 +201,9 @@ class MqttDispatch:
                     session.finish(seq)
                     session.save_progress()
                     self.to_group(group, sites, entry.message, now)
+            elif session.is_over and not session.record.expiry_s:
+                session.finish(seq)
+                self.jobs.add(entry.share, entry.message)
 
     def rebalance(self, group: SharedGroup, now: float) -> None:
         """Act on a group that may have a connected client again."""
@@ -170,6 +213,7 @@ class MqttDispatch:
         for site in group.sites:
             if not site.is_up and (group.connected() or group.active(group.sites)):
                 self._take_back(site, group, now)
+        self.hand_out(group.text, now)
 
     def _take_back(self, lost: MqttSite, group: SharedGroup, now: float) -> None:
         """Give a lost site's messages to connected clients. It may have got some, so those of QoS 2 must wait."""

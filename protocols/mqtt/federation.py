@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import BacklogEntry
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
+from dep2p.protocols.mqtt.failover import Failover
 from dep2p.protocols.mqtt.fields import read_properties
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import malformed
@@ -34,7 +35,8 @@ def counted_from(stamp_s: float | None, now: float) -> float:
 class Federation:
     """Tells other sites about local subscriptions and wills, and takes their updates."""
 
-    def __init__(self, dispatch: MqttDispatch, rng: Rng) -> None:
+    def __init__(self, dispatch: MqttDispatch, failover: Failover, rng: Rng) -> None:
+        self._failover = failover
         self._dispatch = dispatch
         self._table = dispatch.table
         self._realm = dispatch.realm
@@ -45,8 +47,9 @@ class Federation:
         self.sites: dict[PeerId, MqttSite] = {}
         self.cursors: dict[str, tuple[bytes, int]] = {}
         """The epoch and the number of the last message of a client that each lane has brought."""
-        self.on_released: Callable[[str], None] = lambda _name: None
-        """Called with the name of each will that this site publishes in the realm for a lost one."""
+        self.on_released: Callable[[PeerId, MqttMessage], None] = lambda _peer, _will: None
+        """Called with a lost site, and each of its wills that the local clients have got."""
+        dispatch.on_room_changed = self._room_changed
 
     def site(self, peer: PeerId) -> MqttSite:
         """Return a site, which is added if it is new."""
@@ -93,33 +96,82 @@ class Federation:
             site.lacks_interest = True
             self._realm.wake(site)
 
+    def _room_changed(self) -> None:
+        for site in self.sites.values():
+            if site.follows_room:
+                site.lacks_room = True
+                self._realm.wake(site)
+
+    def connected(self, client_id: str) -> None:
+        """Tell the sites between which clients fail over about a connection."""
+        for site in self.sites.values():
+            if site.peer in self._failover.peers:
+                site.lacks_clients[client_id] = None
+                self._realm.wake(site)
+
+    def confirmed(self, site: MqttSite, update: SiteUpdate, now: float) -> None:
+        """Act on the response to an update."""
+        site.confirmed(update)
+        self._hand_out(site, now)
+
+    def _hand_out(self, site: MqttSite, now: float) -> None:
+        for text in site.record.interest.shares:
+            self._dispatch.hand_out(text, now)
+
     def lodge(self, will_id: int, will: Will | None) -> None:
-        """Leave a local client's will with all sites, or withdraw it."""
+        """Leave a local client's will with other sites, or withdraw it."""
         if will is None:
             self._wills.pop(will_id, None)
         else:
             self._wills[will_id] = will
         for site in self.sites.values():
+            self._review_will(site, will_id)
+
+    def _review_will(self, site: MqttSite, will_id: int) -> None:
+        is_needed = will_id in self._wills and self._needs_will(site, self._wills[will_id])
+        if is_needed != (will_id in site.given_wills):
+            site.given_wills ^= {will_id}
             site.lacks_wills[will_id] = None
             self._realm.wake(site)
 
+    def _needs_will(self, site: MqttSite, will: Will) -> bool:
+        """A leaf needs only the wills that it subscribes to, if another site can publish them in the realm."""
+        route = self._table.route(will.message.topic)
+        if not site.is_leaf or site in route.sites:
+            return True
+        deputies = (each.peer for each in self.sites.values() if each.is_up and not each.is_leaf and each.run)
+        return not any(self._realm.has_lanes(peer) and self._may_publish_will(peer, route.name) for peer in deputies)
+
+    def _may_publish_will(self, peer: PeerId, name: str) -> bool:
+        return all(self._realm.allows(peer, kind, name) for kind in (RightKind.SUBSCRIBE, RightKind.PUBLISH))
+
+    def _rank(self, peer: PeerId) -> tuple[bool, PeerId]:
+        """Order the sites for publishing a lost one's wills. Those without lanes know only the order of ids."""
+        is_leaf = self.sites[peer].is_leaf if peer in self.sites else self._realm.is_leaf(peer)
+        return is_leaf or not self._realm.has_lanes(peer), peer
+
     def start_over(self, site: MqttSite) -> None:
         """Send a site everything that it keeps in memory, since it may have missed some."""
-        site.start_over(self._wills)
+        site.start_over(will_id for will_id, will in self._wills.items() if self._needs_will(site, will))
+        self._failover.start_over(site)
         self._realm.wake(site)
 
     def note_run(self, site: MqttSite, run: int) -> None:
         """Notice that a site has restarted."""
+        site.is_leaf = self._realm.is_leaf(site.peer)  # a leaf may know that only while they are connected
         if site.run != run:
             site.run, site.number = run, 0
             self.start_over(site)
 
-    def update_for(self, site: MqttSite, names: list[str], room_bytes: int, now: float) -> SiteUpdate:
+    def update_for(self, site: MqttSite, wanted: SiteInterest, room_bytes: int, now: float) -> SiteUpdate:
         """Return the next update. Send it only after the journal's ticket, or a crash could reuse its numbers."""
         self._number += 1
         update = SiteUpdate(site.own_run, self._number, site.record.epoch, now)
         shares = {text: len(group.connected()) for text, group in self._table.groups.items() if group.sessions}
-        site.fill(update, SiteInterest(names, shares), self._wills, room_bytes)
+        site.fill(update, replace(wanted, shares=shares), self._wills, room_bytes)
+        update.full_shares, site.lacks_room = [text for text in shares if self._table.groups[text].is_full], False
+        site.follows_room |= bool(update.full_shares)
+        self._failover.fill(site, update, room_bytes // 4)
         self._withdraw_denied_wills(site, RightKind.SUBSCRIBE, update)
         # The site may have lost a right while its messages waited.
         by_topic = {message.topic: message for message in update.messages()}
@@ -160,6 +212,10 @@ class Federation:
         """Whether this site has published a will already, while its own site was lost."""
         return bool(will_id) and peer in self.sites and will_id in self.sites[peer].record.released
 
+    def lost_site_of(self, will_id: int) -> PeerId | None:
+        """Return the site in whose place this one has published a will."""
+        return next((peer for peer in self.sites if self.has_released(peer, will_id)), None)
+
     def receive(self, peer: PeerId, update: SiteUpdate, now: float) -> None:
         """Take an update; answer after the journal's ticket. Raises MqttError, with nothing changed."""
         self._check(update)
@@ -167,16 +223,22 @@ class Federation:
         self.note_run(site, update.run)
         if update.number <= site.number:
             return
-        site.number = update.number
+        site.number, site.full_shares = update.number, frozenset(update.full_shares)
+        self._failover.receive(site, update, now)
         self.set_reachable(site, True, now)
         if update.interest is not None and update.interest != site.record.interest:
+            if update.resets_wills:  # its workers may have ended with a crash
+                self._dispatch.jobs.expect_workers(filter(self._dispatch.jobs.first, site.record.interest.shares), now)
             self._set_interest(site, update.interest)
             site.save()
+            for will_id in self._wills if site.is_leaf else ():
+                self._review_will(site, will_id)
             self._rebalance(site, now)
         for entry in site.new_entries(update):
             if entry.message.expires_at_s is not None:  # the two clocks need not agree
                 entry.message.expires_at_s += now - update.sent_at_s
             self._deliver(site, entry, now)
+        self._hand_out(site, now)
         self._withdraw_denied_wills(site, RightKind.PUBLISH, update)
         site.lodge((dict.fromkeys(site.wills) if update.resets_wills else {}) | update.wills)
         if update.was_lost:
@@ -202,8 +264,14 @@ class Federation:
         elif not entry.share:
             self._dispatch.to_sessions(route, message, None, now)
         elif (group := self._table.groups.get(entry.share)) is not None and group in route.groups:
+            if group.is_full and not site.follows_room:
+                site.lacks_room = True
+                self._realm.wake(site)
+            site.follows_room = True
             others = [] if group.connected() else self._dispatch.sites_of(group, message)
             self._dispatch.to_group(group, others, message, now)
+        elif group is None and message.qos and self._dispatch.jobs.is_expected(entry.share, now):
+            self._dispatch.jobs.add(entry.share, message)
         else:
             self._space.counts["messages_dropped_session_expired"] += 1
 
@@ -223,7 +291,9 @@ class Federation:
 
     def release_wills(self, site: MqttSite, down_s: float, now: float) -> None:
         """Publish the due wills of a lost site. Each site serves its own clients, and one the native subscribers."""
-        peers = sorted([self._realm.own, *(each.peer for each in self.sites.values() if each.is_up)])
+        if not site.wills:
+            return
+        peers = sorted([self._realm.own, *(each.peer for each in self.sites.values() if each.is_up)], key=self._rank)
         for will in site.release_wills(down_s):
             if not self._allows(site, RightKind.PUBLISH, will.message):
                 continue
@@ -232,12 +302,11 @@ class Federation:
             self._space.counts["wills_published_for_sites"] += 1
             self._dispatch.to_sessions(route, message, None, now)
             self._dispatch.to_own_groups(route, message, b"%d" % message.will_id, now)
-            kinds = (RightKind.SUBSCRIBE, RightKind.PUBLISH)
-            able = (peer for peer in peers if all(self._realm.allows(peer, kind, route.name) for kind in kinds))
+            self.on_released(site.peer, message)
+            able = (peer for peer in peers if self._may_publish_will(peer, route.name))
             if next(able, None) != self._realm.own:
                 continue
             if self._dispatch.may_pass_on(route, message):
                 self._realm.publish_soon(route.name, message, None)
-                self.on_released(route.name)
             else:
                 self._space.counts["messages_dropped_denied"] += 1

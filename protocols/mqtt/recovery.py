@@ -4,14 +4,16 @@ from msgspec import Struct
 from msgspec.msgpack import decode
 from msgspec.structs import replace
 
-from dep2p.protocols.mqtt.backlog import PAYLOAD_KEY, stored_payload
+from dep2p.protocols.mqtt.backlog import PAYLOAD_KEY, MqttBacklog, stored_payload
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.federation import LANE_KEY
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
+from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord
 from dep2p.protocols.mqtt.site import POSITION_KEY, SITE_KEY, SiteRecord
+from dep2p.protocols.mqtt.waiting_jobs import JOBS_KEY
 from dep2p.protocols.queues.records import MessageRow
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
 from dep2p.types import PeerId
@@ -26,7 +28,9 @@ class _HasPartition(Struct):
 
 def stored_partitions(definitions: dict[str, bytes]) -> list[int]:
     """Return the partitions that `restore_broker` needs. Raises ``msgspec.DecodeError``."""
-    records = (value for key, value in definitions.items() if key.startswith((SESSION_KEY, SITE_KEY, PAYLOAD_KEY)))
+    records = (
+        value for key, value in definitions.items() if key.startswith((SESSION_KEY, SITE_KEY, PAYLOAD_KEY, JOBS_KEY))
+    )
     return [partition for value in records if (partition := decode(value, type=_HasPartition).partition)]
 
 
@@ -45,6 +49,22 @@ def renewed_records(definitions: dict[str, bytes]) -> dict[str, bytes]:
         elif key.startswith(PROGRESS_KEY):
             renewed[key] = SessionProgress(holes=decode(value, type=SessionProgress).holes)
     return {key: encode_record(record) for key, record in renewed.items()}
+
+
+def _restore_jobs(broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredLog]) -> None:
+    for key, value in definitions.items():
+        if key.startswith(JOBS_KEY):
+            backlog = MqttBacklog(broker.space, decode(value, type=_HasPartition).partition)
+            backlog.restore(*logs[backlog.partition])
+            broker.dispatch.jobs.backlogs[key.removeprefix(JOBS_KEY)] = backlog
+
+
+def _restore_values(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
+    """Those of topics that are no longer local stay on disk, in case the setting was removed by mistake."""
+    table = broker.dispatch.table
+    for message in (decode(value, type=MqttMessage) for key, value in definitions.items() if key.startswith(VALUE_KEY)):
+        if table.is_confined(name := table.route(message.topic).name):
+            broker.dispatch.local_values.restore(name, message)
 
 
 def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredLog], now: float) -> None:
@@ -83,6 +103,9 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
     for partition in [each for each in partitions if each not in payloads or not payloads[each].holders]:
         broker.space.journal.put(f"{PAYLOAD_KEY}{partition}", None)
         broker.space.journal.remove(partition)
+    _restore_jobs(broker, definitions, logs)
+    _restore_values(broker, definitions)
+    broker.dispatch.expect_workers(now)
     broker.federation.number_afresh()
     for session in list(broker.sessions.values()):
         broker.detach(session, now)

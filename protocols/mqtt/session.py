@@ -56,6 +56,8 @@ class SessionRecord(Struct):
     is_restored: bool = False
     """Whether it comes from a backup. The next CONNACK then reports a new session, so that the client forgets its
     packet ids and repeats any later subscriptions."""
+    connected_at_s: float = 0.0
+    """Orders the client's connections to several sites; see `Failover`."""
 
 
 class SessionProgress(Struct):
@@ -86,6 +88,8 @@ class MqttSession:
         """The entries' numbers by packet id, for this connection."""
         self.dropped: int = 0
         self.filter_bytes = 0
+        self.shares: tuple[str, ...] = ()
+        """Its shared subscriptions, beginning with the one whose turn it is."""
         self.status: MqttMessage | None = None
         """The client's last retained message on the topic of its will."""
         self.is_stored: bool = False
@@ -162,10 +166,22 @@ class MqttSession:
             self._space.counts["messages_dropped_backlog_full"] += 1
             self._space.on_dropped(self.client_id, entry.message, "buffer full")
         else:
-            self.send_backlog(now)
+            self._send_entries(now)
 
     def send_backlog(self, now: float) -> None:
-        """Send as much as flow control allows."""
+        """Send as much as flow control allows, and take more jobs."""
+        self._send_entries(now)
+        for text in self.shares:
+            self._space.on_room(text, now)
+        self.shares = self.shares[1:] + self.shares[:1]
+
+    def store_backlog(self) -> None:
+        """Store further messages even if the session ends with its connection: after a crash, others get its jobs."""
+        if not self.backlog.partition:
+            self.record.partition = self.backlog.partition = self._space.journal.new_partition()
+            self.save()
+
+    def _send_entries(self, now: float) -> None:
         outlet, backlog = self.outlet, self.backlog
         if outlet is None:
             return

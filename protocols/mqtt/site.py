@@ -28,6 +28,8 @@ class SiteInterest(Struct, frozen=True):
     """Native names and patterns that cover all filters."""
     shares: Annotated[dict[_Name, Annotated[int, Meta(ge=0)]], Meta(max_length=SHARES_MAX)] = {}
     """The shared subscriptions, with the number of connected clients in each."""
+    others: Annotated[list[_Name], Meta(max_length=1_024)] | None = None
+    """If its subscriptions in pub/sub are wider than ``names``: what its programs and captures subscribe to."""
 
 
 class SiteUpdate(Struct, omit_defaults=True):
@@ -47,6 +49,10 @@ class SiteUpdate(Struct, omit_defaults=True):
     was_lost: bool = False
     """Whether the sender has published the receiver's wills."""
     entries: list[tuple[int, BacklogEntry]] = []
+    full_shares: Annotated[list[_Name], Meta(max_length=SHARES_MAX)] = []
+    """The shared subscriptions whose workers at the sender have no room."""
+    clients: dict[str, tuple[str, Annotated[float, Meta(ge=0, le=1e12)]]] = {}
+    """The login and the stamp of the latest connection, by client id."""
 
     def messages(self) -> list[MqttMessage]:
         """Return the messages of all entries and wills."""
@@ -94,6 +100,15 @@ class MqttSite:
         self.interests_sent: int = 0
         self.interests_confirmed: int = 0
         self.lacks_wills: dict[int, None] = {}
+        self.given_wills: set[int] = set()
+        """The wills of this site's clients that it has or is about to get."""
+        self.is_leaf: bool = False
+        self.lacks_clients: dict[str, None] = {}
+        self.follows_room: bool = False
+        """Whether it has sent jobs, or was told that there is no room for them. Other sites need not be dialed."""
+        self.lacks_room: bool = False
+        """Whether it has yet to hear which workers here have room."""
+        self.full_shares: frozenset[str] = frozenset()
         self._resets_wills = True
 
     @property
@@ -104,7 +119,8 @@ class MqttSite:
     @property
     def has_news(self) -> bool:
         """Whether an update is due."""
-        return bool(self.lacks_interest or self.lacks_wills or self.backlog.entries or self.record.was_lost)
+        lacks_state = self.lacks_interest or self.lacks_wills or self.lacks_clients or self.lacks_room
+        return bool(lacks_state or self.backlog.entries or self.record.was_lost)
 
     @property
     def has_unshared(self) -> bool:
@@ -153,6 +169,7 @@ class MqttSite:
         """Send the interest and all wills again."""
         self.lacks_interest = self._resets_wills = True
         self.lacks_wills = dict.fromkeys(will_ids)
+        self.given_wills = set(self.lacks_wills)
 
     def fill(self, update: SiteUpdate, interest: SiteInterest, wills: Mapping[int, Will], room_bytes: int) -> None:
         """Put the news into an update. One item goes even if it is larger than the room."""
@@ -163,7 +180,7 @@ class MqttSite:
         if self.lacks_interest:
             update.interest, self.lacks_interest = interest, False
             self.interests_sent += 1
-            used = sum(len(each.encode()) + 8 for each in (*interest.names, *interest.shares))
+            used = sum(len(each.encode()) + 8 for each in (*interest.names, *interest.shares, *(interest.others or ())))
         for seq, entry in self.backlog.entries.items():
             size = entry.size_bytes
             if seq >= epoch_end or (used and used + size > room_bytes):

@@ -32,7 +32,7 @@ NAMES = {
     },
     "request": {"request/1", "request/1/tcp", "request/64"},
     "local": {"local/request/1", "local/request/64", "local/notify", "local/publish"},
-    "mqtt": {"mqtt/local/qos0", "mqtt/sites/qos0", "mqtt/sites/qos1", "mqtt/client-memory"},
+    "mqtt": {"mqtt/local/qos0", "mqtt/sites/qos0", "mqtt/sites/qos1", "mqtt/sites/bytes", "mqtt/client-memory"},
     "notify": {"notify"},
     "stream": {"stream"},
     "dial": {"dial", "dial/request"},

@@ -1,5 +1,6 @@
 """Chooses the few native subscriptions that cover any number of MQTT filters."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Final
 
@@ -10,6 +11,26 @@ from dep2p.protocols.rights.right_set import RightKind, RightSet
 _PATTERNS_MAX: Final = 12
 _NAMES_MAX: Final = 128
 """These leave most of a node's 32 patterns and 1,024 topics to native programs."""
+_LISTED_MAX: Final = 1_024
+_LISTED_BYTES_MAX: Final = 65_536
+
+
+def listed(names: Collection[str]) -> list[str]:
+    """Return the names for an update. Beyond its room, the most numerous siblings become one pattern.
+
+    >>> listed([f"devices.{number}.set" for number in range(2_000)] + ["camera.door.event"])
+    ['camera.door.event', 'devices.>']
+    """
+    found = set(names)
+    while len(found) > _LISTED_MAX or len("".join(found).encode()) > _LISTED_BYTES_MAX:
+        sizes = Counter(
+            _cut(name, depth) for name in sorted(found) for depth in range(min(TOKENS_MAX, name.count(".") + 1))
+        )
+        wide = max(
+            sizes, key=lambda each: (each.count(".") if 16 * sizes[each] > max(16, len(found)) else -1, sizes[each])
+        )
+        found = {name for name in found if not includes(wide, name)} | {wide}
+    return sorted(found)
 
 
 def is_covered(name: str, cover: Collection[str]) -> bool:

@@ -4,11 +4,13 @@ from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache, partial
 from typing import Final
 
-from dep2p.daemon.mqtt.cover import covering, is_covered
+from dep2p.daemon.mqtt.cover import covering, is_covered, listed
+from dep2p.delivery.programs import ProgramFilters
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.patterns import matches
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
+from dep2p.protocols.mqtt.site import SiteInterest
 from dep2p.protocols.mqtt.topics import is_local
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind, RightSet, denial_text
@@ -46,12 +48,24 @@ class RealmFeed:
     """Keeps a cover of the clients' filters subscribed, and passes each message on once."""
 
     def __init__(
-        self, pubsub: PubSub, rights: MemberRights, origin: object, take: Callable[[list[TopicMessage]], None]
+        self,
+        pubsub: PubSub,
+        rights: MemberRights,
+        programs: ProgramFilters,
+        origin: object,
+        take: Callable[[list[TopicMessage]], None],
     ) -> None:
         self._pubsub = pubsub
         self._rights = rights
         self._origin = origin
         self._take = take
+        self._programs = programs
+        programs.on_opened = self.review_others
+        self._widened: set[str] = set()
+        """The patterns of the cover that are wider than any filter."""
+        self._wanted: set[str] = set()
+        self._others: set[str] = set()
+        self._interest: SiteInterest | None = None
         self._sinks: dict[str, _Sink] = {}
         self._first_match = lru_cache(maxsize=4_096)(self._find_first_match)
         self.on_change: Callable[[], None] = lambda: None
@@ -59,6 +73,28 @@ class RealmFeed:
     def names(self) -> list[str]:
         """Return the subscribed names and patterns."""
         return list(self._sinks)
+
+    def interest(self) -> SiteInterest:
+        """Return what other sites should send. If the cover is too wide, they get the filters themselves."""
+        if not self._widened:
+            return SiteInterest(self.names())
+        if self._interest is None:
+            self._others = self._other_names()
+            self._interest = SiteInterest(listed(self._wanted), others=listed(self._others))
+        return self._interest
+
+    def _other_names(self) -> set[str]:
+        own = {name for name, sink in self._sinks.items() if sink.state.handles == 1}
+        return set(self._pubsub.topic_names()).difference(own).union(self._programs.names())
+
+    def review_others(self) -> None:
+        """Notice a change in what this node's programs and captures subscribe to."""
+        if self._interest is not None and self._others != self._other_names():
+            self._changed()
+
+    def _changed(self) -> None:
+        self._interest = None
+        self.on_change()
 
     def follows(self, topic: str) -> bool:
         """Whether one of the subscriptions gets a topic."""
@@ -75,11 +111,20 @@ class RealmFeed:
         if not allowed:
             raise MqttError(ReasonCode.NOT_AUTHORIZED, denial_text("this node", RightKind.SUBSCRIBE, names[0]))
         if not all(is_covered(name, self._sinks) for name in allowed):
-            self.cover([*self._sinks, *allowed])
+            self._subscribe(covering([*self._sinks, *allowed], self._own_rights()), self._wanted.union(allowed))
+        elif not self._wanted.issuperset(allowed):
+            self._wanted.update(allowed)
+            if self._widened:
+                self._changed()
 
     def cover(self, names: Collection[str]) -> None:
         """Subscribe to what these names need, and to nothing else. Raises MqttError, and then leaves nothing."""
-        before, wanted = self.names(), covering(names, self._own_rights())
+        rights = self._own_rights()
+        exact = {each for name in names if not is_local(name) for each in rights.within(RightKind.SUBSCRIBE, name)}
+        self._subscribe(covering(names, rights), exact)
+
+    def _subscribe(self, wanted: list[str], exact: set[str]) -> None:
+        before = self.names()
         try:
             for name in wanted:
                 if name not in self._sinks:
@@ -93,9 +138,12 @@ class RealmFeed:
                 sink.detach()
                 self._pubsub.leave(sink.state)
         finally:
-            if self.names() != before:
+            widened = self._sinks.keys() - exact
+            has_changed = self.names() != before or ((widened or self._widened) and exact != self._wanted)
+            self._wanted, self._widened = exact, widened
+            if has_changed:
                 self._first_match.cache_clear()
-                self.on_change()
+                self._changed()
 
     def close(self) -> None:
         """Take no more messages. The node stays in the topics, so reliable publishers expect it back."""

@@ -8,6 +8,7 @@ from typing import Final
 from zlib import crc32
 
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.mqtt.fields import PROPERTIES_BYTES_MAX, Property, encode_property, prefixed, read_properties
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
@@ -15,6 +16,8 @@ from dep2p.protocols.mqtt.topics import mqtt_name, native_name
 from dep2p.types import PeerId
 
 _TAGGED_SITES_MAX: Final = 64
+_SENT_ONCE_BYTES: Final = 512
+"""A smaller value also takes the keepers' way, which is cheap and does not wait behind a backlog."""
 _NAMED: Final = {
     "content-type": Property.CONTENT_TYPE,
     "response-topic": Property.RESPONSE_TOPIC,
@@ -76,10 +79,27 @@ def leaves_out(headers: MessageHeaders, author: PeerId | None, site: PeerId) -> 
     return author is not None and isinstance(tags, bytes) and tags.startswith(_tag(author)) and _tag(site) not in tags
 
 
+def takes_value_from_record(message: RpcMessage, site: PeerId) -> bool:
+    """Whether a site stores a retained message when the log brings it, so that no keeper need send it too."""
+    tags = message.headers.own.get(OwnHeader.MQTT_SITES)
+    is_named = isinstance(tags, bytes) and _tag(site) in tags and not is_in_update(message.headers, site)
+    return is_named and len(message.data) >= _SENT_ONCE_BYTES
+
+
 def is_in_update(headers: MessageHeaders, site: PeerId) -> bool:
     """Whether a site's clients get this message in an update, so that they must not get it from the log too."""
     tags = headers.own.get(OwnHeader.MQTT_UPDATED)
     return isinstance(tags, bytes) and _tag(site) in tags
+
+
+def in_place_of(headers: MessageHeaders, site: PeerId) -> MessageHeaders:
+    """Return the headers of a will that is published for a lost site."""
+    return message_headers(headers, {**headers.own, OwnHeader.MQTT_LOST_SITE: _tag(site)})
+
+
+def is_in_place_of(headers: MessageHeaders, site: PeerId) -> bool:
+    """Whether another site has published this will, because it had lost ``site``."""
+    return headers.own.get(OwnHeader.MQTT_LOST_SITE) == _tag(site)
 
 
 def will_id_of(headers: MessageHeaders) -> int:

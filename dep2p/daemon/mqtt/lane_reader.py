@@ -10,6 +10,7 @@ import trio
 from dep2p.daemon.mqtt.headers import comes_by_link, is_in_update, leaves_out, mqtt_message, will_id_of
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
+from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.delivery.arrival import Arrival
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -17,6 +18,7 @@ from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.rights.seal_mark import is_sealed
+from dep2p.pubsub.capture.last_values import stamp_of
 
 _ROOM_POLL_S: Final = 0.02
 _STUCK_S: Final = 10.0
@@ -33,8 +35,10 @@ class LaneReader:
         store: BrokerStore,
         traced: TracedClients,
         is_followed: Callable[[str], object],
+        winners: WinningValues,
         clock: Callable[[], float],
     ) -> None:
+        self._winners = winners
         self._dispatch = broker.dispatch
         self._federation = broker.federation
         self._own = broker.dispatch.realm.own
@@ -68,6 +72,7 @@ class LaneReader:
 
     async def take(self, arrivals: Sequence[Arrival]) -> None:
         """See `BrokerReader`."""
+        await self._winners.store(arrivals)
         now = self._clock()
         for arrival in arrivals:
             native = arrival.message
@@ -122,6 +127,8 @@ class LaneReader:
             return
         self._traced.message_id = arrival.message.id
         self._dispatch.to_sessions(route, message, None, now)
+        if message.retain:
+            self._winners.note(route, message, arrival.author, stamp_of(arrival.message.headers))
         if not arrival.is_from_client:  # a client's own site chooses among those that share a subscription
             self._dispatch.to_own_groups(route, message, arrival.message.id, now)
         self._traced.message_id = b""

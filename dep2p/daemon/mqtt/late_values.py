@@ -32,9 +32,9 @@ class LateValues:
         """When each live message came, the hash of its payload, and who got it."""
         self.resumed: frozenset[MqttSession] = frozenset()
         """The sessions from before this start. They may have got a value that the node has lost and fetches again."""
-        dispatch.on_retained = self._note_live
 
-    def _note_live(self, route: TopicRoute, message: MqttMessage) -> None:
+    def note_live(self, route: TopicRoute, message: MqttMessage) -> None:
+        """Note a retained message that no local client has sent."""
         if len(self._live) < _LIVE_MAX or message.topic in self._live:
             self._live[message.topic] = trio.current_time(), hash(message.payload), route
 
@@ -73,5 +73,6 @@ class LateValues:
                     continue
                 sessions -= {each.session for each in live[2].targets}
             missed = replace(route, targets=[each for each in route.targets if each.session in sessions])
-            self._dispatch.to_sessions(missed, message, None, now)
+            if missed.targets:
+                self._dispatch.to_sessions(missed, message, None, now)
         return True

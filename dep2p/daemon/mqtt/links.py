@@ -17,7 +17,7 @@ from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.reasons import MqttError
-from dep2p.protocols.mqtt.site import MqttSite, SiteUpdate
+from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteUpdate
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.timing.backoff import Backoff
@@ -28,6 +28,8 @@ _ANNOUNCED: Final = ">"
 _BACKOFF: Final = Backoff(first_s=0.1, max_s=30.0)
 _RETRY_UP_S: Final = 2.0
 _TIMEOUT_S: Final = 30.0
+_SILENT_S: Final = 5.0
+"""After this long without a listener, a member no longer reports what its programs subscribe to."""
 _WITHDRAWN_S: Final = 600.0
 """A member that runs this long without announcing a listener has turned it off."""
 
@@ -43,7 +45,7 @@ class SiteLinks:
         joined: Joined,
         broker: MqttBroker,
         store: BrokerStore,
-        names: Callable[[], list[str]],
+        wanted: Callable[[], SiteInterest],
         clock: Callable[[], float],
     ) -> None:
         self._membership = joined.membership
@@ -51,7 +53,7 @@ class SiteLinks:
         self._broker = broker
         self._federation = broker.federation
         self._store = store
-        self._names = names
+        self._wanted = wanted
         self._clock = clock
         self._room_bytes = joined.pubsub.params.message_bytes_max * 3 // 8
         self._nursery: trio.Nursery | None = None
@@ -110,6 +112,8 @@ class SiteLinks:
                 self._federation.release_wills(site, down_s, now)
             if site.peer in self._announced or not is_up:
                 self._withdrawn_at_s[site] = now
+            elif site.record.interest.others is not None and now - self._withdrawn_at_s.get(site, now) > _SILENT_S:
+                site.record.interest = msgspec.structs.replace(site.record.interest, others=None)
             if (
                 self._membership.rights.removal(site.peer)
                 or down_s > self._broker.limits.session_expiry_max_s
@@ -150,14 +154,14 @@ class SiteLinks:
         if self._membership.verified_connection(site.peer) is None:  # a leaf learns the site's rights this way
             await self._membership.connect(site.peer, timeout_s=_TIMEOUT_S / 3)
         room_bytes = self._room_bytes >> min(failures, 4)  # the link may be too slow for a full update
-        update = self._federation.update_for(site, self._names(), room_bytes, self._clock())
+        update = self._federation.update_for(site, self._wanted(), room_bytes, self._clock())
         if update.entries:
             await self._store.wait(self._broker.space.journal.ticket)  # also on a full disk, which this relieves
         body = encode_record(update)
         answer = await self._messaging.request(site.peer, LINK_NAME, body, timeout_s=_TIMEOUT_S)
         run = msgspec.msgpack.decode(answer, type=int)
         if self._federation.sites.get(site.peer) is site:
-            site.confirmed(update)
+            self._federation.confirmed(site, update, self._clock())
             self.interest.answered(site)
             self._withdrawn_at_s.pop(site, None)
             self._federation.note_run(site, run)
@@ -174,6 +178,7 @@ class SiteLinks:
         if update.was_lost:
             realm = self._broker.dispatch.realm
             self._broker.restore_statuses(lambda name, _: realm.allows(request.peer, RightKind.SUBSCRIBE, name), now)
+            self._broker.prompt_births(self._federation.site(request.peer), now)
         self._retry_now(site := self._federation.site(request.peer))
         await self._store.wait(None if update.entries else self._broker.space.journal.ticket)
         return encode_record(site.own_run)

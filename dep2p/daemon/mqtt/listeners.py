@@ -6,10 +6,27 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.client_listeners import hosts_of, is_loopback
 from dep2p.errors import ConfigError
+from dep2p.protocols.mqtt.reasons import MqttError
+from dep2p.protocols.mqtt.topics import parse_filter
+
+
+def confined_names(config: MqttConfig) -> list[str]:
+    """Return the native names and patterns of local_topics. Raises ConfigError."""
+    names: list[str] = []
+    for text in config.local_topics:
+        try:
+            parsed = parse_filter(text)
+        except MqttError as error:
+            raise ConfigError(f'[mqtt] local_topics: {text!r}: {error}. Write it like "camera/#".') from None
+        if parsed.is_shared:
+            raise ConfigError(f"[mqtt] local_topics: {text!r} is a shared subscription. Give only its filter.")
+        names += parsed.names
+    return names
 
 
 def mqtt_certificate(config: MqttConfig, data_dir: Path) -> ListenerCertificate | None:
     """Check the listeners' settings, and return their certificate if they need one. Raises ConfigError."""
+    confined_names(config)
     certificate = ListenerCertificate("mqtt", config.tls_cert_file, config.tls_key_file, data_dir)
     if config.allow_anonymous and config.auth == "always":
         raise ConfigError('[mqtt] allow_anonymous contradicts auth = "always". Remove one of them.')

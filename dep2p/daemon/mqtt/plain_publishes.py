@@ -6,6 +6,7 @@ from collections.abc import Mapping
 import trio
 
 from dep2p.daemon.mqtt.linger import BATCH_BYTES, linger_s
+from dep2p.daemon.mqtt.uplink_patience import UplinkPatience
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.pubsub.service import PubSub
 
@@ -20,6 +21,7 @@ class PlainPublishes:
         self._origin = origin
         self._counts = counts
         self._held: _Batch = [], [], []
+        self.patience: UplinkPatience = UplinkPatience()
         self._held_bytes = 0
         self._until_s = float("-inf")
         self._has_held = trio.Event()
@@ -48,7 +50,8 @@ class PlainPublishes:
 
     async def _send(self, batch: _Batch) -> Mapping[int, Exception]:
         self._until_s = trio.current_time() + linger_s(len(batch[0]))
-        return await self._pubsub.publish_batch(*batch, on_no_peers="ok", origin=self._origin)
+        with self.patience.for_bodies(batch[1]):
+            return await self._pubsub.publish_batch(*batch, on_no_peers="ok", origin=self._origin)
 
     async def flush(self) -> None:
         """Publish what was collected. Call it before any other kind of publish."""

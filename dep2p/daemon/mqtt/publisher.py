@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.daemon.mqtt.client_order import ClientOrder
-from dep2p.daemon.mqtt.headers import expiry_s_of, mqtt_message, native_headers, site_tags
+from dep2p.daemon.mqtt.headers import expiry_s_of, in_place_of, mqtt_message, native_headers, site_tags
 from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
 from dep2p.delivery.audience import Audience
@@ -29,6 +29,8 @@ from dep2p.types import PeerId
 
 _FOLLOWER_TTL_S: Final = 60.0
 """How long a message of QoS 0 may wait behind others."""
+_ONLY_HERE: Final = Audience(readers=[], capturing=[], patterns=[], present=[])
+"""For a message that leaves this node neither by the log nor by gossip."""
 _NOT_KEPT: Final = (StoreError, DeliveryQueueFullError, StreamClosedError)
 
 
@@ -42,6 +44,7 @@ class RealmPublisher:
         self._values = joined.services.retained
         self._dispatch = broker.dispatch
         self._sites = broker.federation.sites
+        self._federation = broker.federation
         self._counts = broker.space.counts
         self._ttl_s = min(TTL_MAX_S, max(1, broker.limits.session_expiry_max_s))
         self.plain: PlainPublishes = PlainPublishes(joined.pubsub, self, self._counts)
@@ -67,6 +70,10 @@ class RealmPublisher:
         }
         found |= {name: message for name, message in self._retaining.items() if matches(pattern, name)}
         return [(name, message) for name, message in found.items() if message.payload]
+
+    def is_retaining(self, name: str) -> bool:
+        """Whether a new value of this site is about to be stored."""
+        return name in self._retaining
 
     def publish_soon(self, name: str, message: MqttMessage, updated: list[PeerId] | None) -> None:
         """Have `run` publish a message."""
@@ -132,11 +139,12 @@ class RealmPublisher:
         start, audiences, unflushed = 0, dict[str, Audience](), list[int]()
         appended: dict[int, TopicEntry] = {}
         follows: bool | None = None
+        unwanted = await self._unwanted(batch)
         for index, message in enumerate(messages):
             is_kept = message.qos or message.will_id
             if follows is None and not is_kept:
                 follows = self._order.must_follow(client)
-            if not (is_kept or follows or message.retain):
+            if not (is_kept or follows or message.retain or names[index] in unwanted):
                 continue
             name, audience = names[index], None
             if is_kept or follows:
@@ -145,7 +153,9 @@ class RealmPublisher:
                     audience = self._reachable_of(audience)
                 elif message.retain or index in batch.updated:
                     headers[index] = self._headers_with_sites(message, client, batch.updated.get(index, []))
-            if (audience is None or audience.is_empty) and not message.retain:
+            if audience is None or audience.is_empty:
+                audience = _ONLY_HERE if name in unwanted else None
+            if audience is None and not message.retain:
                 continue
             if start < index or self.plain.is_busy:
                 await self._publish_plainly(batch, headers, slice(start, index))
@@ -165,7 +175,9 @@ class RealmPublisher:
     def _headers_with_sites(self, message: MqttMessage, client: str, updated: list[PeerId] | None) -> MessageHeaders:
         sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
         tags = site_tags(self._own, sites) if message.retain and updated is not None else b""
-        return native_headers(message, client, self._clock(), tags, sites if updated is None else updated)
+        headers = native_headers(message, client, self._clock(), tags, sites if updated is None else updated)
+        lost = self._federation.lost_site_of(message.will_id) if updated is None else None
+        return headers if lost is None else in_place_of(headers, lost)
 
     async def _wait_for_disk(self, batch: Publications, appended: dict[int, TopicEntry], unflushed: list[int]) -> None:
         batch.logged = len(appended)
@@ -190,17 +202,42 @@ class RealmPublisher:
         if isinstance(error, _NOT_KEPT) and batch.messages[indexes[0]].qos:
             batch.store_error = batch.failures[indexes[0]]
 
+    def _declining(self, name: str, message: MqttMessage) -> list[PeerId]:
+        """Return the sites that have no reader for a message, whatever they subscribe to in pub/sub."""
+        return [
+            site.peer
+            for site in self._sites.values()
+            if (others := site.record.interest.others) is not None
+            and site not in self._dispatch.table.route(message.topic).sites
+            and not any(matches(each, name) for each in others)
+        ]
+
+    async def _unwanted(self, batch: Publications) -> set[str]:
+        """Return the names that gossip would carry only to such sites."""
+        found: set[str] = set()
+        if any(site.record.interest.others is not None for site in self._sites.values()):
+            for name, message in dict(zip(batch.names, batch.messages, strict=True)).items():
+                if not self._dispatch.table.route(message.topic).sites and self._declining(name, message):
+                    audience = await self._audience(name, message)
+                    if (
+                        audience.served is None
+                        and not audience.capturing
+                        and {*audience.readers, *audience.present} <= {self._own}
+                    ):
+                        found.add(name)
+        return found
+
     async def _audience(self, name: str, message: MqttMessage) -> Audience:
-        realm = self._dispatch.realm
+        realm, declining = self._dispatch.realm, self._declining(name, message)
 
         def is_left_out(peer: PeerId) -> bool:
             """A site without lanes would take the message for a program's, and deliver it a second time."""
-            return (peer in self._sites and not realm.has_lanes(peer)) or not realm.allows(
-                peer, RightKind.SUBSCRIBE, name
-            )
+            lacks_lanes = peer in self._sites and not realm.has_lanes(peer)
+            return lacks_lanes or peer in declining or not realm.allows(peer, RightKind.SUBSCRIBE, name)
 
         sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
-        return await self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)
+        audience = await self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)
+        return replace(audience, present=[peer for peer in audience.present if peer not in declining])
 
     def _reachable_of(self, audience: Audience) -> Audience:
         """Return the readers of a message of QoS 0. A capture takes it as a plain publish."""
@@ -231,13 +268,14 @@ class RealmPublisher:
     ) -> None:
         """Append one message to the log if it has readers there, or else publish it. Raises as a publish does."""
         name, message, packet = batch.names[index], batch.messages[index], batch.packets.get(index)
-        if audience is None or audience.is_empty:
-            await self._pubsub.publish(name, message.payload, on_no_peers="ok", origin=self, headers=headers)
+        if audience is None:
+            with self.plain.patience.for_bodies([message.payload]):
+                await self._pubsub.publish(name, message.payload, on_no_peers="ok", origin=self, headers=headers)
             return
         if packet is not None and self.ids.has(packet, message):
             if not message.retain:
                 return
-            audience = Audience(readers=[], capturing=[], patterns=[], present=[])  # its value may still be missing
+            audience = _ONLY_HERE  # its value may still be missing
         if batch.store_error is not None:  # the client repeats both, and this one must not overtake the other
             raise StoreError(str(batch.store_error))
         ttl_s = (

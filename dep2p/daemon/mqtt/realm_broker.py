@@ -9,18 +9,21 @@ import trio
 
 from dep2p.base.seams import entropy
 from dep2p.config.mqtt import MqttConfig
+from dep2p.daemon.mqtt.false_wills import FalseWills
 from dep2p.daemon.mqtt.feed import RealmFeed
-from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message
+from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message, takes_value_from_record
 from dep2p.daemon.mqtt.interest_wait import InterestWait
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.late_values import LateValues
 from dep2p.daemon.mqtt.links import SiteLinks
+from dep2p.daemon.mqtt.listeners import confined_names
 from dep2p.daemon.mqtt.moved_clients import MovedClients
 from dep2p.daemon.mqtt.publisher import RealmPublisher
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
+from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.gossipsub.headers import OwnHeader
-from dep2p.gossipsub.patterns import PatternSet
+from dep2p.gossipsub.patterns import PatternSet, includes, matches
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.backlog import BrokerSpace
@@ -28,12 +31,15 @@ from dep2p.protocols.mqtt.broker import MqttBroker, MqttLimits
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
+from dep2p.protocols.mqtt.routing import TopicRoute
+from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import is_local
 from dep2p.protocols.rights.right_set import RightKind
+from dep2p.pubsub.capture.last_values import stamp_of
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.wall_clock import WallClock
-from dep2p.types import PeerId
+from dep2p.types import PeerId, parse_peer_id
 
 _TICK_S: Final = 0.5
 _SHRINK_S: Final = 5.0
@@ -68,18 +74,26 @@ class RealmBroker:
         )
         space = BrokerSpace(config.backlog_bytes_max, config.memory_bytes_max, counts)
         self.broker: MqttBroker = MqttBroker(MqttDispatch(space, self, PatternSet[str]()), limits, entropy.rng())
+        self._local = confined_names(config)
+        self.broker.dispatch.table.is_confined = self._is_confined
         self._traced = TracedClients(joined.pubsub.router_trace, self.broker.dispatch.table)
         self.broker.dispatch.table.on_reader, space.on_dropped = self._traced.changed, self._traced.dropped
         self.store: BrokerStore = BrokerStore(store, space.journal, restored_mark)
         self.publisher: RealmPublisher = RealmPublisher(joined, self.broker, self.clock)
-        self._feed = RealmFeed(joined.pubsub, self._rights, self.publisher, self._take)
+        self._feed = RealmFeed(joined.pubsub, self._rights, self._topics.program_filters, self.publisher, self._take)
         self._feed.on_change = self._on_cover
-        self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self.clock)
+        self._winners = WinningValues(joined.services.retained, self.broker)
+        self._false_wills = FalseWills(joined.services.retained, self.broker, self.publisher)
+        joined.services.retained.on_replacing = self._false_wills.note
+        joined.services.retained.skip_keepers(takes_value_from_record)
+        self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self._winners, self.clock)
         self._topics.receiver.expect_broker()
         self._late = LateValues(joined, self.broker.dispatch)
         self._moved = MovedClients(joined.services.retained, self.broker)
-        self.broker.federation.on_released = self._moved.note
-        self._links = SiteLinks(joined, self.broker, self.store, self._feed.names, self.clock)
+        self.broker.federation.on_released = self._on_released
+        self.broker.dispatch.on_retained = self._on_retained
+        self.broker.failover.peers = frozenset(map(parse_peer_id, config.failover_sites))
+        self._links = SiteLinks(joined, self.broker, self.store, self._feed.interest, self.clock)
         self.interest: InterestWait = self._links.interest
 
     def clock(self) -> float:
@@ -131,13 +145,21 @@ class RealmBroker:
                 await trio.sleep(_TICK_S)
                 self.broker.on_time(self.clock())
                 self.broker.space.journal.commit_trims()
+                self._false_wills.undo(self.clock())
                 self._late.deliver(self.clock())
+                self._winners.deliver(self.clock())
+                self._feed.review_others()
                 self._links.review(self._config.site_timeout_s)
             self._moved.restore_statuses(self.clock())
+            self.broker.dispatch.local_values.expire(self.clock())
             if self.store.commit.error_text:
                 self.broker.space.counts["commits_failed"] += 1
             if self.broker.needs_new_cover:
                 self._review_cover()
+
+    def _is_confined(self, name: str) -> bool:
+        """Whether mqtt.local_topics has a name, or all names of a pattern."""
+        return any(includes(each, name) for each in self._local)
 
     def _on_cover(self) -> None:
         self._topics.receiver.expect_broker(self._feed.names())
@@ -147,13 +169,24 @@ class RealmBroker:
         self._late.note(name)
         self._moved.note(name)
 
+    def _on_retained(self, route: TopicRoute, message: MqttMessage, author: MqttSession | None) -> None:
+        self._winners.forget(route)
+        if author is None:
+            self._late.note_live(route, message)
+
+    def _on_released(self, lost: PeerId, will: MqttMessage) -> None:
+        if will.retain:
+            route = self.broker.dispatch.table.route(will.topic)
+            self._moved.note(route.name)
+            self._winners.note(route, will, lost, 0)
+
     def _on_rights(self) -> None:
         self.broker.dispatch.table.forget_routes()
         self.broker.needs_new_cover = True
 
     def _review_cover(self) -> None:
         try:
-            self._feed.cover(self.broker.dispatch.table.local_names())
+            self._feed.cover([each for each in self.broker.dispatch.table.local_names() if not self._is_confined(each)])
             self.broker.needs_new_cover = False
         except MqttError:
             self.broker.space.counts["subscriptions_refused"] += 1
@@ -185,6 +218,8 @@ class RealmBroker:
             if not route.is_local:
                 self._traced.message_id = each.id
                 dispatch.to_sessions(route, message, None, now)
+                if message.retain:
+                    self._winners.note(route, message, author, stamp_of(each.headers))
                 if is_native:
                     dispatch.to_own_groups(route, message, each.id, now)
         self._traced.message_id = b""
@@ -214,17 +249,24 @@ class RealmBroker:
         return self._sealer.audience_of("topic", name) is not None
 
     def follow(self, names: Sequence[str]) -> None:
-        self._feed.follow(names)
+        if not all(map(self._is_confined, names)):
+            self._feed.follow(names)
 
     def retained(self, pattern: str) -> Iterable[tuple[str, MqttMessage]]:
         found = [] if is_local(pattern) else self.publisher.retained(pattern)
-        return [each for each in found if not self._rights.lacks(self.own, RightKind.SUBSCRIBE, each[0])]
+        allowed = [each for each in found if not self._rights.lacks(self.own, RightKind.SUBSCRIBE, each[0])]
+        local = [each for each in self.broker.dispatch.local_values.messages.items() if matches(pattern, each[0])]
+        return [each for each in allowed if not self._is_confined(each[0])] + local
 
     def publish_soon(self, name: str, message: MqttMessage, updated: list[PeerId] | None) -> None:
         self.publisher.publish_soon(name, message, updated)
 
     def has_lanes(self, peer: PeerId) -> bool:
         return self._topics.known.has_lanes(peer)
+
+    def is_leaf(self, peer: PeerId) -> bool:
+        topology = self._joined.membership.topology
+        return topology.is_leaf if peer == self.own else topology.is_leaf_peer(peer)
 
     def wake(self, site: MqttSite) -> None:
         self._links.wake(site)

@@ -199,6 +199,8 @@ class MqttServer:
         return None if self._config.auth == "always" or demands == {True} or self._parts.logins.is_used else ALL_RIGHTS
 
     def _close_all(self, why: str) -> None:
+        if self.site is not None:
+            self.site.broker.dispatch.expect_workers(self.site.clock())
         self.site, self._problem, self._attached = None, why, trio.Event()
         for connection in list(self.connections):
             connection.close(MqttError(ReasonCode.SHUTTING_DOWN, why))

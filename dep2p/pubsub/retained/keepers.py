@@ -10,6 +10,7 @@ from msgspec import Struct
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.capture.wire import S, decode, encode
 from dep2p.protocols.realm.hub_messages import MemberQuery
@@ -52,6 +53,8 @@ class Keepers:
         self.includes_own: bool = False
         self.changed: trio.Event = trio.Event()
         """Set, and replaced, when members, connections or rights change."""
+        self.gets_live: Callable[[RpcMessage, PeerId], bool] = lambda _message, _peer: False
+        """Whether a keeper takes a value from its live message."""
         self.has_bootstrap: bool = False
         self.may_stand_alone: bool = False
         """Whether values that this node takes before it has met a member would outlive it."""

@@ -14,6 +14,7 @@ from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, HandlerError, NotInRealmError, PeerNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.gossipsub.topic_types import PublishResult, TopicMessage
 from dep2p.messaging.service import Messaging
@@ -75,6 +76,8 @@ class RetainedValues:
         self._must_keep = False
         self.on_received: Callable[[str], None] = lambda _topic: None
         """Called with the topic of each value that this node's copy gets from another member."""
+        self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
+        """Called with the topic and headers of such a value, while `current` still has the one before."""
         self._kept: tuple[ValueCopy, ValueExchange] | None = None
         self._writing = trio.Semaphore(_WRITES_MAX)
         self._opening = trio.Lock()
@@ -142,6 +145,7 @@ class RetainedValues:
                 await self._store.start()
                 copy = ValueCopy(self._keepers, self._engine())
                 copy.on_received = lambda topic: self.on_received(topic)
+                copy.on_replacing = lambda topic, headers: self.on_replacing(topic, headers)
                 with trio.CancelScope(shield=True):
                     await copy.load(self._records())
                 self._kept = copy, ValueExchange(self._keepers, copy, self._running())
@@ -203,6 +207,21 @@ class RetainedValues:
 
         write = ValueWrite(self._keepers, topic, body, headers, expiry_s, send)
         await write.to_copy((self._kept or await self._open())[0])
+
+    def skip_keepers(self, gets_live: Callable[[RpcMessage, PeerId], bool]) -> None:
+        """Send no values to the keepers that `take_live` them."""
+        self._keepers.gets_live = gets_live
+
+    async def take_live(self, author: PeerId, aged: list[tuple[RpcMessage, int]]) -> None:
+        """Commit the values of signed messages, given with their ages in milliseconds."""
+        from dep2p.protocols.capture.retained_wire import PutValues
+        from dep2p.pubsub.capture.envelope import envelope_of
+
+        request = PutValues([(age_ms, envelope_of(each), each.data) for each, age_ms in aged], is_repair=True)
+        try:
+            await (self._kept or await self._open())[0].put(author, request, is_live=True)
+        except Dep2pError:  # the next comparison brings them
+            self._keepers.counts["repairs_failed"] += 1
 
     async def flush(self) -> None:
         """Wait until this node's copy is committed. Raises StoreError."""

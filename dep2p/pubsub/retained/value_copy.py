@@ -9,6 +9,8 @@ from msgspec import Struct
 
 from dep2p.base.seams import entropy, time
 from dep2p.errors import AccessDeniedError, ProtocolError, SealedContentError, StoreFullError
+from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.capture.reconcile import summary
 from dep2p.protocols.capture.retained_wire import (
@@ -51,8 +53,9 @@ class ValueCopy:
     def __init__(self, keepers: Keepers, engine: "QueueEngine | None") -> None:
         limits = keepers.limits
         self.table: ValueTable = ValueTable(limits.retained_items_max, limits.retained_bytes_max, self._forget)
-        self.on_stored: Callable[[KeptValue, PeerId], None] = lambda _value, _source: None
+        self.on_stored: Callable[[KeptValue, PeerId, RpcMessage | None], None] = lambda *_: None
         self.on_received: Callable[[str], None] = lambda _topic: None
+        self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
         self._keepers = keepers
         self._engine = engine
         self._watch = AuthorWatch(keepers)
@@ -84,15 +87,18 @@ class ValueCopy:
         """Return the records for `load`, should the realm be joined again."""
         return list(map(_record, self.table.values()))
 
-    def store(self, value: KeptValue, source: PeerId) -> None:
-        """Take a value, unless a later one is there. It is durable after `flush`."""
+    def store(self, value: KeptValue, source: PeerId, live: RpcMessage | None = None) -> None:
+        """Take a value, unless a later one is there. It is durable after `flush`.
+
+        ``live``: its message, if this node has published that, or has got it from the log.
+        """
         if self.table.is_news(value, now_ms := wall_ms()):
             before = self.table.get(value.topic)
             self.table.put(value, now_ms)
             self._watch.authors.setdefault(value.version[2], None)
             self._write(value.topic, _record(value))
             self._keepers.counts["values_stored"] += 1
-            self.on_stored(value, source)
+            self.on_stored(value, source, live)
             if source != self._keepers.own and not (value.is_dead and (before is None or before.is_dead)):
                 self.on_received(value.topic)
 
@@ -172,7 +178,7 @@ class ValueCopy:
         before = self.table.get(request.topic)
         return ValuePrepared(0 if before is None else before.version[0], max(0, int(time.time() * 1e6)), refusal)
 
-    async def put(self, peer: PeerId, request: PutValues) -> ValuesPut:
+    async def put(self, peer: PeerId, request: PutValues, *, is_live: bool = False) -> ValuesPut:
         """Commit values. Raises ProtocolError, AccessDeniedError, StoreError."""
         table, now_ms, refused, is_denied = self.table, wall_ms(), "", False
         for at in range(0, len(request.rows), ROWS_PER_STEP):
@@ -181,15 +187,16 @@ class ValueCopy:
             values = [each for each in values if table.is_news(each[0], now_ms)]
             aged = [(message, now_ms - value.published_ms) for value, message in values]
             verdicts = await authentic(self._keepers, peer, aged)
-            for (value, _), is_authentic in zip(values, verdicts, strict=True):
+            for (value, message), is_authentic in zip(values, verdicts, strict=True):
                 size = value.size_bytes if value.ends_ms > now_ms else 0
                 if not is_authentic:
                     is_denied = True
                 elif refusal := table.refusal(value.topic, size, now_ms, _REPAIR_SLACK if request.is_repair else 1):
                     self._keepers.counts["values_refused_full"] += 1
                     refused = refusal
-                else:
-                    self.store(value, peer)
+                elif table.is_news(value, now_ms):
+                    self.on_replacing(value.topic, message.headers)
+                    self.store(value, peer, message if is_live else None)
         await self.flush()
         if is_denied and not request.is_repair:
             raise AccessDeniedError("the value lacks its author's signature, or the author may not publish it")

@@ -71,7 +71,7 @@ class ValueWrite(Generic[_Result]):
         own = self._keepers.own
         result, message = await self._publish({own: copy.prepare(self._request)})
         self._keepers.pubsub.complete(message)
-        copy.store(KeptValue.of(message, envelope_of(message), wall_ms()), own)
+        copy.store(KeptValue.of(message, envelope_of(message), wall_ms()), own, message)
         return result
 
     async def to_keepers(self) -> _Result:

@@ -121,7 +121,7 @@ async def test_a_shared_subscription_gives_each_message_to_one_connected_client(
         assert sorted(first + second, key=int) == NUMBERS
 
 
-@pytest.mark.parametrize(("qos", "moved"), [(1, NUMBERS), (2, NUMBERS[1:])])
+@pytest.mark.parametrize(("qos", "moved"), [(1, NUMBERS[1:] + NUMBERS[:1]), (2, NUMBERS[1:])])
 async def test_a_lost_workers_messages_move_to_another_site_except_one_in_a_qos_2_exchange(autojump_clock, qos, moved):
     async with open_sites(2) as (one, other):
         frozen = await one.subscriber("$share/g/jobs", properties=b"\x21\0\1")

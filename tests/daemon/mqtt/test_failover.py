@@ -1,0 +1,60 @@
+"""A client that uses either of two sites."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from dep2p.daemon.tokens import TokenTable
+from dep2p.protocols.rights.right_set import ALL_RIGHTS
+from dep2p.testing import MemoryNetwork, open_nodes
+from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.world import PERSISTENT, Site
+
+
+@asynccontextmanager
+async def open_pair(network=None, tokens=None, *, is_mutual=True):
+    async with open_nodes(2, network=network) as nodes:
+        both = tuple(each.peer_id for each in nodes)
+        async with (
+            Site(nodes[0], tokens, failover_sites=both * is_mutual).running() as one,
+            Site(nodes[1], tokens, failover_sites=both).running() as other,
+        ):
+            await trio.sleep(5)
+            yield one, other
+
+
+@pytest.mark.parametrize("fault", ["none", "partition", "crash"])
+async def test_a_client_that_returns_gets_no_command_twice(autojump_clock, fault):
+    network = MemoryNetwork()
+    async with open_pair(network) as (one, other):
+        await one.subscriber("set", "door", **PERSISTENT)
+        if fault == "partition":
+            isolate(network, one, [other])
+        elif fault == "crash":
+            await one.crash()
+        away = await other.subscriber("set", "door", **PERSISTENT)
+        await (await other.connect()).publish("set", b"unlock", 2)
+        assert await away.payloads() == [b"unlock"]
+        network.heal()
+        if fault == "crash":
+            await one.start()
+        await trio.sleep(120)
+        assert await away.publish("still connected", b"", 1) == 0
+        back = await one.subscriber("set", "door", **PERSISTENT)
+        assert (back.has_session, await back.payloads(), await away.end_reason()) == (0, [], 0x8E)
+
+
+@pytest.mark.parametrize(("login", "is_named", "is_ended"), [(0, True, True), (1, True, False), (0, False, False)])
+async def test_only_the_same_login_at_a_named_site_ends_a_connection(
+    autojump_clock, tmp_path, login, is_named, is_ended
+):
+    tokens = TokenTable(tmp_path / "tokens.json")
+    secrets = [(await tokens.create(name, ALL_RIGHTS))[1] for name in ("door", "guest")]
+    async with open_pair(tokens=tokens, is_mutual=is_named) as (one, other):
+        watcher = await other.subscriber("status")
+        first = await one.connect("door", password=secrets[0], will=("status", b"offline"))
+        await trio.sleep(1)
+        await other.connect("door", password=secrets[login])
+        assert bool(await first.read(14, wait_s=5)) == is_ended
+        assert await watcher.payloads() == []

@@ -1,0 +1,43 @@
+"""Workers take jobs as they have room, and a crash loses none."""
+
+import pytest
+import trio
+
+from tests.daemon.mqtt.test_sites import publish_all
+from tests.daemon.mqtt.world import open_sites
+
+JOBS = [b"%d" % each for each in range(400)]
+SHARE = "$share/g/jobs"
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize(("stuck_at", "new_at"), [(0, 0), (0, 1), (1, 0), (1, 1)])
+async def test_a_new_worker_takes_the_backlog_of_a_stuck_one(autojump_clock, qos, stuck_at, new_at):
+    async with open_sites(2) as sites:
+        stuck = await sites[stuck_at].subscriber(SHARE)
+        await publish_all(await sites[0].connect(), "jobs", qos, JOBS)
+        assert await stuck.payloads(ack=False) == JOBS[:32]
+        assert sorted(await (await sites[new_at].subscriber(SHARE)).payloads(), key=int) == JOBS[32:]
+
+
+@pytest.mark.parametrize(("stuck_at", "new_at"), [(0, 0), (0, 1), (1, 0), (1, 1)])
+async def test_the_jobs_of_a_clean_session_outlive_its_site(autojump_clock, stuck_at, new_at):
+    async with open_sites(2) as sites:
+        stuck = await sites[stuck_at].subscriber("earlier")
+        await stuck.publish("earlier", b"not stored", 1)
+        await stuck.subscribe(SHARE)
+        await publish_all(await sites[0].connect(), "jobs", 1, JOBS)
+        for _ in range(2):
+            await trio.sleep(10)
+            await sites[stuck_at].restart()
+        assert sorted(await (await sites[new_at].subscriber(SHARE)).payloads(wait_s=10), key=int) == JOBS
+
+
+async def test_jobs_end_with_their_subscription_and_are_counted(autojump_clock):
+    async with open_sites() as (site,):
+        worker = await site.subscriber(SHARE)
+        await publish_all(await site.connect(), "jobs", 1, JOBS)
+        await trio.sleep(1)
+        await worker.drop()
+        assert await (await site.subscriber(SHARE)).payloads() == []
+        assert site.server.counts["messages_dropped_session_expired"] == len(JOBS)

@@ -1,0 +1,95 @@
+"""Only what is wanted leaves a site, and its own clients never wait for that."""
+
+import random
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+import trio
+
+from dep2p.testing import MemoryNetwork
+from tests.daemon.mqtt.world import open_sites
+from tests.rights.certificates import bodies
+
+IMAGE = random.Random(1).randbytes(100_000)
+
+
+@contextmanager
+def images_crossing(network, count):
+    with mock.patch.object(network, "post", wraps=network.post) as post:
+        yield
+    assert round(sum(sum(call.args[3:]) for call in post.call_args_list) / len(IMAGE)) == count
+
+
+async def with_many_filters(site):
+    reader = await site.connect()
+    for number in range(40):
+        await reader.subscribe(f"vendor{number}/#")
+    return reader
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_many_filters_bring_nothing_else(autojump_clock, qos):
+    network = MemoryNetwork()
+    async with open_sites(2, network=network) as (one, other), one.node.subscribe("camera") as program:
+        far, camera = await with_many_filters(other), await one.subscriber("camera")
+        with images_crossing(network, 1):
+            for topic in ("camera", "nobody", "vendor0", "vendor40/a"):
+                await camera.publish(topic, IMAGE, qos)
+            await trio.sleep(5)
+        assert await far.payloads() == await camera.payloads() == await bodies(program) == [IMAGE]
+        await far.subscribe("camera")
+        await camera.publish("camera", b"wanted", qos)
+        assert await far.payloads() == [b"wanted"]
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+@pytest.mark.parametrize("name", ["camera", ">"])
+async def test_a_program_beside_many_filters_gets_its_topics(autojump_clock, qos, name):
+    async with open_sites(2) as (one, other):
+        await with_many_filters(other)
+        async with other.node.subscribe(name) as program:
+            await trio.sleep(0.05)
+            await (await one.connect()).publish("camera", b"x", qos)
+            assert await bodies(program) == [b"x"]
+
+
+@pytest.mark.parametrize("count", [2, 3])
+async def test_a_retained_message_crosses_once_for_each_site(autojump_clock, count):
+    network = MemoryNetwork()
+    async with open_sites(count, network=network) as sites:
+        readers = [await each.subscriber("camera") for each in sites]
+        await readers[0].publish("first", b"x", 1, retain=True)
+        await trio.sleep(10)
+        with images_crossing(network, count - 1):
+            await readers[0].publish("camera", IMAGE, 1, retain=True)
+            await trio.sleep(10)
+        for each in [*readers, await sites[-1].subscriber("camera")]:
+            assert await each.payloads() == [IMAGE]
+
+
+@pytest.mark.parametrize("retain", [False, True])
+async def test_a_slow_uplink_delays_no_local_client(autojump_clock, retain):
+    async with open_sites(2, network=MemoryNetwork(bytes_per_s=250_000)) as (one, other):
+        await other.subscriber("image")
+        near, camera = await one.subscriber("event"), await one.connect()
+        for _ in range(300):
+            await camera.send(
+                camera.publish_packet("image", IMAGE, retain=retain) + camera.publish_packet("event", b"")
+            )
+            await trio.sleep(0.07)
+        assert len(await near.messages(wait_s=0.01)) == 300
+
+
+async def test_each_site_has_its_own_messages_and_values_on_local_topics(autojump_clock):
+    network = MemoryNetwork()
+    async with open_sites(2, network=network, local_topics=("camera/#",)) as (one, other):
+        near, far = await one.subscriber("camera/+"), await other.subscriber("#")
+        with images_crossing(network, 0):
+            camera = await one.connect(will=("camera/will", b"will"))
+            for topic, payload in (("camera/a", IMAGE), ("camera/b", b"x"), ("camera/b", b"")):
+                await camera.publish(topic, payload, 1, retain=True)
+            await camera.drop()
+            assert (await near.payloads(), await far.payloads(wait_s=10)) == ([IMAGE, b"x", b"", b"will"], [])
+        await one.restart()
+        assert [await (await each.subscriber("#")).payloads() for each in (one, other)] == [[IMAGE], []]
