@@ -37,7 +37,9 @@ def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
     requests, streams, sessions, reliable, queued = (
         of_kinds(rows, kind) for kind in ("request", "stream", "session", "delivery", "queue")
     )
-    asked = requests.filter(among(requests, "side", ["out"]))
+    # dep2p's own long polls end by being cancelled, which is no failure of the peer.
+    is_poll = among(requests, "outcome", ["cancelled"]) & pc.starts_with(requests["name"], "$dep2p/").to_numpy()
+    asked = requests.filter(among(requests, "side", ["out"]) & ~is_poll)
     requests = with_columns(requests, duration_us=bucket_of(numbers(requests, "duration_us")))
     arrives = _in_state(reliable, "received", "repeated")
     arrived = reliable.filter(arrives)

@@ -267,6 +267,7 @@ def test_last_values_are_read_only_if_losses_are_accepted(hub):
 
 
 @pytest.mark.parametrize("nodes", [[], ["self"]], ids=["plain", "distributed"])
+@pytest.mark.long_except("plain")
 def test_a_batch_that_is_cut_off_and_comes_in_another_order_is_published_once(hub, nodes, monkeypatch):
     name = f"sink{len(nodes)}"
     hub.queues.create(name, {"partitions": 2}, nodes=nodes)
@@ -459,6 +460,7 @@ def test_a_write_logs_once_why_it_retries(hub, monkeypatch, caplog):
 
 
 @needs_limits
+@pytest.mark.long
 @pytest.mark.parametrize("reuse", ["", "1"])
 def test_only_a_reused_worker_leaves_its_modules_out_of_garbage_collection(reuse, monkeypatch):
     monkeypatch.setenv("SPARK_REUSE_WORKER", reuse)

@@ -1,10 +1,16 @@
 """The report of whole daemons in virtual time, against what their readers got."""
 
+import tempfile
+from pathlib import Path
+
 import pytest
+import trio
 
 from dep2p.spark_analytics import dataframes
-from dep2p.spark_analytics.api import why
+from dep2p.spark_analytics.api import analyze, why
+from tests.simulation.operator import Operator
 from tests.simulation.plan import Actor, Plan, Step
+from tests.simulation.real import RealWorld, run_on_daemons
 from tests.spark.fleet_truth import reported_counts, traced, true_counts
 
 
@@ -14,11 +20,33 @@ def test_a_healthy_fleet_has_no_finding_and_nothing_is_due_at_its_hub(tmp_path):
         Actor("r0", "program", 2, "topic0"),
         Actor("r1", "mqtt1", 3, "topic0"),
         Actor("r2", "capture", 3, "topic0"),
+        Actor("r3", "durable", 2, "topic0"),
     )
     steps = tuple(Step(1, "send", 1, each.name, count=11) for each in senders)
     history, report = traced(Plan(0, "leaves", 4, senders=senders, readers=readers, steps=steps), tmp_path)
     assert reported_counts(report) == true_counts(history) == {(each.name, "delivered"): 24 for each in senders}
     assert [each.text for each in report.findings] == []
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_the_report_of_real_daemons_counts_what_their_readers_got(monkeypatch):
+    settings = Operator._settings
+    monkeypatch.setattr(Operator, "_settings", lambda *given: f"{settings(*given)}\ntrace.enabled = true")
+    senders = Actor("s0", "publish", 1, "topic0", ttl_s=5), Actor("s1", "mqtt1", 1, "topic0")
+    readers = Actor("r0", "mqtt1", 2, "topic0"), Actor("r1", "capture", 0, "topic0")
+    before, during = ([Step(at_s, "send", 1, each.name, count=20) for each in senders] for at_s in (1, 14))
+    plan = Plan(0, "leaves", 3, senders=senders, readers=readers, steps=(*before, Step(10, "kill", 2, "", 15), *during))
+
+    async def close_in_order(world, close=RealWorld.aclose):
+        for number in range(plan.machines):
+            await world.stop_node(number, kill=False)  # a kill would lose the end of its trace
+        await close(world)
+
+    monkeypatch.setattr(RealWorld, "aclose", close_in_order)
+    with tempfile.TemporaryDirectory(prefix="dep2p-") as root:
+        counts = true_counts(trio.run(run_on_daemons, plan, Path(root)))
+        assert reported_counts(analyze(*Path(root).glob("*/trace"))) == counts and counts["s0", "lost"]
 
 
 @pytest.fixture(scope="module")
