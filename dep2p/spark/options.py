@@ -136,7 +136,11 @@ class StreamReadOptions(SourceOptions, frozen=True, kw_only=True):
 Boundary = int | float | dict[int, int]
 """`EARLIEST` or `LATEST`, Unix seconds as a float, or an offset for each partition."""
 _Options = TypeVar("_Options", bound=ConnectorOptions)
-_USES: Final = {WriteOptions: "a write", BatchReadOptions: "a batch read", StreamReadOptions: "a streaming read"}
+_USES: Final[dict[type[ConnectorOptions], str]] = {
+    WriteOptions: "a write",
+    BatchReadOptions: "a batch read",
+    StreamReadOptions: "a streaming read",
+}
 
 
 def parse_options(kind: type[_Options], given: Mapping[str, object]) -> _Options:

@@ -183,7 +183,7 @@ def _topics(figures: Figures) -> list[Finding]:
         if topic["reliability"] is not None and topic["reliability"] < _RELIABLE:
             lost = topic["missing_deliveries"]
             dropped = topic["dropped_by_subscribers"]
-            cause = f"; slow subscribers dropped {dropped:,} of them" if dropped else ""
+            cause = f"; readers dropped or refused {dropped:,} of them" if dropped else ""
             result.append(
                 Finding(
                     "bad",
