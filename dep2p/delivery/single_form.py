@@ -8,8 +8,9 @@ from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import message_headers
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers, encode_headers
-from dep2p.pubsub.capture.chain import is_brought_to, mark_of
+from dep2p.pubsub.capture.chain import is_brought_to
 from dep2p.pubsub.capture.envelope import envelope_of, message_of
+from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId, peer_id_bytes
 
 _ASK: Final = b"\x00"

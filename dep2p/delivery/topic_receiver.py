@@ -34,8 +34,9 @@ from dep2p.gossipsub.patterns import matches
 from dep2p.protocols.delivery.lanes import PROGRAM_LANES
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
-from dep2p.pubsub.capture.chain import is_brought_to, mark_of
+from dep2p.pubsub.capture.chain import is_brought_to
 from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
 from dep2p.types import PeerId
 

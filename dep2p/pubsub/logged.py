@@ -5,6 +5,7 @@ copy, which could overtake earlier messages in the log.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from typing import Final, Protocol
 
@@ -14,7 +15,6 @@ from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import PublishResult
-from dep2p.pubsub.capture.chain import mark_of
 from dep2p.pubsub.publisher import Publishing
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
@@ -22,6 +22,7 @@ from dep2p.pubsub.trace_sink import RouterTrace
 from dep2p.pubsub.types import GroupReaders
 from dep2p.types import PeerId, peer_id_bytes
 
+_MARK_BYTES: Final = 6
 MARKS_MAX: Final = 1_024
 
 
@@ -35,6 +36,12 @@ class LoggingPubSub(Protocol):
     def router_trace(self) -> RouterTrace: ...
     def wake(self) -> None: ...
     def deliver_local(self, message: RpcMessage, origin: object | None) -> int: ...
+
+
+@lru_cache(maxsize=4_096)
+def mark_of(peer: PeerId) -> bytes:
+    """Return the bytes that stand for a member in a header: the end of its public key."""
+    return peer_id_bytes(peer)[-_MARK_BYTES:]
 
 
 def with_marks(headers: MessageHeaders, members: Iterable[PeerId]) -> MessageHeaders:

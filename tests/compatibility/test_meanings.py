@@ -40,10 +40,10 @@ async def test_a_plain_send_keeps_what_fits_and_never_waits_for_an_absent_receiv
     away = Identity.generate().peer_id
     async with node_and_client() as (_node, client):
         receipts = [await client.send(away, "reading", data=b"%d" % number) for number in range(20)]
-        assert [each.state for each in receipts] == ["created"] * 14 + ["failed"] * 6
+        assert [each.state for each in receipts] == ["created"] * 16 + ["failed"] * 4
         with pytest.raises(DeliveryFailedError, match="the receiver is absent"):
             await receipts[-1].wait()
-        assert await client.outbox.forget_lost() == 6
+        assert await client.outbox.forget_lost() == 4
         with pytest.raises(DeliveryQueueFullError):
             await client.send(away, "reading", b"", when_full="error")
 

@@ -15,9 +15,9 @@ from dep2p.base.encoding.shapes import is_list
 from dep2p.gossipsub.chained_headers import chained_headers
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.patterns import has_wildcard
-from dep2p.types import PeerId, peer_id_bytes
+from dep2p.pubsub.logged import mark_of
+from dep2p.types import PeerId
 
-_MARK_BYTES: Final = 6
 _PATTERNS_MAX: Final = 16
 _TOPICS_MAX: Final = 16_384
 _NOTE: Final = "chain "
@@ -31,12 +31,6 @@ class ChainStore(Protocol):
     notes: dict[str, bytes]
 
     def note(self, key: str, value: bytes | None) -> None: ...
-
-
-@lru_cache(maxsize=4_096)
-def mark_of(peer: PeerId) -> bytes:
-    """Return the bytes that stand for a member in the list: the end of its public key."""
-    return peer_id_bytes(peer)[-_MARK_BYTES:]
 
 
 def is_brought_to(headers: MessageHeaders, mark: bytes) -> bool:

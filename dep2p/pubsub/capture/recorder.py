@@ -13,9 +13,10 @@ from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.queue import Queue
-from dep2p.pubsub.capture.chain import is_brought_to, mark_of
+from dep2p.pubsub.capture.chain import is_brought_to
 from dep2p.pubsub.capture.envelope import attributes_of, sender_of
 from dep2p.pubsub.capture.history import History
+from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.types import PeerId
