@@ -1,6 +1,7 @@
-"""``dep2p mqtt``: the clients of the daemon's MQTT listener."""
+"""``dep2p mqtt``: the clients of the daemon's MQTT listener, and the move from Mosquitto."""
 
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -53,10 +54,32 @@ def _backlog_cells(receiver: "MqttClientSummary | MqttSiteSummary") -> list[str]
     return [str(receiver.backlog), str(receiver.dropped), one_line(filters_text(receiver.subscriptions)) or "-"]
 
 
+def import_settings(
+    run: Invocation, file: Annotated[Path, typer.Argument(help="Mosquitto's configuration.", metavar="FILE")]
+) -> None:
+    """Print the settings for a mosquitto.conf, and name each line that they do not carry over."""
+    from dep2p.config.mosquitto import import_mosquitto
+
+    found = import_mosquitto(file)
+    if run.json:
+        run.emit(found)
+        return
+    run.print(found.as_toml())
+    for remark in found.remarks:
+        run.warn(one_line(remark))
+
+
 def register(app: typer.Typer) -> None:
     """Add the group ``mqtt``."""
+    mqtt = group(app, "mqtt", "Inspect the MQTT listener, or move from Mosquitto.")
     command(
-        group(app, "mqtt", "Inspect the daemon's MQTT listener."),
+        mqtt,
+        "import",
+        examples=[("dep2p mqtt import mosquitto.conf", "the section for config.toml")],
+        notes="It changes no file and needs no daemon. Relative paths start at the current directory.",
+    )(import_settings)
+    command(
+        mqtt,
         "clients",
         examples=[("dep2p mqtt clients", "who is connected or away, and what waits for them")],
         notes="A site is another member with an MQTT listener. The backlog counts unacknowledged messages. With --json "

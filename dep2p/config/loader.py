@@ -572,6 +572,8 @@ def _check_relations(config: Config) -> None:
         )
     check_origins(config.control.origins, "[control] origins")
     check_origins(config.mqtt.origins, "[mqtt] origins")
+    if config.mqtt.bridge and not config.mqtt.addresses:
+        raise ConfigError('[mqtt] bridge needs a listener. Set listen = "127.0.0.1:1883".')
     own_files = {config.control.tls_cert_file == "auto", config.control.tls_key_file == "auto"}
     if len(own_files) == 2:
         name = "tls_cert_file" if config.control.tls_cert_file != "auto" else "tls_key_file"

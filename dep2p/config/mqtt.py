@@ -60,6 +60,30 @@ class MqttConfig:
     failover_sites: tuple[str, ...] = ()
     """Peer ids of the sites that serve the same clients. A client that connects to one of them ends its session here,
     if it has the same client id and login."""
+    bridge: str = ""
+    """HOST:PORT of another broker to exchange messages with, such as "mqtt.example.com:8883"; "" disables it."""
+    bridge_out: tuple[str, ...] = ()
+    """MQTT filters of the messages that go to that broker, such as "sensors/#"."""
+    bridge_in: tuple[str, ...] = ()
+    """MQTT filters of the messages that come from it."""
+    bridge_prefix: str = ""
+    """What these topics start with on that broker only, such as "farm/"."""
+    bridge_version: Literal["5", "3.1.1"] = "5"
+    """The bridge's version of MQTT. With "3.1.1", no topic can go both ways."""
+    bridge_client_id: str = ""
+    """The bridge's client id; "" derives one from the peer id."""
+    bridge_user: str = ""
+    """The bridge's user name."""
+    bridge_password_file: str = ""
+    """A file that contains only the bridge's password."""
+    bridge_tls: bool = True
+    """Use TLS, and verify the other broker's certificate and name."""
+    bridge_ca_file: str = ""
+    """Authorities in PEM for that certificate; "" means those of the system."""
+    bridge_cert_file: str = ""
+    """The bridge's client certificate in PEM."""
+    bridge_key_file: str = ""
+    """Its private key in PEM; "" if the certificate's file has it."""
 
     @property
     def addresses(self) -> dict[str, str]:

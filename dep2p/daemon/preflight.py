@@ -19,7 +19,6 @@ from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.listeners import check_socket_path, read_token
 from dep2p.daemon.lock import check_data_dir
 from dep2p.daemon.mqtt.listeners import mqtt_certificate
-from dep2p.daemon.mqtt.logins import MqttLogins
 from dep2p.daemon.nsq.listeners import addresses_of, nsq_certificate
 from dep2p.daemon.queue_settings import queue_settings
 from dep2p.daemon.recorded_start import check_recorded_node
@@ -124,7 +123,11 @@ def _check_listeners(config: Config) -> _Ports:
     if config.mqtt.addresses and (certificate := mqtt_certificate(config.mqtt, data_dir)):
         certificate.check(config.mqtt.tls_client_ca_file)
     if config.mqtt.addresses:
+        from dep2p.daemon.mqtt.bridge import bridge_rights
+        from dep2p.daemon.mqtt.logins import MqttLogins
+
         MqttLogins(config.mqtt)
+        bridge_rights(config.mqtt)
     addresses = {
         "[control] tcp": control.tcp,
         "[control] tls": control.tls,

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from dep2p.protocols.mqtt import packets
 from dep2p.protocols.mqtt.acl import AclRights
+from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
 from dep2p.protocols.mqtt.broker import ClientAccess, MqttBroker
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_acknowledgement, encode_connack, encode_packet
@@ -135,13 +136,18 @@ class MqttConversation:
         if self.session is not None and self.session.outlet is self.outlet:
             self._broker.detach(self.session, now)
 
+    @property
+    def _can_refuse(self) -> bool:
+        """Whether a negative acknowledgement reaches the publisher. A bridged broker would just drop the message."""
+        return self.outlet.is_v5 and self.outlet.token != BRIDGE_LOGIN
+
     def _settle(self, pending: Publications) -> Iterator[Publications]:
         if pending.names or pending.released:
             self._counts["messages_published"] += len(pending.names)
             yield pending
             self._note_published(pending)
             self.refusal = next(iter(pending.failures.values()), self.refusal)
-            if pending.store_error is not None and (pending.released or not self.outlet.is_v5):  # no way to refuse
+            if pending.store_error is not None and (pending.released or not self._can_refuse):  # no way to refuse
                 self.outlet.close(pending.store_error)
         if not pending.acks or self.session is None or self.outlet.is_closed:
             return
@@ -234,9 +240,9 @@ class MqttConversation:
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the daemon's disk is full: send the message again later")
         except MqttError as error:
             # MQTT 3.1.1 has no negative acknowledgement, and a positive one would hide the loss.
-            if error.reason in _FATAL or (
-                message.qos and not self.outlet.is_v5 and not _acl_denies(session.rights, route)
-            ):
+            is_final = self.outlet.token == BRIDGE_LOGIN and error.reason is not ReasonCode.QUOTA_EXCEEDED
+            is_final |= _acl_denies(session.rights, route)
+            if error.reason in _FATAL or (message.qos and not self._can_refuse and not is_final):
                 raise
             self._refused("publishes_refused", error)
             if message.qos:

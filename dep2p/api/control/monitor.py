@@ -355,6 +355,8 @@ class NodeFigures(Reply, frozen=True, kw_only=True):
 
     peers: int = 0
     relayed: int = 0
+    mqtt_connected: int = 0
+    mqtt_sessions: int = 0
     members_up: int = 0
     members_known: int = 0
     in_per_s: float | None = None

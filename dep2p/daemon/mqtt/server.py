@@ -15,6 +15,7 @@ from dep2p.api.control.mqtt import MqttClientSummary, MqttSiteSummary, MqttSumma
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.http.client_listeners import ClientListener, hosts_of, open_client_listeners
+from dep2p.daemon.mqtt.bridge import MqttBridge, bridge_rights
 from dep2p.daemon.mqtt.connection import BROKEN, READ_BYTES, ListenerParts, MqttConnection
 from dep2p.daemon.mqtt.listeners import mqtt_certificate
 from dep2p.daemon.mqtt.logins import USER_PREFIX, MqttLogins
@@ -29,6 +30,7 @@ from dep2p.daemon.tokens import TokenTable
 from dep2p.errors import NotInRealmError, StoreError
 from dep2p.host.server_tls import ServerTls
 from dep2p.node.joined_realm import Joined
+from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_connack
 from dep2p.protocols.mqtt.fields import Property, encode_property
@@ -72,6 +74,7 @@ class MqttServer:
             SharedPool(max(1, config.memory_bytes_max // 4)),
             self._log,
         )
+        self._bridge_rights = bridge_rights(config)
         self._origins = [each.lower().rstrip("/") for each in config.origins]
         self._lines = {
             "connects": TokenBucket(10, 2_000),
@@ -177,6 +180,7 @@ class MqttServer:
                 self.site, self._open_error = site, ""
                 self._attached.set()
                 nursery.start_soon(publish_sys_topics, site)
+                nursery.start_soon(MqttBridge(self._config, site, self._parts).run)
                 await joined.ended.wait()
                 failure = NotInRealmError("this node has left the realm")
                 self._close_all(str(failure))
@@ -190,6 +194,8 @@ class MqttServer:
             self.site.broker.refresh_rights()
 
     def _rights_of(self, token_name: str, client_id: str = "") -> RightSet | None:
+        if token_name == BRIDGE_LOGIN:
+            return self._bridge_rights
         if token_name.startswith(USER_PREFIX):
             return self._parts.logins.rights(token_name.removeprefix(USER_PREFIX), client_id)
         if token_name:

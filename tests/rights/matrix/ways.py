@@ -404,8 +404,8 @@ class NsqlookupdWay(NsqdWay):
 _MQTT_TOPIC = TOPIC.replace(".", "/")
 
 
-def _mqtt_site(world):
-    return Site(world.hub, tokens=world.control.tokens).running()
+def _mqtt_site(world, **settings):
+    return Site(world.hub, tokens=world.control.tokens, **settings).running()
 
 
 class MqttWay(TokenWay):

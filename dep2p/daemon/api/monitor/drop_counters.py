@@ -494,6 +494,11 @@ SHOWN: Final = (
         "The log names the file and the line.",
     ),
     ShownCounters(
+        "mqtt_bridge_connections_failed mqtt_bridge_packets_refused", "refusals", "log",
+        "The MQTT bridge lost its connection, or the other broker refused messages or filters",
+        "The log has the cause. Check mqtt.bridge, its login, and its rights on that broker.",
+    ),
+    ShownCounters(
         "mqtt_connections_refused_full", "refusals", "log",
         "MQTT clients were refused because a limit is reached",
         "Raise mqtt.connections_max, mqtt.sessions_max or mqtt.memory_bytes_max.",

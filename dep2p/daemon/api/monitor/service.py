@@ -293,7 +293,11 @@ class NodeMonitor:
         connections = node.host.connections()
         peers = {each.peer for each in connections}
         outboxes = [node.delivery(realm.realm_id).stats() for realm in realms]
+        site = None if self._control.mqtt is None else self._control.mqtt.site
+        sessions = [] if site is None else list(site.broker.sessions.values())
         figures = NodeFigures(
+            mqtt_connected=sum(each.outlet is not None for each in sessions),
+            mqtt_sessions=len(sessions),
             peers=len(peers),
             relayed=len(peers - {each.peer for each in connections if each.circuit is None}),
             members_up=sum(row.state == "up" for row in members),

@@ -4,6 +4,7 @@ import { Card, Findings } from "../parts.js";
 import { Plot } from "../plot.js";
 import { html } from "../preact.js";
 import { href } from "../route.js";
+import { Table } from "../table.js";
 
 const Figure = ({ label, value, note, page, bad }) =>
   html`<a class="card figure" href=${href(page)}>
@@ -31,6 +32,17 @@ function firstSteps({ realms }) {
     },
   ];
 }
+
+const CLIENTS_SHOWN = 8;
+
+// The clients with the longest backlogs. Their filters are spelled as in MQTT.
+const MqttClients = ({ figures, table }) =>
+  html`<${Card} title="MQTT clients">
+    <p>
+      <a href=${href("mqtt")}>${count(figures.mqtt_connected)} of ${count(figures.mqtt_sessions)} connected</a>
+    </p>
+    <${Table} label="MQTT clients" columns=${table.columns} rows=${table.rows} />
+  <//>`;
 
 function Overview({ view }) {
   const { figures, attention, history } = view;
@@ -66,6 +78,7 @@ function Overview({ view }) {
       />
       <${Figure} page="outbox" label="Outbox" value=${count(figures.outbox)} note="${count(figures.failed)} failed" />
     </div>
+    ${figures.mqtt_sessions > 0 && view.table && html`<${MqttClients} figures=${figures} table=${view.table} />`}
     <div class="columns">
       <${Plot} title="Messages a second" history=${history} series=${{ in_per_s: "in", out_per_s: "out" }} />
       <${Plot}
@@ -88,4 +101,8 @@ function Overview({ view }) {
     </div>`;
 }
 
-export const overview = { title: "Overview", query: () => ({ history: 1 }), Page: Overview };
+export const overview = {
+  title: "Overview",
+  query: () => ({ history: 1, table: "mqtt", limit: CLIENTS_SHOWN }),
+  Page: Overview,
+};

@@ -1,0 +1,46 @@
+"""`dep2p mqtt import` carries a line over or names it, and opens no listener wider than it was."""
+
+import tomllib
+
+import pytest
+
+from dep2p.config.mosquitto import import_mosquitto
+from dep2p.config.mqtt import MqttConfig
+from dep2p.errors import ConfigError
+
+TLS = "listener 8883\ncertfile /c\nkeyfile /k\ncafile /ca\nrequire_certificate true\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "settings", "named"),
+    [
+        ("persistence true", {"listen": "127.0.0.1:1883", "allow_anonymous": True}, [1]),
+        ("listener 1 ::1\nlistener 2", {"listen": "[::1]:1", "auth": "always"}, [2]),
+        ("port 7\npassword_file /a b", {"listen": "0.0.0.0:7", "allow_plain": True, "password_file": "/a b"}, []),
+        (TLS + "use_identity_as_username true", {"tls_client_ca_file": "/ca", "tls_client_is_user": True}, []),
+        (TLS + "crlfile /r", {"tls": None}, [1, 2, 3, 4, 5, 6]),
+        (f"per_listener_settings true\n{TLS}listener 1\nallow_anonymous true", {"allow_anonymous": None}, [7, 8]),
+        ("persistent_client_expiration 2d\nmax_connections -1", {"session_expiry_max_s": 172_800}, [2]),
+        (
+            'connection c\naddress cloud\ntopic a/# both 1 "" p/\ntopic b in\nremote_password hunter2\nconnection d',
+            {"bridge": "cloud:1883", "bridge_in": ["a/#"], "bridge_prefix": "p/", "bridge_tls": False},
+            [4, 5, 6],
+        ),
+    ],
+)
+def test_each_line_is_carried_over_or_named(tmp_path, text, settings, named):
+    (tmp_path / "site.conf").write_text(text)
+    (tmp_path / "main").write_text(f"include_dir {tmp_path}")
+    found = import_mosquitto(tmp_path / "main")
+    printed = tomllib.loads(found.as_toml())["mqtt"]
+    assert set(printed) <= set(MqttConfig.__slots__)
+    assert {key: printed.get(key) for key in settings} == settings
+    assert [int(each.split(":")[1]) for each in found.remarks] == named
+    assert "hunter2" not in repr(found)
+
+
+@pytest.mark.parametrize("text", ["allow_anonymous yes", "password_file", "[mqtt]", "user:$7$101$hash"])
+def test_a_line_that_mosquitto_would_refuse_is_an_error(tmp_path, text):
+    (tmp_path / "main").write_text(text)
+    with pytest.raises(ConfigError, match="main:1"):
+        import_mosquitto(tmp_path / "main")

@@ -1,0 +1,191 @@
+"""Debian's Mosquitto as the reference for logins and rules, and as the other end of a bridge."""
+
+import getpass
+import logging
+import random
+import shutil
+import ssl
+import subprocess
+from contextlib import asynccontextmanager
+from itertools import product
+
+import pytest
+import trio
+
+from bench.harness.servers import free_port
+from dep2p.config.mosquitto import import_mosquitto
+from tests.daemon.mqtt.world import RawClient, connect_packet, open_sites, packet, string
+
+MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
+pytestmark = [pytest.mark.real, pytest.mark.skipif(not MOSQUITTO, reason="needs Mosquitto")]
+WAIT_S = 60
+NAMES = ["a", "b.c", "d é", "*", "+", "#"]
+LEVELS = ["a", "b.c", "d é", "*", "$x"]
+TOPICS = ["/".join(each) for size in (1, 2, 3) for each in product(LEVELS, repeat=size)] + ["/a", "a/", "a//a"]
+
+
+@asynccontextmanager
+async def mosquitto(file, text):
+    file.write_text(f"user {getpass.getuser()}\nlog_type error\nset_tcp_nodelay true\n{text}")
+    process = await trio.lowlevel.open_process([MOSQUITTO, "-c", file])
+    try:
+        yield
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def dial(port):
+    with trio.fail_after(WAIT_S):
+        while True:
+            try:
+                return await trio.open_tcp_stream("127.0.0.1", port)
+            except OSError:
+                await trio.sleep(0.05)
+
+
+async def log_in(stream, client_id, text="", **login):
+    client = RawClient(stream, 5)
+    await client.send(connect_packet(client_id, **login))
+    client.codes = [(await client.read(2, wait_s=WAIT_S))[1][1]]
+    if text and client.codes == [0]:
+        await client.send(packet(0x82, b"\0\7\0" + string(text) + b"\x08"))
+        client.codes.append((await client.read(9, wait_s=WAIT_S))[1][-1])
+    return client
+
+
+async def publish(client, topics, **options):
+    """Return whether each message was accepted."""
+    accepted = []
+    for topic in topics:
+        await client.send(client.publish_packet(topic, b"x", 1, **options))
+        accepted.append((await client.read(4, wait_s=WAIT_S))[1][2:3] < b"\x80")
+    return accepted
+
+
+async def topics_so_far(client):
+    await client.send(packet(0xC0))
+    found = []
+    while (got := await client.read(3, 13, wait_s=WAIT_S))[0] != 0xD0:
+        found.append(client.parse(*got).topic)
+    return found
+
+
+def some_filter(rng, *more):
+    levels = rng.choices([*LEVELS, "+", "+", "+", *more], k=rng.randrange(3))
+    return "/".join([*levels, rng.choice(["#", "#", "+", "a", *more])])
+
+
+def some_rules(rng, word, *more):
+    accesses = rng.choices(["read", "write", "readwrite", "readwrite", "deny"], k=rng.randrange(6))
+    return "".join(f"{word} {access} {some_filter(rng, *more)}\n" for access in accesses)
+
+
+async def decisions(open_stream, seed):
+    rng, found, clients = random.Random(seed), {}, {}
+    logins = [{}, *({"user": each, "password": "pw"} for each in [*NAMES, "nobody"]), {"user": "a", "password": "no"}]
+    for login, client_id in zip(logins, rng.sample([*NAMES, "x", "y", "z"], len(logins)), strict=True):
+        text = some_filter(rng)
+        client, key = await log_in(await open_stream(), client_id, text, **login), (login.get("user"), client_id, text)
+        found["login", key], clients[key] = client.codes, client
+    accepted = {key: each for key, each in clients.items() if not each.codes[0]}
+    for key, client in accepted.items():
+        found["write", key] = dict(zip(TOPICS, await publish(client, TOPICS), strict=True))
+    for key, client in accepted.items():
+        found["read", key] = await topics_so_far(client)
+    for client in clients.values():
+        await client.stream.aclose()
+    return found
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.long) for each in range(2, 30))])
+async def test_the_same_files_give_the_same_decisions(tmp_path, seed):
+    rng, port, passwords, acl = random.Random(seed), free_port(), tmp_path / "passwords", tmp_path / "acl"
+    passwords.touch()
+    for user in NAMES:
+        hashing = rng.choice(["sha512", "sha512-pbkdf2"])
+        await trio.run_process(["mosquitto_passwd", "-H", hashing, "-b", passwords, user, "pw"])
+    users = "".join(f"user {user}\n{some_rules(rng, 'topic')}" for user in rng.choices(NAMES, k=8))
+    acl.write_text(some_rules(rng, "topic") + users + some_rules(rng, "pattern", "%u", "%c", "%u", "%c"))
+    text = (
+        f"listener {port} 127.0.0.1\npassword_file {passwords}\nacl_file {acl}\n" + seed % 2 * "allow_anonymous true\n"
+    )
+    async with mosquitto(tmp_path / "conf", text):
+        expected = await decisions(lambda: dial(port), seed)
+    async with open_sites(**import_mosquitto(tmp_path / "conf").settings) as (site,):
+
+        async def open_stream():
+            return site.open()
+
+        assert await decisions(open_stream, seed) == expected
+    assert any(any(each.values()) for key, each in expected.items() if key[0] == "write")
+
+
+def certificate(directory, name):
+    files = str(directory / f"{name}.crt"), str(directory / f"{name}.key")
+    command = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*command.split(), "-subj", f"/CN={name}", "-out", files[0], "-keyout", files[1]], check=True)
+    return files
+
+
+async def until(condition):
+    with trio.fail_after(WAIT_S):
+        while not condition():  # noqa: ASYNC110
+            await trio.sleep(0.02)
+
+
+async def test_a_certificate_names_its_user_and_others_fail_the_handshake(tmp_path, caplog):
+    caplog.set_level(logging.INFO)
+    server, plug, stranger = (certificate(tmp_path, each) for each in ("server", "plug", "stranger"))
+    (tmp_path / "acl").write_text("pattern %u/#")
+    tls = {"tls": "127.0.0.1:0", "tls_cert_file": server[0], "tls_key_file": server[1], "tls_client_ca_file": plug[0]}
+    async with open_sites(**tls, tls_client_is_user=True, acl_file=str(tmp_path / "acl")) as (site,):
+        site.server.listen()
+        await site.server.listeners["tls"].socket.aclose()
+
+        def secured(files):
+            context = ssl.create_default_context(cafile=server[0])
+            if files:
+                context.load_cert_chain(*files)
+            return trio.SSLStream(site.open("tls", needs_token=True), context, server_hostname="127.0.0.1")
+
+        client = await log_in(secured(plug), "p", user="admin", password="any")
+        assert await publish(client, ["plug/a", "admin/a"]) == [True, False]
+        for files in (stranger, None):
+            with pytest.raises(trio.BrokenResourceError):
+                await log_in(secured(files), "p")
+        await until(lambda: caplog.text.count("failed the handshake") == 2)
+
+
+@pytest.mark.parametrize(("version", "taken"), [("5", "#"), ("3.1.1", "down/#")])
+async def test_a_bridge_keeps_messages_through_an_outage_and_a_crash_and_echoes_none(tmp_path, version, taken):
+    cloud, own, plain, port = certificate(tmp_path, "cloud"), certificate(tmp_path, "farm"), free_port(), free_port()
+    text = f"allow_anonymous true\nlistener {plain} 127.0.0.1\nlistener {port} 127.0.0.1\nrequire_certificate true\n"
+    text += f"certfile {cloud[0]}\nkeyfile {cloud[1]}\ncafile {own[0]}\n"
+    bridge = {"out": ("up/#",), "in": (taken,), "prefix": "farm/", "version": version}
+    bridge |= {"ca_file": cloud[0], "cert_file": own[0], "key_file": own[1]}
+    topics = [f"up/{each}" for each in range(100)]
+    async with open_sites(bridge=f"127.0.0.1:{port}", **{f"bridge_{k}": v for k, v in bridge.items()}) as (site,):
+        await publish(await log_in(site.open(), "sensor"), ["private", *topics])
+        await until(lambda: site.server.counts["bridge_connections_failed"])
+        await site.crash()
+        async with mosquitto(tmp_path / "conf", text), await dial(plain) as stream:
+            far = await log_in(stream, "far", "#")
+            await site.start()
+            for topic in topics:
+                assert far.parse(*await far.read(3, wait_s=WAIT_S)).topic == f"farm/{topic}"
+            near = await log_in(site.open(), "near", "#")
+            await publish(near, ["up/state"], retain=True)
+            assert far.parse(*await far.read(3, wait_s=WAIT_S)).retain
+            await publish(far, ["down/other", "farm/down/gate"])
+            assert [near.parse(*await near.read(3, wait_s=WAIT_S)).topic for _ in range(2)] == ["up/state", "down/gate"]
+            await until(lambda: not site.server.status().backlog)
+
+
+async def test_a_bridge_does_not_trust_an_unknown_certificate(tmp_path, caplog):
+    cloud, port = certificate(tmp_path, "cloud"), free_port()
+    async with mosquitto(tmp_path / "conf", f"listener {port} 127.0.0.1\ncertfile {cloud[0]}\nkeyfile {cloud[1]}\n"):
+        await (await dial(port)).aclose()
+        async with open_sites(bridge=f"127.0.0.1:{port}", bridge_out=("#",)) as (site,):
+            await until(lambda: "CERTIFICATE_VERIFY_FAILED" in caplog.text)
+            assert not site.server.clients()[0].connected
