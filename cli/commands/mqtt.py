@@ -58,7 +58,7 @@ def import_settings(
     run: Invocation, file: Annotated[Path, typer.Argument(help="Mosquitto's configuration.", metavar="FILE")]
 ) -> None:
     """Print the settings for a mosquitto.conf, and name each line that they do not carry over."""
-    from dep2p.config.mosquitto import import_mosquitto
+    from dep2p.cli.commands.mosquitto_conf import import_mosquitto
 
     found = import_mosquitto(file)
     if run.json:

@@ -212,7 +212,7 @@ class MqttBridge:
         for name, message in dict(each for pattern in patterns for each in self._site.retained(pattern)).items():
             # Where messages go both ways, the other broker may have the later value.
             if not message.qos and session.may_read(name) and not session.rights.allows(RightKind.PUBLISH, name):
-                session.deliver(BacklogEntry(message, 1, True), self._site.clock())
+                session.deliver(BacklogEntry(message, 0, True), self._site.clock())
 
     def _refused(self, why: str) -> None:
         self._site.broker.space.counts["bridge_packets_refused"] += 1

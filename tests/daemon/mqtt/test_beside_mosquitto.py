@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from bench.harness.servers import free_port
-from dep2p.config.mosquitto import import_mosquitto
+from dep2p.cli.commands.mosquitto_conf import import_mosquitto
 from tests.daemon.mqtt.world import RawClient, connect_packet, open_sites, packet, string
 
 MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
@@ -152,8 +152,8 @@ async def test_a_certificate_names_its_user_and_others_fail_the_handshake(tmp_pa
         client = await log_in(secured(plug), "p", user="admin", password="any")
         assert await publish(client, ["plug/a", "admin/a"]) == [True, False]
         for files in (stranger, None):
-            with pytest.raises(trio.BrokenResourceError):
-                await log_in(secured(files), "p")
+            await (client := RawClient(secured(files), 5)).send(connect_packet())
+            assert await client.read(wait_s=WAIT_S) is None
         await until(lambda: caplog.text.count("failed the handshake") == 2)
 
 

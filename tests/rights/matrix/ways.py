@@ -6,6 +6,7 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from tempfile import TemporaryDirectory
 from typing import NamedTuple, get_args
 from urllib.parse import quote, urlencode
 
@@ -32,9 +33,11 @@ from dep2p.protocols.mqtt.site import SiteInterest, SiteUpdate
 from dep2p.protocols.queues.admin import operation_of
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.wire.admin import parse_request
+from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.traces.collection import TraceAsk
 from dep2p.protocols.wire.frame import FINAL, FrameDecoder, FrameType, encode_frame
 from dep2p.testing import MemoryNetwork, open_nodes
+from tests.daemon.mqtt.test_logins import password_line
 from tests.daemon.mqtt.world import Site
 from tests.daemon.nsq.world import NsqWorld
 from tests.rights.certificates import certify
@@ -413,11 +416,29 @@ class MqttWay(TokenWay):
 
     def rows(self):
         for name, need in needs.MQTT_CALLS.items():
-            yield Row(name, need, partial(self._outcome, getattr(self, name.replace(" ", "_"))))
+            call = getattr(self, name.replace(" ", "_"))
+            yield Row(name, need, partial(self._outcome, call))
+            yield Row(f"{name} as a user", need, partial(self._outcome_of_user, call))
 
-    async def _outcome(self, call):
-        async with _mqtt_site(self.world) as site:
-            self.owner, self.login = await site.connect("owner"), partial(site.connect, password=self.secret)
+    async def become(self, rights):
+        await super().become(rights)
+        self.acl = "user owner\ntopic #\nuser device\n"
+        for kind, access in ((RightKind.PUBLISH, "write"), (RightKind.SUBSCRIBE, "read")):
+            for pattern in rights.within(kind, ">"):
+                self.acl += f"topic {access} {pattern.translate(str.maketrans('./*>', '/.+#'))}\n"
+
+    async def _outcome_of_user(self, call):
+        """The same rights, from a password file and an ACL file."""
+        with TemporaryDirectory() as directory:
+            files = {"password_file": f"{directory}/passwords", "acl_file": f"{directory}/acl"}
+            await trio.Path(files["password_file"]).write_text(password_line("owner") + password_line("device"))
+            await trio.Path(files["acl_file"]).write_text(self.acl)
+            return await self._outcome(call, "pw", **files)
+
+    async def _outcome(self, call, password="", **settings):
+        async with _mqtt_site(self.world, **settings) as site:
+            self.owner = await site.connect("owner", user="owner", password=password)
+            self.login = partial(site.connect, user="device", password=password or self.secret)
             await self.owner.publish(_MQTT_TOPIC, b"", retain=True)
             await self.owner.subscribe(_MQTT_TOPIC)
             seen = await call()

@@ -4,7 +4,7 @@ import tomllib
 
 import pytest
 
-from dep2p.config.mosquitto import import_mosquitto
+from dep2p.cli.commands.mosquitto_conf import import_mosquitto
 from dep2p.config.mqtt import MqttConfig
 from dep2p.errors import ConfigError
 
