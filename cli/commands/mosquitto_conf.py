@@ -166,7 +166,7 @@ def _listeners(lines: list[_ConfLine]) -> dict[str, object]:
     if not groups:  # Mosquitto then serves only this machine, by default without a login
         found = {"listen": "127.0.0.1:1883"} | _logins(lines)
         if not _take(lines, "allow_anonymous"):
-            found["allow_anonymous"] = True
+            return found
     for group in groups:
         try:
             settings = _listener(group, common)

@@ -14,7 +14,7 @@ TLS = "listener 8883\ncertfile /c\nkeyfile /k\ncafile /ca\nrequire_certificate t
 @pytest.mark.parametrize(
     ("text", "settings", "named"),
     [
-        ("persistence true", {"listen": "127.0.0.1:1883", "allow_anonymous": True}, [1]),
+        ("persistence true", {"listen": "127.0.0.1:1883", "auth": None}, [1]),
         ("listener 1 ::1\nlistener 2", {"listen": "[::1]:1", "auth": "always"}, [2]),
         ("port 7\npassword_file /a b", {"listen": "0.0.0.0:7", "allow_plain": True, "password_file": "/a b"}, []),
         (TLS + "use_identity_as_username true", {"tls_client_ca_file": "/ca", "tls_client_is_user": True}, []),

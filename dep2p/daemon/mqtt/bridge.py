@@ -144,6 +144,9 @@ class MqttBridge:
                 error = await self._connect()
             except (OSError, UnicodeError, MqttError, *BROKEN) as caught:
                 error = caught
+            except Exception as caught:  # the bridge must not stop the daemon
+                _logger.exception("the MQTT bridge failed")
+                error = caught
             broker.space.counts["bridge_connections_failed"] += 1
             failure = str(error.__cause__ or error) if isinstance(error, BROKEN) else str(error)
             if failure != self._failure:

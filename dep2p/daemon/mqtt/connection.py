@@ -65,6 +65,7 @@ class MqttConnection:
         self._site = site
         self._parts = parts
         self._stream = stream
+        self._is_byte_stream = isinstance(stream, trio.SocketStream | trio.SSLStream)
         self._needs_token = needs_token
         self._login = login
         self._hash: PasswordHash | None = None
@@ -215,7 +216,7 @@ class MqttConnection:
             if publications.acks and site.store.commit.is_under_load:
                 acknowledge_segments(self._stream)
             await site.publisher.publish(publications, conversation.session.client_id)
-            if publications.logged >= _BUSY_MESSAGES and isinstance(self._stream, trio.SocketStream | trio.SSLStream):
+            if publications.logged >= _BUSY_MESSAGES and self._is_byte_stream:
                 self._window_bytes = min(len(data), READ_BYTES)
         if conversation.refusal is not None:
             self._parts.on_refusal(self.name, conversation.refusal)

@@ -6,7 +6,7 @@ import random
 import shutil
 import ssl
 import subprocess
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import product
 
 import pytest
@@ -153,7 +153,8 @@ async def test_a_certificate_names_its_user_and_others_fail_the_handshake(tmp_pa
         assert await publish(client, ["plug/a", "admin/a"]) == [True, False]
         for files in (stranger, None):
             await (client := RawClient(secured(files), 5)).send(connect_packet())
-            assert await client.read(wait_s=WAIT_S) is None
+            with suppress(trio.BrokenResourceError):  # the server may have closed before the write
+                assert await client.read(wait_s=WAIT_S) is None
         await until(lambda: caplog.text.count("failed the handshake") == 2)
 
 

@@ -37,10 +37,7 @@ const CLIENTS_SHOWN = 8;
 
 // The clients with the longest backlogs. Their filters are spelled as in MQTT.
 const MqttClients = ({ figures, table }) =>
-  html`<${Card} title="MQTT clients">
-    <p>
-      <a href=${href("mqtt")}>${count(figures.mqtt_connected)} of ${count(figures.mqtt_sessions)} connected</a>
-    </p>
+  html`<${Card} title="MQTT clients: ${count(figures.mqtt_connected)} of ${count(figures.mqtt_sessions)} connected">
     <${Table} label="MQTT clients" columns=${table.columns} rows=${table.rows} />
   <//>`;
 
