@@ -7,6 +7,7 @@ import pytest
 from dep2p.cli.commands.mosquitto_conf import import_mosquitto
 from dep2p.config.mqtt import MqttConfig
 from dep2p.errors import ConfigError
+from tests.docs.howto.pages import HOWTO
 
 TLS = "listener 8883\ncertfile /c\nkeyfile /k\ncafile /ca\nrequire_certificate true\n"
 
@@ -44,3 +45,9 @@ def test_a_line_that_mosquitto_would_refuse_is_an_error(tmp_path, text):
     (tmp_path / "main").write_text(text)
     with pytest.raises(ConfigError, match="main:1"):
         import_mosquitto(tmp_path / "main")
+
+
+def test_the_command_prints_the_section_of_the_howto(cli, tmp_path):
+    (tmp_path / "main").write_text("listener 1883\npassword_file /etc/mosquitto/passwd\nacl_file /etc/mosquitto/acl")
+    printed = cli("mqtt", "import", str(tmp_path / "main")).out
+    assert f"```toml\n{printed}```" in (HOWTO / "mosquitto.md").read_text()

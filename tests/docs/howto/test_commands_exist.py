@@ -13,6 +13,7 @@ TESTS = HOWTO.parents[1] / "tests"
 RUN_OTHERWISE = {
     "two-people": "docs/test_readme.py",
     "django": "docs/howto/test_django.py",
+    "mosquitto": "cli/test_mosquitto_conf.py",
     "mqtt": "docs/howto/test_mqtt.py",
     "spark": "spark/test_connector.py",
 }
