@@ -92,7 +92,9 @@ async def _leaves(network: CarrierNetwork, folder: Path, size: int, realm: Realm
 async def _start_site(nursery: trio.Nursery, node: Node, place: Path, wanted: str) -> None:
     server = MqttServer(MqttConfig(), node, TokenTable(place / "tokens.json"), place, lambda _path: MemoryStore())
     nursery.start_soon(server.run)
-    await trio.sleep(1)
+    with trio.move_on_after(_SETTLE_S):
+        while server.site is None:  # noqa: ASYNC110  (once for a site)
+            await trio.sleep(1)
     client, served = trio.testing.memory_stream_pair()
     nursery.start_soon(partial(server.serve, served, "device", "listen", needs_token=False))
     status = prefixed(f"status/{place.name}")

@@ -220,6 +220,8 @@ class Federation:
         """Take an update; answer after the journal's ticket. Raises MqttError, with nothing changed."""
         self._check(update)
         site = self.site(peer)
+        if site.run not in (0, update.run):
+            site.working_since_s = dict.fromkeys(site.record.interest.shares, now)
         self.note_run(site, update.run)
         if update.number <= site.number:
             return
@@ -229,6 +231,10 @@ class Federation:
         if update.interest is not None and update.interest != site.record.interest:
             if update.resets_wills:  # its workers may have ended with a crash
                 self._dispatch.jobs.expect_workers(filter(self._dispatch.jobs.first, site.record.interest.shares), now)
+            before, since_s = site.record.interest.shares, site.working_since_s
+            site.working_since_s = {
+                text: since_s.get(text, 0.0) if before.get(text) else now for text in update.interest.shares
+            }
             self._set_interest(site, update.interest)
             site.save()
             for will_id in self._wills if site.is_leaf else ():
@@ -282,6 +288,7 @@ class Federation:
         was_up = site.is_up
         site.record.down_at_s = None if is_up else counted_from(site.record.down_at_s, now)
         if is_up != was_up:
+            site.working_since_s = dict.fromkeys(site.record.interest.shares, now)
             site.save()
             self._rebalance(site, now)
 

@@ -102,6 +102,8 @@ class MqttSite:
         self.lacks_wills: dict[int, None] = {}
         self.given_wills: set[int] = set()
         """The wills of this site's clients that it has or is about to get."""
+        self.working_since_s: dict[str, float] = {}
+        """Since when it has been reachable with a worker, for each shared subscription."""
         self.is_leaf: bool = False
         self.lacks_clients: dict[str, None] = {}
         self.follows_room: bool = False

@@ -5,9 +5,8 @@ from fnmatch import fnmatchcase
 EXPECTED = (
     ("false receipt: publish to shared", "", "Each site decides by itself whose turn it is."),
     ("check stays red: queue_twins", "capture", "Copies that are created at the same moment both claim their name."),
-    ("disagreement: mqtt-watcher", "", "An older retained message can arrive after a newer one."),
     ("check stays red: delays", "chain", "The keepers at the two ends of a chain try to compare their values."),
-    ("*loss: * to shared", "", "The jobs of a shared subscription die with a site."),
+    ("*loss: publish to shared", "", "Each site decides by itself whose turn it is."),
 )
 """A pattern for the kind of breach, the faults or options of which a plan needs one (if any), and the cause."""
 

@@ -215,7 +215,8 @@ class RealmBroker:
                 route = dispatch.table.route(message.topic)
             except MqttError:  # this node allows longer names than MQTT clients can use
                 continue
-            if not route.is_local:
+            is_stale = message.retain and not is_native and self._winners.is_overtaken(each)
+            if not (route.is_local or is_stale):
                 self._traced.message_id = each.id
                 dispatch.to_sessions(route, message, None, now)
                 if message.retain:

@@ -50,6 +50,16 @@ class WinningValues:
         if aged:
             await self._values.take_live(arrivals[0].author, aged)
 
+    def is_overtaken(self, message: TopicMessage) -> bool:
+        """Whether the log has been faster than gossip with a later value of the same site."""
+        stamp, last = stamp_of(message.headers), self._last.get(message.topic)
+        if last is not None and last.author == message.sender:
+            return last.stamp > stamp
+        later = (
+            each for each in self._values.current(message.topic, with_removals=True) if stamp_of(each.headers) > stamp
+        )
+        return any(each.sender == message.sender and comes_by_link(each.headers) for each in later)
+
     def note(self, route: TopicRoute, message: MqttMessage, author: PeerId | None, stamp: int) -> None:
         """Note a retained message from the realm, after its delivery."""
         if route.targets and len(self._last) < _TOPICS_MAX:
