@@ -6,6 +6,7 @@ state. The window is too short for the daily renewals that `bench devices` count
 
 import sys
 import tempfile
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from bench.devices.network import SERVER_IPS, CarrierNetwork
 from bench.harness.compare import FULL, QUICK, Run
 from bench.harness.processes import WorkerError
 from bench.harness.report import Result, Sample
-from bench.network.lab import Lab, run_in, why_not
+from bench.network.lab import Host, Lab, run_in, why_not
 from dep2p import Identity, InviteTerms, Limits, Node, Realm
 from dep2p.base.system.process import raise_descriptors_max
 from dep2p.config.mqtt import MqttConfig
@@ -53,8 +54,12 @@ async def measure_idle(size: int) -> Sample:
     raise_descriptors_max(100 * size)
     with Lab() as lab, tempfile.TemporaryDirectory(prefix="dep2p-bench-") as folder:
         network = CarrierNetwork(lab, "sites")
-        hub = partial(trio.run, _hub, network, Path(folder), size)
-        return Sample(await trio.to_thread.run_sync(run_in, network.servers.namespace, hub))
+        hub = partial(_hub, network, Path(folder), size)
+        return Sample(await _on(network.servers, hub))
+
+
+async def _on(machine: Host, program: Callable[[], Awaitable[float]]) -> float:
+    return await trio.to_thread.run_sync(lambda: run_in(machine.namespace, lambda: trio.run(program)))
 
 
 async def _hub(network: CarrierNetwork, folder: Path, size: int) -> float:
@@ -64,8 +69,8 @@ async def _hub(network: CarrierNetwork, folder: Path, size: int) -> float:
     async with opened as hub, trio.open_nursery() as nursery:
         await _start_site(nursery, hub, folder, "status/#")
         invite = Realm.from_invite(await hub.governance().invite(InviteTerms(uses=size, is_leaf=True)))
-        leaves = partial(trio.run, _leaves, network, folder, size, invite.realm.with_bootstrap(invite.addrs))
-        moved_mb = await trio.to_thread.run_sync(run_in, network.devices.namespace, leaves)
+        leaves = partial(_leaves, network, folder, size, invite.realm.with_bootstrap(invite.addrs))
+        moved_mb = await _on(network.devices, leaves)
         nursery.cancel_scope.cancel()
     return moved_mb
 

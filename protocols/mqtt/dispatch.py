@@ -75,7 +75,9 @@ class MqttDispatch:
         self.table: RoutingTable = RoutingTable(
             patterns, lambda peer, name: realm.allows(peer, RightKind.SUBSCRIBE, name)
         )
-        self.on_retained: Callable[[TopicRoute, MqttMessage, MqttSession | None], None] = lambda *_: None
+        self.on_retained: Callable[[TopicRoute, MqttMessage, MqttSession | None], None] = (
+            lambda _route, _message, _author: None
+        )
         """Called with each retained message, and the local session that has sent it."""
         self.on_room_changed: Callable[[], None] = lambda: None
         """Called when `SharedGroup.is_full` changes."""

@@ -38,6 +38,7 @@ class _OpenRealm:
     def retained(self, *_):
         return ()
 
+    is_leaf = has_lanes = seals
     follow = publish_soon = wake = retained
 
 

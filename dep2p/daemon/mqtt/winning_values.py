@@ -73,7 +73,8 @@ class WinningValues:
         """Send the winners of the topics that have become quiet."""
         at_s = trio.current_time()
         for name, last in list(self._last.items()):
-            if not last.stamp and last.author in self._sites and not self._sites[last.author].is_up:
+            lost = None if last.stamp or last.author is None else self._sites.get(last.author)
+            if lost is not None and not lost.is_up:
                 last.at_s = at_s + _VALUE_LAG_S  # once it is back, the site itself undoes most wills
             elif at_s >= last.at_s + _QUIET_S:
                 values = self._values.current(name, with_removals=True)

@@ -53,7 +53,7 @@ class ValueCopy:
     def __init__(self, keepers: Keepers, engine: "QueueEngine | None") -> None:
         limits = keepers.limits
         self.table: ValueTable = ValueTable(limits.retained_items_max, limits.retained_bytes_max, self._forget)
-        self.on_stored: Callable[[KeptValue, PeerId, RpcMessage | None], None] = lambda *_: None
+        self.on_stored: Callable[[KeptValue, PeerId, RpcMessage | None], None] = lambda _value, _source, _live: None
         self.on_received: Callable[[str], None] = lambda _topic: None
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
         self._keepers = keepers

@@ -7,6 +7,9 @@ from unittest import mock
 import pytest
 import trio
 
+from dep2p.config.mqtt import MqttConfig
+from dep2p.daemon.mqtt.listeners import mqtt_certificate
+from dep2p.errors import ConfigError
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.world import open_sites
 from tests.rights.certificates import bodies
@@ -93,3 +96,9 @@ async def test_each_site_has_its_own_messages_and_values_on_local_topics(autojum
             assert (await near.payloads(), await far.payloads(wait_s=10)) == ([IMAGE, b"x", b"", b"will"], [])
         await one.restart()
         assert [await (await each.subscriber("#")).payloads() for each in (one, other)] == [[IMAGE], []]
+
+
+@pytest.mark.parametrize("text", ["", "camera/#/image", "$share/g/camera"])
+def test_a_wrong_local_topic_is_refused(tmp_path, text):
+    with pytest.raises(ConfigError, match="local_topics"):
+        mqtt_certificate(MqttConfig(local_topics=(text,)), tmp_path)
