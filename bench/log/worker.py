@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any, Final
 
 from bench.apps.programs import TIMEOUT_S
@@ -55,9 +56,7 @@ class LogProgram:
         """Prepare the calls."""
         if self._is_nats:
             stream = await self._jetstream(place)
-            self._calls = dict.fromkeys(
-                ("accepted", "captured"), lambda *both: stream.publish(*both, timeout=TIMEOUT_S)
-            )
+            self._calls = dict.fromkeys(("accepted", "captured"), partial(stream.publish, timeout=TIMEOUT_S))
             return
         client = await self._stack.enter_async_context(Client.open(data_dir=place))
 

@@ -72,6 +72,17 @@ class Arrival(Struct, eq=False):
         self.record = self.signed = self.payload = None
 
 
+class ArrivalReader(Protocol):
+    """The receiving end of reliable publishes."""
+
+    async def receive(self, arrivals: list[Arrival]) -> None:
+        """Take the next messages of one link. Raises ProtocolError."""
+
+    def report_gaps(self, sender: PeerId, gaps: dict[str, int]) -> bool:
+        """Pass `RecordBatch.gaps` on, and return whether a program has got them."""
+        ...
+
+
 def message_of_record(author: bytes, record: TopicRecord) -> RpcMessage:
     """Return a record as pub/sub knows it, without a signature. Raises ProtocolError."""
     seqno, headers = record.seqno, decoded_chained_headers(record.headers)

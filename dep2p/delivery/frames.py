@@ -80,7 +80,11 @@ class FrameWriter:
         signed = sign_records(self._author, records, self._sign)
         if self._takes_records:
             ages_s = [int(now - each.created_s) for each in messages]
-            gaps = self._gaps.to_send_with(messages) if len(messages[0].body) <= self._roomy_bytes else ({}, 0)
+            gaps = (
+                self._gaps.to_send_with(messages)
+                if len(messages[0].body) <= self._roomy_bytes
+                else (dict[str, int](), 0)
+            )
             return encode_records(numbers, RecordBatch(signed.signature, records, [], ages_s, *gaps), self._compression)
         from dep2p.delivery.single_form import single_form
 

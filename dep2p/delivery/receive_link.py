@@ -3,7 +3,6 @@
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from itertools import repeat
 from typing import Final, Literal, Protocol, TypeGuard
@@ -13,7 +12,7 @@ import trio
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.handler_path import handler_failures
 from dep2p.base.loading.loggers import RenamedLogger
-from dep2p.delivery.arrival import Arrival, TopicVerdict, message_of_record
+from dep2p.delivery.arrival import Arrival, ArrivalReader, TopicVerdict, message_of_record
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.signatures import SignedRecords
 from dep2p.delivery.trace_events import delivery_message_id
@@ -74,8 +73,7 @@ Wanted = tuple[Literal["handler", "topic"], str]
 class ReceiveWindows(Protocol):
     """The receive window of each sender. It outlives the sender's links."""
 
-    receive_topics: Callable[[list[Arrival]], Awaitable[None]]
-    report_gaps: Callable[[PeerId, dict[str, int]], bool]
+    topics: ArrivalReader
 
     def window(self, peer: PeerId, lane: int, epoch: bytes) -> ReceiveWindow | None: ...
 
@@ -375,7 +373,7 @@ class ReceiveLink:
                 self._inbox_bytes -= len(inbox.popleft()[2]) + _OVERHEAD_BYTES
                 size += self._read_records(window, frame := more, arrivals)
             if arrivals:
-                await self._windows.receive_topics(arrivals)
+                await self._windows.topics.receive(arrivals)
         except ProtocolError as error:
             self.link.violate(error, frame.req_id)
         finally:
@@ -399,7 +397,7 @@ class ReceiveLink:
             size += len(record.data) + len(record.headers) + len(record.topic)
             if self._begin(window, number, len(record.data), frame):
                 arrivals.append(Arrival(self, number, author, message, record, signed, index, batch.ages_s[index]))
-        if batch.gaps_id not in (0, window.gaps_id) and self._windows.report_gaps(self.peer, batch.gaps):
+        if batch.gaps_id not in (0, window.gaps_id) and self._windows.topics.report_gaps(self.peer, batch.gaps):
             window.gaps_id = batch.gaps_id
         return size
 
@@ -454,7 +452,7 @@ class ReceiveLink:
             else:
                 from dep2p.delivery.single_form import single_arrival
 
-                await self._windows.receive_topics([single_arrival(self, number, headers, body)])
+                await self._windows.topics.receive([single_arrival(self, number, headers, body)])
                 window.abandon(number)  # in case it has no verdict
                 return
         except BaseException:

@@ -1,9 +1,8 @@
 """The receiving end of reliable delivery in one realm: the links of all senders, and the window of each lane."""
 
-from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dep2p.delivery.arrival import Arrival
+from dep2p.delivery.arrival import ArrivalReader
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receive_link import ReceiveLink, Wanted
 from dep2p.host.interface import ByteStream
@@ -21,9 +20,7 @@ _LINKS_PER_LANE_MAX: Final = 2
 class DeliveryInbound:
     """The receiving end. A lane's window outlives its links."""
 
-    receive_topics: Callable[[list[Arrival]], Awaitable[None]]
-    """Takes the next published messages of one link. Raises ProtocolError."""
-    report_gaps: Callable[[PeerId, dict[str, int]], bool]
+    topics: ArrivalReader
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context

@@ -152,8 +152,7 @@ class DeliveryTopics:
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
         pubsub.reliable = delivery.topics = self
-        delivery.inbound.receive_topics = self.receiver.receive
-        delivery.inbound.report_gaps = self.receiver.report_gaps
+        delivery.inbound.topics = self.receiver
 
     # Life
 

@@ -8,7 +8,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import trio
@@ -98,7 +98,7 @@ class UnaskedPublishes:
 
     def receipt_for(self, waiting: Receipt, *, needs_all: bool) -> Receipt:
         """Return the receipt of a message in the `lane`."""
-        fields = structs.asdict(waiting) | {"waiting": None, "needs_all": needs_all}
+        fields: dict[str, Any] = structs.asdict(waiting) | {"waiting": None, "needs_all": needs_all}
         made = self._receipts[waiting.number] = UnaskedReceipt(**fields)
         made.follow([waiting])
         return made

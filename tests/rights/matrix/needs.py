@@ -116,6 +116,8 @@ LINK_OPERATIONS = {
     "reply": "serve?",
     "publish": "publish",
     "publish_batch": "publish",
+    "publish_reliably": "publish",
+    "receipt": "request?|publish?|queue-publish?|observe",
     "queue_publish": PUBLISH,
     "finish": "queue-consume?",
 }

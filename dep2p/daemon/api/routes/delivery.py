@@ -109,8 +109,9 @@ async def accept_publish(control: Control, op: ReliablePublishOp) -> TopicPublis
 
 async def publish_reliably(control: Control, topic: str, data: bytes, call: PublishCall) -> ReliablePublishReply:
     """Publish reliably, and wait up to ``wait_s`` for the outcome."""
-    wait_s, by = _wait_s(control, call.wait_s), (call.critical_peers or (), call.wait_for or "all", call.ttl_s)
-    op = ReliablePublishOp(topic, data, call.wait, call.headers, call.realm, call.handle, *by)
+    wait_s = _wait_s(control, call.wait_s)
+    op = ReliablePublishOp(topic, data, call.wait, call.headers, call.realm, call.handle, call.critical_peers or ())
+    op.wait_for, op.ttl_s = call.wait_for or "all", call.ttl_s
     with control.lifecycle.work():
         published = await accept_publish(control, op)
         with trio.move_on_after(wait_s):
