@@ -32,7 +32,9 @@ class Gossip:
             and not state.direct
             and state.stats.score >= threshold
         ]
-        ids = core.mcache.gossip_ids(topic.name) if candidates else []
+        # A hub is one hop from a whole realm, so dozens would ask it for what their mesh is about to bring.
+        is_central = core.has_patterns and len(candidates) > core.params.d_hi
+        ids = core.mcache.gossip_ids(topic.name, skips_newest=is_central) if candidates else []
         if not ids:
             return
         params = core.params

@@ -226,12 +226,12 @@ class MessageCache:
                 return True
         return topic in self._unindexed_routes
 
-    def gossip_ids(self, topic: str) -> list[bytes]:
+    def gossip_ids(self, topic: str, *, skips_newest: bool = False) -> list[bytes]:
         """Return the ids to announce, newest window first."""
         if topic in self._unindexed_routes or any(topic in copies for copies in self._copies):
             self._index()
         found: list[bytes] = []
-        for index in range(self._gossip_windows):
+        for index in range(skips_newest and self._gossip_windows > 1, self._gossip_windows):
             ids = self._windows[index].get(topic)
             if ids:
                 found.extend(ids)

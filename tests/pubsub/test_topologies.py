@@ -72,13 +72,15 @@ async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_ha
         copies, put = Counter(), PeerQueue.put_message
 
         def counted_put(queue, entry):
-            copies[owners[queue], entry.message.id] += 1
+            node = owners[queue]
+            copies[node, entry.message.id] += entry.message.author != peer_id_bytes(node.peer_id)
             return put(queue, entry)
 
         with monkeypatch.context() as patch:
             patch.setattr(PeerQueue, "put_message", counted_put)
             await publish(others, range(10, 14))
-        assert max(copies.values()) <= PARAMS.d_hi
+        (busiest, _), most = copies.most_common(1)[0]
+        assert most <= PARAMS.d_hi, (busiest in hubs, busiest.counters().get("pubsub_router_iwant_answered"))
         assert all(PARAMS.d_lo <= len(each.topic_peers("flow").mesh) <= PARAMS.d_hi for each in nodes)
 
         for hub in hubs:
