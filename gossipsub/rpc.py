@@ -132,6 +132,11 @@ class ReaderReport(Struct, frozen=True):
     hops: int = 0
     """Between hubs: how many further hubs lie between the sender and these subscribers."""
 
+    @property
+    def is_relayed(self) -> bool:
+        """Whether the sender has this from a third hub."""
+        return self.hops > 0
+
 
 PAUSED_MAX = 256
 """The most topics and patterns that a hub pauses at one neighbour."""

@@ -49,7 +49,7 @@ class DeliveryOwner(Protocol):
     def message_handled(self, *message_ids: bytes) -> None: ...
 
 
-class LocalDelivery:
+class LocalReaders:
     """Delivers the messages of one network."""
 
     def __init__(

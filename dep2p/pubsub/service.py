@@ -66,7 +66,7 @@ from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.pubsub.access import TopicAccess
 from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.pubsub.joined_topics import JoinedTopics
-from dep2p.pubsub.local_delivery import LocalDelivery
+from dep2p.pubsub.local_delivery import LocalReaders
 from dep2p.pubsub.logged import LoggedTopics
 from dep2p.pubsub.network import PubSubNetwork, within_limits
 from dep2p.pubsub.peer_effects import PeerEffects
@@ -181,7 +181,7 @@ class PubSub:
         self._sending = RpcSender(self._links, wire, self._send_dropped)
         self._send = self._sending.send
         self._publishing = Publishing(self, self._router, self._links, limits, params, self._sending, self._trace)
-        self._local = LocalDelivery(self, self._joined, self._links, self._publishing.backpressure, access, self._trace)
+        self._local = LocalReaders(self, self._joined, self._links, self._publishing.backpressure, access, self._trace)
         self.published: PublishLog = self._publishing.log
         self.logged: LoggedTopics = LoggedTopics(self, self._router, self._publishing, self._matching, self._own)
         self._validation = Validation(
