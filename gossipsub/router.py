@@ -321,8 +321,11 @@ class Router:
         return [peer for peer, state in self._core.full_members.items() if not state.topics.keys().isdisjoint(names)]
 
     def mesh_shortfall(self, name: str) -> int:
-        """Return to how many more subscribers of a joined topic this node should connect. Hubs do not count."""
+        """Return to how many more subscribers of a joined topic this node should connect."""
         topic, params = self._core.topics[name], self._core.params
+        if all(len(readers) < params.d_hi for readers in topic.reported.values()):
+            # Hubs send to so few subscribers themselves, so each link beyond the least mesh only adds copies.
+            return (max(params.d_lo - len(topic.mesh), 0) + 1) // 2  # the others dial, too
         others = sum(state.is_gossip and not state.is_hub for state in topic.peers.values())
         return max(params.d - others if others < params.d_lo else 0, params.d_lo - len(topic.mesh), 0)
 

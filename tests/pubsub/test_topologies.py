@@ -56,7 +56,7 @@ async def publish(authors, numbers):
 
 
 @pytest.mark.timeout(1_000)
-@pytest.mark.parametrize("count", [18, *(pytest.param(each, marks=pytest.mark.long) for each in (40, 200))])
+@pytest.mark.parametrize("count", [11, 18, *(pytest.param(each, marks=pytest.mark.long) for each in (40, 200))])
 async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_has_none(
     autojump_clock, monkeypatch, count
 ):
