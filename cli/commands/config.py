@@ -39,13 +39,17 @@ def check_config(
 ) -> None:
     """Check the settings, and the files and addresses that they name. Exit status 2 if the daemon would refuse them."""
     config = run.config(file=given)
+    warnings = list(config.warnings)
     if HAS_NODE:
-        from dep2p.daemon.preflight import check_start
+        from dep2p.daemon.preflight import certificate_warnings, check_start
 
         check_start(config)
+        warnings += certificate_warnings(config)
+    for text in warnings:
+        run.advise(text)
     where = None if config.file is None else str(config.file)
     if run.json:
-        run.emit({"ok": True, "file": where} | ({"warnings": config.warnings} if config.warnings else {}))
+        run.emit({"ok": True, "file": where} | ({"warnings": warnings} if warnings else {}))
     else:
         run.print(f"ok: {where}" if where else "ok: no configuration file, defaults and environment only")
 

@@ -10,10 +10,12 @@ from pathlib import Path
 
 import trio
 
+from dep2p.base.seams import time
 from dep2p.base.system.permissions import is_own
 from dep2p.base.system.process import user_id
 from dep2p.config.loader import Config
 from dep2p.config.validation import split_address
+from dep2p.daemon.api.hub_health import certificate_findings
 from dep2p.daemon.backup.directory import require_restored
 from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.listeners import check_socket_path, read_token
@@ -26,6 +28,7 @@ from dep2p.daemon.settings import gossip_params, public_pubsub
 from dep2p.daemon.tokens import TokenTable
 from dep2p.daemon.trace_settings import trace_settings, trace_sharing
 from dep2p.errors import ConfigError, Dep2pError
+from dep2p.host.certificate_dates import read_certificate_dates
 from dep2p.host.libp2p_import import import_libp2p
 from dep2p.identity import Identity
 from dep2p.node.host_factory import optional_path
@@ -52,6 +55,22 @@ def check_start(config: Config) -> None:
         raise
     except (Dep2pError, ValueError, OSError) as error:
         raise ConfigError(str(error)) from None
+
+
+def certificate_warnings(config: Config) -> list[str]:
+    """Return what `dep2p check` would say about the dates of the certificates that the settings name. Blocks."""
+    files = {
+        "wss": config.node.wss_cert_file,
+        "control": config.control.tls_cert_file,
+        "nsq": config.nsq.tls_cert_file,
+        "mqtt": config.mqtt.tls_cert_file,
+    }
+    certificates = {
+        listener: dates
+        for listener, file in files.items()
+        if file not in ("", "auto") and (dates := read_certificate_dates(Path(file).expanduser()))
+    }
+    return [each.text for each in certificate_findings(certificates, time.time())]
 
 
 def _check_files(config: Config) -> None:
