@@ -1,5 +1,6 @@
 """``dep2p send`` and ``dep2p outbox``: reliable messages, and those that wait."""
 
+import re
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Annotated
 
@@ -107,6 +108,12 @@ def send(
     return run.with_client(body)
 
 
+def _short_error(text: str, peer: str) -> str:
+    """Leave out the dialed addresses and the whole id, which would fill the column before the cause."""
+    causes = re.sub(r"/(ip[46]|dns\w*)/\S+: ", "", text)
+    return printable(with_names(causes).replace(peer, short_peer(peer)))[:200]
+
+
 def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None) -> None:
     """List the reliable messages that are waiting for an acknowledgement, or those that were lost."""
 
@@ -129,7 +136,7 @@ def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None)
                 str(item.tries),
                 duration(item.age_s),
                 member_label(item.peer),
-                printable(with_names(item.last_error))[: 200 if failed else 60],
+                _short_error(item.last_error, item.peer),
             ]
             for item in found.items
         ]

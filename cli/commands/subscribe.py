@@ -173,7 +173,7 @@ def _report_gap(run: Invocation, lagged: int) -> None:
     if run.json:
         run.emit({"lagged": lagged})
     else:
-        run.warn(f"lagged: {lagged} messages were dropped: this reader was too slow, or its node was cut off")
+        run.warn(f"lagged: {lagged} messages were dropped: they expired, or this reader was too slow or cut off")
 
 
 def _show(run: Invocation, message: "TopicMessage", number: int, dump: Path | None, *, raw: bool, nul: bool) -> None:

@@ -261,6 +261,7 @@ def test_kill_9_of_both_daemons_and_what_was_accepted_arrives_once(people: tuple
     assert waiting["items"][1]["id"] == sent["id"]
     wait_for("a reason", lambda: ann.json("outbox", "ls")["items"][0]["last_error"])
     table = ann.run("outbox", "ls").stdout
+    assert "/ip4/" not in table and bob.peer_id not in table
     assert "late" in table and "LAST ERROR" in table and f":{sent['id'].rpartition(':')[2]}" in table
     assert ann.run("outbox", "flush", "--timeout", "0", expect=1).stderr == (
         "2 messages still pending: dep2p outbox ls\n"

@@ -167,5 +167,6 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         yield _warn("delays", f"Reliable messages are waiting for {_some(names)}", todo, "outbox")
     if node.figures.failed:
         text = f"{_counted(node.figures.failed, 'reliable message has', 'reliable messages have')} failed"
-        yield _warn("failed", text, "Read the errors, then replay or drop the messages.", "failed")
+        todo = "Read `dep2p outbox ls --failed`, then replay or drop the messages."
+        yield _warn("failed", text, todo, "failed")
     yield from node.drops
