@@ -76,7 +76,8 @@ class MemoryNetwork:
         """Bytes per second from each host to each other one; may be changed at any time."""
         self._free_at_s: dict[tuple[PeerId, PeerId], float] = {}
         self._hosts: dict[PeerId, MemoryHost] = {}
-        self._cut: dict[tuple[PeerId, PeerId], None] = {}
+        self._cut: dict[tuple[PeerId, PeerId], bool] = {}
+        """For each separated pair, whether that also rules out a tunnel."""
         self._due: list[tuple[float, int, PeerId, PeerId, Callable[[], None]]] = []
         self._held: list[tuple[PeerId, PeerId, Callable[[], None]]] = []
         self._order = itertools.count()
@@ -103,10 +104,12 @@ class MemoryNetwork:
         """Take a host off the network."""
         self._hosts.pop(peer, None)
 
-    def partition(self, a: PeerId, b: PeerId) -> None:
-        """From now on nothing passes between ``a`` and ``b``; what is sent is held back until `heal`."""
-        self._cut[(a, b)] = None
-        self._cut[(b, a)] = None
+    def partition(self, a: PeerId, b: PeerId, *, direct_only: bool = False) -> None:
+        """From now on nothing passes between ``a`` and ``b``; what is sent is held back until `heal`.
+
+        With ``direct_only``, they can still connect through the members between them.
+        """
+        self._cut[(a, b)] = self._cut[(b, a)] = not direct_only
 
     def heal(self) -> None:
         """End all partitions and deliver what was held back, in order."""
@@ -648,7 +651,8 @@ class MemoryHost:
     async def dial_over(self, tunnel: ByteStream, peer: PeerId) -> MemoryConnection:
         await trio.lowlevel.checkpoint()
         remote = self.network.find(peer)
-        if remote is None or peer in self._blocked or self.peer_id in remote._blocked:
+        is_cut = self.network._cut.get((self.peer_id, peer))  # pyright: ignore[reportPrivateUsage]
+        if remote is None or is_cut or peer in self._blocked or self.peer_id in remote._blocked:
             raise PeerNotFoundError(f"{peer} does not answer through other members")
         local, twin = _TunnelledConnection(self, remote, "outbound"), _TunnelledConnection(remote, self, "inbound")
         local.twin, twin.twin = twin, local

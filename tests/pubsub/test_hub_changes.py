@@ -26,7 +26,7 @@ class Site:
         if relay:
             host.network_said = NetworkState(service=RelayService(True, "members", 0, 0, 0, 0))
         for other in cut_from:
-            self.network.partition(host.peer_id, other.peer_id)
+            self.network.partition(host.peer_id, other.peer_id, direct_only=True)
         if via is None:
             realm = Realm.governed("farm", admin=host.peer_id, authority=Identity.generate())
         else:

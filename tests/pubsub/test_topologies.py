@@ -25,7 +25,7 @@ async def realm_of(site, count, edges=None, leaves=()):
     hosts = [site.network.host(Identity(bytes([number + 1]) * 32)) for number in range(count)]
     for pair in combinations(range(count), 2) if edges else ():
         if pair not in edges:
-            site.network.partition(*(hosts[each].peer_id for each in pair))
+            site.network.partition(*(hosts[each].peer_id for each in pair), direct_only=True)
     for number, host in enumerate(hosts):
         known = [hosts[low].addr for low, high in edges if high == number] if edges else [hosts[0].addr][:number]
         site.nodes.append(await site.start(host, realm, bootstrap=known, leaf=number in leaves))
@@ -98,7 +98,7 @@ async def test_hubs_feed_each_of_two_meshes_that_cannot_reach_each_other(autojum
         others = [each for each in nodes if not each.pubsub().hubs.is_hub]
         for one in others[:7]:
             for other in others[7:]:
-                site.network.partition(one.peer_id, other.peer_id)
+                site.network.partition(one.peer_id, other.peer_id, direct_only=True)
                 await one.host.disconnect(other.peer_id)
                 await other.host.disconnect(one.peer_id)
         got = await read_all(site, others)
@@ -145,7 +145,7 @@ async def test_a_leaf_uses_a_member_of_its_site_only_while_the_uplink_is_cut(aut
         got = await site.read(controller, "flow")
         for inside in (leaf, controller):
             for outside in (first, second):
-                site.network.partition(inside.peer_id, outside.peer_id)
+                site.network.partition(inside.peer_id, outside.peer_id, direct_only=True)
                 await inside.host.disconnect(outside.peer_id)
                 await outside.host.disconnect(inside.peer_id)
         await trio.sleep(90)

@@ -381,7 +381,6 @@ async def test_a_hole_in_one_log_is_filled_from_the_other_or_reported(autojump_c
         await reliably(device, [b"0"])
         async with reader.subscribe(topic, durable="x") as messages:
             assert await take(messages, 1) == [b"0"]
-        first.host.uses_relays = second.host.uses_relays = False
         isolate(network, second, [device, first])
         await first.host.disconnect(second.peer_id)
         await device.host.disconnect(second.peer_id)  # or the network would bring the message after the partition

@@ -111,7 +111,6 @@ async def test_a_failover_between_copies_of_0_3_is_no_gap(autojump_clock, networ
 
 async def test_a_position_of_0_3_reports_skips_after_the_upgrade(autojump_clock, network, monkeypatch):
     async with fleet(3, 2, network=network) as (first, second, device):
-        first.host.uses_relays = False
         await device.publish("sensors.a", b"0")
         with monkeypatch.context() as old:
             old.setattr(Position, "for_saving", as_0_3_saves)
