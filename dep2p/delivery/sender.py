@@ -13,12 +13,14 @@ from dep2p.delivery.frames import FrameWriter
 from dep2p.delivery.receipts import UNSTORED, Receipt
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
-from dep2p.protocols.delivery.lanes import UNASKED_LANE, lane_key
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, UNASKED_LANE, lane_key
+from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import Hello, decode_ack, encode_hello
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.timing.backoff import Backoff
+from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.storage.delivery_store import OVERHEAD_BYTES, SendWindowRow
@@ -95,7 +97,8 @@ class PeerSender:
         self._frames: FrameWriter
         self._is_kept = False
         self._link_needed = trio.Event()
-        self._write_items = max(1, min(_BATCH_ITEMS, context.limits.delivery_queue_items_max // 2))
+        batch_items = RECORDS_MAX if lane == CLIENT_LANE else _BATCH_ITEMS
+        self._write_items = max(1, min(batch_items, context.limits.delivery_queue_items_max // 2))
         self.unsent_for_added: int = 0
         """`added` has work to do only when at least this many messages are unsent."""
         self.waiting_for_programs: int = 0
@@ -460,7 +463,12 @@ class PeerSender:
             pieces += self._frames.encode_direct(messages)
         self._counters["messages_sent"] += len(messages)
         self._note_flow(now)
-        if messages and self.armed_at > now + self._context.limits.delivery_ack_timeout_s:
+        if self.lane == CLIENT_LANE:  # nobody waits for these receipts
+            is_small = not core.unsent and sum(map(len, pieces)) < BATCH_BYTES
+            if is_small and (pause_s := linger_s(len(messages))):
+                self._hold(now + pause_s)
+            self._context.due.schedule(self)
+        elif messages and self.armed_at > now + self._context.limits.delivery_ack_timeout_s:
             self._context.due.schedule(self)
         return pieces
 
@@ -490,7 +498,7 @@ class PeerSender:
                 self._note_unserved(ack.received, now)
             elif ack.handled:
                 self._has_results = True
-        if core.has_unsent:
+        if core.has_unsent and not (self._held_until and self.lane == CLIENT_LANE):
             link.pulled.wake()
         self._admit(before - len(core.unsettled), now)
         self.leave_old_epoch()

@@ -8,7 +8,6 @@ import msgspec
 import trio
 
 from dep2p.daemon.mqtt.interest_wait import InterestWait
-from dep2p.daemon.mqtt.linger import BATCH_BYTES, linger_s
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.delivery.readers import SITE_KIND
 from dep2p.errors import Dep2pError, HandlerError
@@ -21,6 +20,7 @@ from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteUpdate
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.timing.backoff import Backoff
+from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
 
 LINK_NAME: Final = SITE_KIND
 """The name of the request, and the kind of announcement by which sites find each other."""

@@ -5,9 +5,9 @@ from collections.abc import Mapping
 
 import trio
 
-from dep2p.daemon.mqtt.linger import BATCH_BYTES, linger_s
 from dep2p.daemon.mqtt.uplink_patience import UplinkPatience
 from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
 from dep2p.pubsub.service import PubSub
 
 _Batch = tuple[list[str], list[bytes], list[MessageHeaders]]

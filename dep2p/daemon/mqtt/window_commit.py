@@ -10,8 +10,8 @@ from typing import Final
 
 import trio
 
-from dep2p.daemon.mqtt.linger import MESSAGES_MIN
 from dep2p.protocols.mqtt.journal import BrokerJournal
+from dep2p.protocols.timing.linger import MESSAGES_MIN
 from dep2p.storage.queue_commit import QueueCommit
 from dep2p.storage.queue_store import QueueStore
 

@@ -1,6 +1,6 @@
 """Batching under load.
 
-A client has some 20 messages of QoS 1 in flight, so its reads are small, and a signature, a request and a commit for
+An MQTT client has some 20 messages in flight, so its reads are small, and a signature, a frame and a commit for
 each read would cost several times as much as its messages.
 """
 
