@@ -65,6 +65,8 @@ class ProgramFilters:
         self._ended: dict[str, float] = {}
         """When each one's last subscription ended, the earliest first."""
         self._returning: dict[str, None] = {}
+        self._overdue: dict[str, None] = {}
+        """The subscriptions of the last run that have not come back in time."""
         self._returning_until_s = self._save_at_s = math.inf
         self._prefixes: frozenset[str] | None = None
 
@@ -85,6 +87,7 @@ class ProgramFilters:
             self._open[name] = None
             self._ended.pop(name, None)
             self._returning.pop(name, None)
+            self._overdue.pop(name, None)
             self.on_opened()
         else:
             del self._open[name]
@@ -107,6 +110,10 @@ class ProgramFilters:
         """Whether a program read the topic until this node restarted, and may still come back."""
         return bool(self._returning) and any(matches(name, topic) for name in self._returning)
 
+    def is_overdue(self, topic: str) -> bool:
+        """Whether such a program is late, or will not come back."""
+        return bool(self._overdue) and any(matches(name, topic) for name in self._overdue)
+
     def was_read(self, topic: str) -> bool:
         """Whether a program read the topic within the usual life of a message."""
         return any(matches(name, topic) for name in self._ended)
@@ -124,6 +131,7 @@ class ProgramFilters:
         for name in gone:
             del self._ended[name]
         if now >= self._returning_until_s:
+            self._overdue = self._returning
             gone, self._returning, self._returning_until_s = [*gone, *self._returning], {}, math.inf
         # A subscription that has just ended may have ended with the node.
         recent = [name for name, at_s in self._ended.items() if now < at_s + SHUTDOWN_S]

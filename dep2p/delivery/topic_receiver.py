@@ -230,10 +230,11 @@ class TopicReceiver:
         That is only for what MQTT clients publish: a receipt means that a program has handled the message.
         """
         topic, programs = arrival.message.topic, self._programs
+        is_late = programs.filters.is_overdue(topic) and programs.filters.was_read(topic)
         return (
             arrival.is_from_client
             and not arrival.is_for_programs
-            and (bool(self._pubsub.logged.programs(topic)) or programs.filters.is_returning(topic))
+            and (bool(self._pubsub.logged.programs(topic)) or programs.filters.is_returning(topic) or is_late)
             and (self._context.journal.is_durable or self.broker is not None)
             and not programs.has_come(arrival)
         )
@@ -278,6 +279,8 @@ class TopicReceiver:
             settle(arrival, "unsubscribed")
         elif arrival.is_kept or arrival.is_from_client:  # a client's message is only for readers that have not left
             self._programs.forget(arrival)
+            if not arrival.is_kept and self._programs.filters.is_overdue(message.topic):
+                self._context.counts["messages_dropped_program_gone"] += 1
             if self._programs.may_come_by_gossip(arrival):
                 self._pubsub.logged.mark_seen(message)
             settle(arrival, "kept")

@@ -237,6 +237,11 @@ SHOWN: Final = (
         "Stop the daemon and run `dep2p verify`.",
     ),
     ShownCounters(
+        "delivery_messages_dropped_program_gone", "drops", "topics",
+        "Messages of MQTT clients were dropped, because their program did not subscribe again after this node's start",
+        "Start the program with its node, or capture the topic and give the program a durable name.",
+    ),
+    ShownCounters(
         "delivery_messages_dropped_no_room_for_readers", "drops", "topics",
         "Reliable publishes reached only their critical peers, because the list of those did not fit into the message",
         "Leave 6 bytes for each critical peer below limits.message_bytes_max and limits.headers_bytes_max.",
