@@ -168,7 +168,7 @@ async def gathers(pair, most):
         await pair.stack.enter_async_context(pair.ann.gather("stock", b"", realm=TEAM, timeout_s=600))
 
 
-@limit("howto/history.md", "can have N capturing queues")
+@limit("reference/history.md", "can have N capturing queues")
 async def capturing_queues(pair, most):
     queues = pair.bob.queues.of(await own_realm(pair.bob, "archive"))
     for number in range(most):
@@ -306,7 +306,7 @@ async def dead_letters(pair, most):
 # The daemon
 
 
-@limit("howto/rights.md", "limited to N entries")
+@limit("reference/rights.md", "limited to N entries")
 async def rights_of_a_token(pair, most):
     rights = [f"publish:t{number}" for number in range(most + 1)]
     await pair.bob.admin.create_token("wide", rights[:most])

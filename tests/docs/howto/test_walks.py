@@ -98,14 +98,19 @@ def script(name: str, text: str) -> None:
     Path(name).chmod(0o755)
 
 
-def test_a_friend_joins(office: Office) -> None:
+def test_a_friend_and_a_relay_join(office: Office) -> None:
     """The routers are in tests/network/test_two_homes.py."""
-    page = HowtoReader("behind-a-router", office.cli)
+    page = HowtoReader("behind-a-router", office.cli, {SERVICE_SOCKET: f"{office.carol.directory}/control.sock"})
     page.take("daemon")
     invite = page.run("realm invite").out
     page.take("daemon")
     page.run("realm join", "-", *at(office.bob), stdin=invite)
     office.meet(office.bob)
+    Path("invite.txt").write_text(office.do("realm invite team").out)
+    page.run("realm join")
+    office.meet(office.carol)
+    for _ in range(2):  # its verdict is about this machine's network
+        assert "Reach" in page.run("netcheck", codes=(0, 1)).out
     page.finish()
 
 
@@ -121,20 +126,14 @@ def test_commands_that_find_the_service_do_not_take_the_users_files_for_its(
     assert refused.code == 2 and "--data-dir /var/lib/dep2p" in refused.err
 
 
-def test_a_service_and_a_relay_join_by_their_sockets(office: Office) -> None:
+def test_a_service_joins_by_its_socket(office: Office) -> None:
     office.do("realm new team")
     Path("invite.txt").write_text(office.do("realm invite team").out)
     HowtoReader("systemd", lambda *words, stdin: office.cli(*words, *at(office.bob), stdin=stdin)).finish()
     office.meet(office.bob)
-    page = HowtoReader("public-relay", office.cli, {SERVICE_SOCKET: f"{office.carol.directory}/control.sock"})
-    page.run("realm join")
-    office.meet(office.carol)
-    for _ in range(2):  # its verdict is about this machine's network
-        assert "Reach" in page.run("netcheck", codes=(0, 1)).out
-    page.finish()
 
 
-def test_a_fleet_is_enrolled(office: Office) -> None:
+def test_a_fleet_is_enrolled_and_a_copy_gets_its_own_identity(office: Office) -> None:
     office.found()
     page = HowtoReader("fleet", office.cli)
     office.do("realm join - --name sensor-7", office.bob, page.run("realm invite").out)
@@ -149,6 +148,11 @@ def test_a_fleet_is_enrolled(office: Office) -> None:
     assert "is a leaf, and gets the role member, with the rights that sensor-7 had" in replaced.err
     office.do("realm join -", office.carol, replaced.out)
     office.meet(office.carol)
+    copy, before = Path("copy").absolute(), office.ann.peer_id
+    copy.mkdir(mode=0o700)
+    shutil.copy(office.ann.directory / "node.key", copy)
+    page.run("id --renew", "--data-dir", str(copy), "--yes")
+    assert Identity.load(copy / "node.key").peer_id != before
     page.finish()
 
 
@@ -170,16 +174,6 @@ def test_values_are_retained_read_and_removed(office):
     assert page.run("--retained-only").out == "ajar\nopen\n"
     assert sorted(page.run("--retained", "-n", "2").out.split()) == ["ajar", "open"]
     page.run("state.valve ''")
-    page.finish()
-
-
-def test_a_copy_gets_its_own_identity(office):
-    copy, before = Path("copy").absolute(), office.ann.peer_id
-    copy.mkdir(mode=0o700)
-    shutil.copy(office.ann.directory / "node.key", copy)
-    page = HowtoReader("absent-members", office.cli)
-    page.run("id --renew", "--data-dir", str(copy), "--yes")
-    assert Identity.load(copy / "node.key").peer_id != before
     page.finish()
 
 
