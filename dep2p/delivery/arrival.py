@@ -10,6 +10,7 @@ from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import TopicRecord
+from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
 
 TopicVerdict = Literal["kept", "handled", "rejected", "here", "absent", "unsubscribed"]
@@ -65,6 +66,15 @@ class Arrival(Struct, eq=False):
     def is_for_programs(self) -> bool:
         """Whether this node has received it before, and kept it for its programs."""
         return self.record is not None and bool(self.record.author)
+
+    @property
+    def sent_to(self) -> bytes | None:
+        """See `TopicRecord.sent_to`."""
+        return None if self.record is None else self.record.sent_to
+
+    def may_reach(self, peer: str) -> bool:
+        """Whether another member may get the message too."""
+        return self.sent_to is None or mark_of(peer) in self.sent_to
 
     def let_go(self) -> None:
         """Keep only what a verdict needs: a program may take long, or never come back."""

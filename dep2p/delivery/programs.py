@@ -213,19 +213,26 @@ class ProgramFeed:
                 return False
             size = len(arrival.payload) + message.headers.size_bytes
             if any(one.has_room(size) for one in programs) and not any(one.holds_publishers for one in programs):
-                payload = arrival.payload
+                payload, sent_to = arrival.payload, arrival.sent_to
                 if self.may_come_by_gossip(arrival):
                     self._logged.mark_seen(message)
                 self._await(arrival, "here")
                 self._context.counts["topic_messages_delivered_direct"] += 1
-                self._give(message, arrival.author, payload, origin)
+                self._give(message, arrival.author, payload, origin, sent_to)
                 return True
             with trio.move_on_after(_ROOM_CHECK_S):
                 await self._room.wait()
         return True
 
     def offer_early(
-        self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None, *, is_caught_up: bool
+        self,
+        message: RpcMessage,
+        author: PeerId,
+        payload: bytes,
+        origin: object | None,
+        sent_to: bytes | None,
+        *,
+        is_caught_up: bool,
     ) -> None:
         """Give the programs a message that is about to enter a lane to this node, if that keeps the order.
 
@@ -238,10 +245,12 @@ class ProgramFeed:
         has_room = bool(programs) and all(one.has_room(size) for one in programs) and len(self._holders) < _EARLY_MAX
         self._is_behind = not has_room or (self._is_behind and not is_caught_up)
         if not self._is_behind:
-            self._give(message, author, payload, origin)
+            self._give(message, author, payload, origin, sent_to)
 
-    def _give(self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None) -> None:
-        chosen, is_own, now = self._logged.chosen(message, origin), author == self._own, trio.current_time()
+    def _give(
+        self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None, sent_to: bytes | None
+    ) -> None:
+        chosen, is_own, now = self._logged.chosen(message, origin, sent_to), author == self._own, trio.current_time()
         self._unread.pop(message.id, None)
         if not chosen:  # another reader of the group has it
             self.handled((message.id,))

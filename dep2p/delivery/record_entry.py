@@ -1,6 +1,7 @@
 """A published message that has its number already, and goes on to further lanes."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
 
 import trio
 
@@ -8,7 +9,18 @@ from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.protocols.delivery.records import TopicRecord, encode_topic_record
+from dep2p.pubsub.logged import mark_of
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
+
+_SENT_TO_MAX: Final = 64
+"""Each reader gets the whole list, so its cost grows with the square of their number."""
+
+
+def sent_to_marks(members: Collection[str]) -> bytes | None:
+    """Return the `TopicRecord.sent_to` of a message that these members get."""
+    if len(members) > _SENT_TO_MAX:
+        return None
+    return b"".join(sorted(map(mark_of, members))) if len(members) > 1 else b""
 
 
 def record_receipts(record: TopicRecord, ttl_s: float, lanes: Sequence[PeerSender]) -> list[Receipt]:

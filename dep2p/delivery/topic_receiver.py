@@ -247,7 +247,9 @@ class TopicReceiver:
                 assert each.record is not None
                 if each.payload is not None and not self._programs.has_come(each):
                     is_caught_up = self._log.is_caught_up(self._rights.own)
-                    self._programs.offer_early(each.message, each.author, each.payload, None, is_caught_up=is_caught_up)
+                    self._programs.offer_early(
+                        each.message, each.author, each.payload, None, each.sent_to, is_caught_up=is_caught_up
+                    )
                 record = structs.replace(each.record, author=each.author)
                 await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
                 appended.append((each, entry))

@@ -18,7 +18,7 @@ from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed, ProgramFilters
 from dep2p.delivery.readers import KnownReaders
 from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.delivery.record_entry import record_receipts
+from dep2p.delivery.record_entry import record_receipts, sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
 from dep2p.delivery.spare_copies import SpareCopies
@@ -93,11 +93,15 @@ class TopicEntry(LogEntry):
         message, self.result = logged.publish(topic, self._data, headers, self.origin, is_own_reader=is_own_reader)
         if audience.capturing:
             parts.captures.published(message, audience.patterns)
+        # Beside named readers, gossip may reach subscribers that this node does not know.
+        sent_to = None if audience.named else sent_to_marks({*audience.readers, *audience.present})
         if is_own_reader:
             parts.programs.offer_early(
-                message, parts.own, self.body, self.origin, is_caught_up=parts.log.is_caught_up(parts.own)
+                message, parts.own, self.body, self.origin, sent_to, is_caught_up=parts.log.is_caught_up(parts.own)
             )
-        record = TopicRecord(topic, message.seqno, headers.encoded, self._data, audience.is_from_client)
+        record = TopicRecord(
+            topic, message.seqno, headers.encoded, self._data, audience.is_from_client, sent_to=sent_to
+        )
         receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
         if audience.served is not None:
             receipts += record_receipts(structs.replace(record, served=audience.served), self.ttl_s, lanes[-1:])

@@ -17,7 +17,7 @@ from msgspec import structs
 from dep2p.delivery.audience import ReaderLanes
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.record_entry import RecordEntry
+from dep2p.delivery.record_entry import RecordEntry, sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.tail import PAGE_ITEMS
 from dep2p.errors import Dep2pError
@@ -133,6 +133,7 @@ class UnaskedPublishes:
                 record = decode_topic_record(each.body)
                 served, record.served = record.served or (), None
                 peers = [] if each.has_ended else [one for one in found[each.topic, each.ttl_s] if one not in served]
+                record.sent_to = sent_to_marks([*served, *peers])
                 left_s = max(0.001, each.created_s + (each.ttl_s or usual_s) - trio.current_time())
                 entry = RecordEntry(record, left_s, partial(self._lanes_of, peers, record.is_from_client))
                 await self._log.append(entry)

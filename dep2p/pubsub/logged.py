@@ -118,12 +118,12 @@ class LoggedTopics:
         """Return the subscriptions of this node's programs to a topic."""
         return [one for state in self._matching(topic) for one in state.subscriptions if one.is_program]
 
-    def chosen(self, message: RpcMessage, origin: object | None) -> list[Subscription]:
+    def chosen(self, message: RpcMessage, origin: object | None, sent_to: bytes | None) -> list[Subscription]:
         """Return those of the `programs` that get a message: of a group, one in the realm."""
         return [
             one
             for state in self._matching(message.topic)
-            for one in (state.chosen(message.id, self._pubsub.groups) if state.groups else state.subscriptions)
+            for one in (state.chosen(message.id, self._pubsub.groups, sent_to) if state.groups else state.subscriptions)
             if one.is_program and one.hears(origin)
         ]
 

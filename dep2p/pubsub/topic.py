@@ -165,12 +165,14 @@ class SharedTopic:
             if not members:
                 del self.groups[subscription.group]
 
-    def chosen(self, message_id: bytes, groups: GroupReaders | None) -> list[Subscription]:
+    def chosen(
+        self, message_id: bytes, groups: GroupReaders | None, sent_to: bytes | None = None
+    ) -> list[Subscription]:
         """Return the subscriptions that get a message: those without a group, and of each group whose choice is this
         node the one that has the fewest waiting."""
         found = [one for one in self.subscriptions if one.group is None]
         for group, members in self.groups.items():
-            if groups is None or groups.is_ours(group, message_id):
+            if groups is None or groups.is_ours(group, message_id, sent_to):
                 one = min(members, key=len)
                 members[one] = members.pop(one)
                 found.append(one)

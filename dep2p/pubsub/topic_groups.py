@@ -13,6 +13,7 @@ from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.statement import TopicGroup, check_group
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.group_choice import chosen_reader
+from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
@@ -71,9 +72,12 @@ class TopicGroups:
             del self._subscriptions[group]
             self._announce()
 
-    def is_ours(self, group: TopicGroup, message_id: bytes) -> bool:
-        """Whether this node delivers a message to its subscriptions in a group."""
-        is_ours = chosen_reader(self.readers(group), message_id) == self._own
+    def is_ours(self, group: TopicGroup, message_id: bytes, sent_to: bytes | None = None) -> bool:
+        """Whether this node delivers a message to its subscriptions in a group. See `TopicRecord.sent_to`."""
+        readers, own = self.readers(group), self._own
+        if sent_to is not None:  # a reader that has joined while the message waited will never get it
+            readers = (own, *(peer for peer in readers if peer != own and mark_of(peer) in sent_to))
+        is_ours = chosen_reader(readers, message_id) == own
         self._counts["group_messages_taken" if is_ours else "group_messages_left_to_others"] += 1
         return is_ours
 

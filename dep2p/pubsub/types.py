@@ -68,7 +68,7 @@ class GroupReaders(Protocol):
         """Note the end of one subscription in a group."""
         ...
 
-    def is_ours(self, group: TopicGroup, message_id: bytes) -> bool:
+    def is_ours(self, group: TopicGroup, message_id: bytes, sent_to: bytes | None = None) -> bool:
         """Whether this node delivers a message to its subscriptions in a group."""
         ...
 

@@ -41,6 +41,8 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     """Set when a node keeps a received message for its own programs."""
     served: tuple[str, ...] | None = None
     """Set while a leaf has yet to ask who reads the message: the readers that it knew."""
+    sent_to: bytes | None = None
+    """The marks of the members that get it, among which a group chooses. Empty for a single one; None if not known."""
 
 
 class RecordBatch(Struct, array_like=True, omit_defaults=True):

@@ -186,16 +186,24 @@ class MqttDispatch:
             self.space.counts["messages_dropped_denied"] += 1
 
     def to_own_groups(
-        self, route: TopicRoute, message: MqttMessage, message_id: bytes, now: float, age_s: float = 0.0
+        self,
+        route: TopicRoute,
+        message: MqttMessage,
+        message_id: bytes,
+        now: float,
+        age_s: float = 0.0,
+        gets_it: Callable[[str], bool] | None = None,
     ) -> None:
         """Deliver a message that every site has to the groups in which its id selects this site.
 
         A site that has begun to work since the message was published may never get it, so it does not count.
+        Neither does one that its publisher has left out, by ``gets_it``.
         """
         own = self.realm.own
         for group in route.groups:
             sites = [each for each in group.sites if each in route.sites and each.is_up]
             sites = [each for each in sites if not age_s or each.working_since_s.get(group.text, 0.0) <= now - age_s]
+            sites = [each for each in sites if gets_it is None or gets_it(each.peer)]
             peers = [each.peer for each in group.active(sites)] + [own] * bool(group.connected())
             if group.sessions and chosen_reader(peers or [own, *(each.peer for each in sites)], message_id) == own:
                 self.to_group(group, [], message, now)

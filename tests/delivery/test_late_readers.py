@@ -1,0 +1,40 @@
+"""Readers change while a message waits in the log."""
+
+import trio
+
+from tests.daemon.mqtt.world import Site
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+
+@in_a_fleet
+async def test_a_group_leaves_nothing_to_a_reader_that_the_publisher_did_not_know(fleet):
+    async with (
+        fleet.hub.subscribe("jobs", group="workers") as first,
+        fleet.running("worker") as worker,
+        worker.subscribe("jobs", group="workers") as second,
+    ):
+        async with fleet.running("device") as device:
+            await fleet.cut(device, fleet.hub, worker)
+            for body in numbers(40):
+                await device.publish_reliably("jobs", body, ttl_s=WEEK_S)
+        fleet.network.heal()
+        async with fleet.running("newcomer") as newcomer, newcomer.subscribe("jobs", group="workers") as third:
+            await trio.sleep(30)
+            async with fleet.running("device"):
+                assert sorted(await read(first) + await read(second) + await read(third)) == sorted(numbers(40))
+
+
+@in_a_fleet
+async def test_a_shared_subscription_leaves_nothing_to_a_site_that_the_publisher_did_not_know(fleet):
+    async with Site(fleet.hub).running() as old_site, fleet.running("device") as device:
+        first = await old_site.subscriber("$share/workers/jobs")
+        await fleet.cut(device, fleet.hub)
+        async with fleet.running("newcomer") as newcomer, Site(newcomer).running() as new_site:
+            await fleet.cut(device, newcomer)
+            second = await new_site.subscriber("$share/workers/jobs")
+            await trio.sleep(10)
+            for body in numbers(40):
+                await device.publish_reliably("jobs", body, ttl_s=WEEK_S)
+            fleet.network.heal()
+            await trio.sleep(100)
+            assert sorted(await first.payloads() + await second.payloads()) == sorted(numbers(40))
