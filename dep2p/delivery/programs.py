@@ -52,6 +52,10 @@ class _Verdicts:
     def of(self, message_id: bytes) -> tuple[TopicVerdict, str] | None:
         return self._older.get(message_id) or self._newer.get(message_id)
 
+    def remove(self, message_id: bytes) -> None:
+        self._older.pop(message_id, None)
+        self._newer.pop(message_id, None)
+
 
 class ProgramFilters:
     """What this node's programs subscribe to, and did lately. After a start they are expected back for a while."""
@@ -199,6 +203,8 @@ class ProgramFeed:
         while not source.is_over:
             if (known := self._verdicts.of(message.id)) is not None:
                 source.settle(arrival, *(("rejected", arrival.refusal) if arrival.refusal else known))
+                if known[0] == "rejected":
+                    self._allow_replay(message.id)
                 return True
             if (has_come := self.has_come(arrival)) or arrival.is_question:
                 if not self._pubsub.has_subscription(message.topic):
@@ -297,7 +303,15 @@ class ProgramFeed:
 
     def failed(self, message_id: bytes, reason: str) -> None:
         """Settle a message whose handler has failed."""
+        is_reported = message_id in self._awaited
         self._decide((message_id,), ("rejected", reason))
+        if is_reported:
+            self._allow_replay(message_id)
+
+    def _allow_replay(self, message_id: bytes) -> None:
+        """Forget a reported rejection. The lane answers a repetition itself, so what comes again is a replay."""
+        self._verdicts.remove(message_id)
+        self.unread(message_id)
 
     def _decide(self, message_ids: Sequence[bytes], verdict: tuple[TopicVerdict, str]) -> None:
         self._verdicts.add(message_ids, verdict)

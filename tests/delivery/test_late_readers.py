@@ -38,3 +38,21 @@ async def test_a_shared_subscription_leaves_nothing_to_a_site_that_the_publisher
             fleet.network.heal()
             await trio.sleep(100)
             assert sorted(await first.payloads() + await second.payloads()) == sorted(numbers(40))
+
+
+@in_a_fleet
+async def test_a_replay_reaches_the_handler_that_had_failed(fleet):
+    calls = []
+
+    @fleet.hub.on_message("jobs")
+    async def handle(message):
+        calls.append(message.body)
+        if len(calls) < 3:
+            raise RuntimeError("the database is down")
+
+    async with fleet.running("device") as device:
+        await device.publish_reliably("jobs", b"job")
+        for lost in (1, 1, 0):
+            await trio.sleep(30)
+            assert await device.delivery().replay() == lost
+    assert calls == [b"job"] * 3
