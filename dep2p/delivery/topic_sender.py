@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Final
 
@@ -48,6 +49,8 @@ _DRAIN_POLL_S: Final = 0.05
 _ASK_S: Final = 10.0
 _CLIENT_ASK_S: Final = 1.0
 """How long a leaf waits for its hub's answer before it keeps the question for later."""
+_IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
+"""A validator's own publish must not wait behind the one that it judges."""
 
 
 class _Parts(Struct, frozen=True):
@@ -226,7 +229,7 @@ class DeliveryTopics:
         try:
             audience = await self._audience(topic, by, ttl_s, origin)
             entry = await self._entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s, wait)
-            while self._calls[0] is not turn:
+            while self._calls[0] is not turn and not _IN_VALIDATOR.get():
                 await turn.wait()
         finally:
             self._calls.remove(turn)
@@ -304,7 +307,11 @@ class DeliveryTopics:
         """Check, seal and pace a message as any publish."""
         pubsub = self._pubsub
         if topic in pubsub.validators.by_topic:
-            await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
+            outside = _IN_VALIDATOR.set(True)
+            try:
+                await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
+            finally:
+                _IN_VALIDATOR.reset(outside)
         data = pubsub.outgoing(topic, body)
         pubsub.logged.check(topic, size := len(data) + headers.size_bytes)
         entry = TopicEntry(self._parts, audience, topic, data, headers, ttl_s)

@@ -190,3 +190,16 @@ async def test_at_the_bound_an_absent_subscriber_is_skipped_and_a_named_reader_r
         await trio.sleep(5)
         await device.publish_reliably("b", body)
         assert await read(messages, 5) == [body]
+
+
+@in_a_fleet
+async def test_a_validator_may_publish_reliably(fleet):
+    async def audit(_message):
+        await fleet.hub.publish_reliably("a.audit", b"checked")
+        return True
+
+    async with fleet.running("reader") as reader, reader.subscribe("a.>") as messages:
+        await trio.sleep(5)
+        (await fleet.hub.join("a.orders")).add_validator(audit)
+        await fleet.hub.publish_reliably("a.orders", b"order")
+        assert await read(messages) == [b"checked", b"order"]
