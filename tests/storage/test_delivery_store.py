@@ -98,3 +98,10 @@ def test_a_file_of_a_later_release_is_refused_and_left_untouched(tmp_path: Path)
     with pytest.raises(LaterReleaseError, match=r"9\.0\.0 or later"):
         SqliteDeliveryStore(path)
     assert path.read_bytes() == before
+
+
+def test_a_zeroed_spare_does_not_keep_a_sound_store_closed(tmp_path: Path) -> None:
+    with contextlib.closing(SqliteDeliveryStore(tmp_path / "outbox")) as store:
+        store.commit(DeliveryBatch(added=[row(ANN, 1)]))
+    (tmp_path / "outbox-spare").write_bytes(bytes(8_192))
+    assert kept(tmp_path / "outbox") == [row(ANN, 1)]

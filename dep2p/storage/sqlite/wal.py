@@ -68,9 +68,9 @@ def spared_log(path: Path, page_bytes: int, size_bytes: int) -> Generator[None, 
 
 
 def use_spare(path: Path) -> None:
-    """Make the spare the log of a file that has none."""
+    """Make the spare the log of a file that has none. It holds no data, so a damaged one is only deleted."""
     with contextlib.suppress(OSError):
-        if spare_of(path).stat().st_nlink == 1:
+        if spare_of(path).stat().st_nlink == 1 and not lost_commits(spare_of(path)):
             os.link(spare_of(path), log_of(path))
     with contextlib.suppress(OSError):
         spare_of(path).unlink()
