@@ -34,7 +34,10 @@ class SharedBodies:
         self._db.executemany(
             "insert into bodies values (?, ?, ?)", [(at, *each) for at, each in enumerate(bodies, first)]
         )
-        return [_REFERENCE.pack(at, zlib.crc32(body)) for at, (_, body) in enumerate(bodies, first)]
+        references = [_REFERENCE.pack(at, zlib.crc32(body)) for at, (_, body) in enumerate(bodies, first)]
+        for each in references:  # ids are used again, and all bodies that end in their own CRC have the same checksum
+            self._recent.pop(each, None)
+        return references
 
     def get(self, reference: bytes) -> bytes | None:
         """Return a body, or None if it is damaged."""

@@ -3,6 +3,7 @@
 import contextlib
 import random
 import sqlite3
+import zlib
 from pathlib import Path
 
 import pytest
@@ -105,3 +106,13 @@ def test_a_zeroed_spare_does_not_keep_a_sound_store_closed(tmp_path: Path) -> No
         store.commit(DeliveryBatch(added=[row(ANN, 1)]))
     (tmp_path / "outbox-spare").write_bytes(bytes(8_192))
     assert kept(tmp_path / "outbox") == [row(ANN, 1)]
+
+
+def test_a_shared_body_is_not_mistaken_for_an_earlier_one_with_its_checksum(tmp_path: Path) -> None:
+    with contextlib.closing(SqliteDeliveryStore(tmp_path / "outbox")) as store:
+        for number, image in enumerate((b"old" * 100, b"new" * 100), 1):
+            body = image + zlib.crc32(image).to_bytes(4, "little")
+            rows = [replace(row(peer, number), body=body) for peer in (ANN, BOB)]
+            store.commit(DeliveryBatch(added=rows, copies=[2]))
+            assert store.load(REALM).rows == rows
+            store.commit(DeliveryBatch(removed=[(REALM, peer, number) for peer in (ANN, BOB)]))
