@@ -1,7 +1,7 @@
 """A published message that a lane has brought to this node."""
 
 from hashlib import sha256
-from typing import Literal, Protocol
+from typing import Final, Literal, Protocol
 
 from msgspec import Struct
 
@@ -12,6 +12,8 @@ from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
+
+_LATE_S: Final = 5
 
 TopicVerdict = Literal["kept", "handled", "rejected", "here", "absent", "unsubscribed"]
 """``kept``: it is on disk, with readers that recognise a repetition by themselves. ``here``: a program has it, and
@@ -69,8 +71,9 @@ class Arrival(Struct, eq=False):
 
     @property
     def sent_to(self) -> bytes | None:
-        """See `TopicRecord.sent_to`."""
-        return None if self.record is None else self.record.sent_to
+        """See `TopicRecord.sent_to`. Without that list, a late message is left to nobody: they may be newcomers."""
+        marks = None if self.record is None else self.record.sent_to
+        return b"" if marks is None and self.age_s >= _LATE_S else marks
 
     def may_reach(self, peer: str) -> bool:
         """Whether another member may get the message too."""

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -9,7 +10,7 @@ import trio
 from msgspec import msgpack
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.delivery.arrival import Arrival, TopicVerdict
+from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict
 from dep2p.delivery.context import DeliveryContext
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
 from dep2p.gossipsub.headers import OwnHeader
@@ -27,6 +28,7 @@ _AWAITED_MAX: Final = 131_072
 _ENDED_MAX: Final = 1_024
 _EARLY_MAX: Final = 512
 """Messages reach programs before their commit while those hold fewer than this."""
+_STUCK_S: Final = 10.0
 _ROOM_CHECK_S: Final = 1.0
 _NOTE: Final = "programs"
 _OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
@@ -166,6 +168,8 @@ class ProgramFeed:
         self._unread: dict[bytes, None] = {}
         """Messages that came, and that no program has handled or holds."""
         self._room = WaitQueue()
+        self._stalled: dict[LaneSource, None] = {}
+        """Links that serve only captures and sessions. Their senders keep the messages for a program that is stuck."""
         self._is_behind = True
         """Whether a message may wait in a lane to this node, and not be with the programs."""
         pubsub.outcomes = self
@@ -200,6 +204,7 @@ class ProgramFeed:
     async def offer(self, arrival: Arrival) -> bool:
         """Give a message to the programs, when one has room. Returns False if it has no reader among them now."""
         message, source = arrival.message, arrival.source
+        stuck_s = 0.0
         while not source.is_over:
             if (known := self._verdicts.of(message.id)) is not None:
                 source.settle(arrival, *(("rejected", arrival.refusal) if arrival.refusal else known))
@@ -217,6 +222,9 @@ class ProgramFeed:
             programs = [one for one in self._logged.programs(message.topic) if one.hears(origin)]
             if not programs or arrival.payload is None:
                 return False
+            if source in self._stalled:
+                source.settle(arrival, "unsubscribed")
+                return True
             size = len(arrival.payload) + message.headers.size_bytes
             if any(one.has_room(size) for one in programs) and not any(one.holds_publishers for one in programs):
                 payload, sent_to = arrival.payload, arrival.sent_to
@@ -226,9 +234,22 @@ class ProgramFeed:
                 self._context.counts["topic_messages_delivered_direct"] += 1
                 self._give(message, arrival.author, payload, origin, sent_to)
                 return True
+            stuck_s = stuck_s or trio.current_time() + _STUCK_S
+            if arrival.is_kept and trio.current_time() >= stuck_s:
+                self._stalled[source] = None
+                self._context.start(partial(self._resume, source, message.topic))
+                continue
             with trio.move_on_after(_ROOM_CHECK_S):
                 await self._room.wait()
         return True
+
+    async def _resume(self, source: LaneSource, topic: str) -> None:
+        """Have a stalled link's sender repeat its messages, in order, once a program has emptied its buffer."""
+        while not source.is_over:
+            await trio.sleep(_ROOM_CHECK_S)
+            if not min(map(len, self._logged.programs(topic)), default=0):
+                self._resend(topic)
+        del self._stalled[source]
 
     def offer_early(
         self,

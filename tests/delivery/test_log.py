@@ -128,6 +128,29 @@ async def test_a_stuck_subscription_delays_no_other_of_its_node(fleet):
 
 
 @in_a_fleet
+async def test_a_stuck_subscriber_does_not_starve_the_capture_of_its_node(fleet):
+    async with fleet.running("reader") as reader, reader.subscribe("a", buffer_items=8) as stuck:
+        await reader.queues.of("fleet").create("history", {"capture": "a"})
+        await trio.sleep(10)
+        for body in numbers(40):
+            await fleet.hub.publish_reliably("a", body)
+            await trio.sleep(0.1)
+        async with reader.subscribe("a", since_s=600) as history:
+            assert await read(history, 20) == numbers(40)
+        assert await read(stuck, 20) == numbers(40)
+
+
+@in_a_fleet
+async def test_a_named_worker_leaves_no_late_job_to_a_newcomer(fleet):
+    await fleet.leave_subscribed("worker", "jobs")
+    for body in numbers(20):
+        await fleet.hub.publish_reliably("jobs", body, [fleet.identities["worker"].peer_id])
+    async with fleet.running("newcomer") as newcomer, newcomer.subscribe("jobs", group="workers"):
+        async with fleet.running("worker") as worker, worker.subscribe("jobs", group="workers") as jobs:
+            assert await read(jobs) == numbers(20)
+
+
+@in_a_fleet
 async def test_a_subscriber_hears_once_of_what_expired_before_the_publisher_restarted(fleet):
     async with fleet.hub.subscribe("a.>") as messages:
         async with fleet.running("device") as device:
