@@ -183,7 +183,7 @@ def register(app: typer.Typer) -> None:
         ],
         notes="The kinds of rights are request, stream, session, serve, publish, subscribe, queue-publish, "
         "queue-consume, queue-administer, observe, metrics and trace. Programs send the token to the [control] tcp or "
-        "tls address. docs/howto/rights.md says what each kind allows.",
+        "tls address. docs/reference/rights.md says what each kind allows.",
     )(create)
     command(sub, "ls", examples=[("dep2p token ls", "rights, expiry and last use")])(list_tokens)
     command(sub, "revoke", examples=[("dep2p token revoke thermometer", "immediately and permanently")])(revoke)

@@ -102,7 +102,7 @@ _MAY_LOG = {
     ("dep2p/host/discovery/interface.py", "name"): "of a class of ours",
     ("dep2p/host/supervisor.py", "name"): "of a part of ours",
     ("dep2p/host/transports/tcp.py", "text"): "an address of our own listener",
-    ("dep2p/pubsub/service.py", "reason"): "our own sentence",
+    ("dep2p/pubsub/peer_effects.py", "reason"): "our own sentence",
     ("dep2p/queues/broker/connection.py", "reason"): "our own sentence",
     ("dep2p/tracing/file_writer.py", "reason"): "the operating system's",
 }
@@ -199,6 +199,7 @@ _PATHS_CHECKED = {
     "directory / offer.name": "protocols/messaging/file_transfer.py refuses every name that is not one component",
     "self._directory / offer.name": "the same",
     "directory / f'.dep2p-{key}.part'": "hex digits of a digest",
+    "self._place.root / name": "a path that the Delta table derives from a file of the pipeline",
     "tables / f'{name}.parquet'": "a table of the report",
     **dict.fromkeys(
         ("folder / name", "path / name", "data_dir / name", "packer.folder / name"),

@@ -28,6 +28,7 @@ from dep2p.daemon.node_interface import NodeInterface
 from dep2p.daemon.shared_pool import SharedPool
 from dep2p.daemon.tokens import TokenTable
 from dep2p.errors import NotInRealmError, StoreError
+from dep2p.errors.outside_text import one_line
 from dep2p.host.server_tls import ServerTls
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
@@ -323,9 +324,9 @@ class MqttServer:
         if self._lines[kind].take(trio.current_time()):
             self._unlogged[kind] += 1
         elif omitted := self._unlogged.pop(kind, 0):
-            _logger.info("%s (%d such lines were left out)", text, omitted)
+            _logger.info("%s (%d such lines were left out)", one_line(text), omitted)
         else:
-            _logger.info("%s", text)
+            _logger.info("%s", one_line(text))
 
 
 async def _discard_rest(stream: ClientBytes) -> None:
