@@ -28,15 +28,18 @@ def test_a_lost_key_is_noticed_in_the_directories_of_each_release(archive, tmp_p
 
 
 @pytest.mark.real
-def test_this_release_and_the_previous_one_restore_each_others_backups(tree_of, tmp_path, monkeypatch):
-    def previous(*words):
-        subprocess.run([*python_of(tree_of("0.3.0")), "-m", "dep2p", *words], env=plain_environment(), check=True)
+def test_an_earlier_backup_is_restored_and_an_earlier_release_refuses_the_new_outbox(tree_of, tmp_path, monkeypatch):
+    def earlier(*words):
+        command = [*python_of(tree_of("0.3.0")), "-m", "dep2p", *words]
+        return subprocess.run(command, env=plain_environment(), capture_output=True, text=True)
 
     monkeypatch.chdir(tmp_path)
     node = run_node(tmp_path / "first", put="jobs")
     assert tree.run(["backup", "new.tar", "--data-dir", "first"]) == 0
-    previous("restore", "new.tar", "--data-dir", "second")
-    (tmp_path / "second/node.json").unlink()  # a node of 0.3.0 has none
-    previous("backup", "old.tar", "--data-dir", "second")
+    refused = earlier("restore", "new.tar", "--data-dir", "second")
+    assert refused.returncode and "newer dep2p" in " ".join(refused.stderr.split())
+    for path in (tmp_path / "first/node.json", *tmp_path.glob("first/delivery.sqlite*")):
+        path.unlink()  # the rest has the formats of 0.3.0
+    assert earlier("backup", "old.tar", "--data-dir", "first").returncode == 0
     assert tree.run(["restore", "old.tar", "--data-dir", "third"]) == 0
     assert run_node(tmp_path / "third") == node
