@@ -10,7 +10,6 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
 
-from dep2p.api.mqtt_hint import warn_of_mqtt_filter
 from dep2p.api.realms import RealmChoice
 from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, retrying
 from dep2p.base.aliases.hooks import drop_unknown_options, given_body, reads_old_keywords
@@ -437,6 +436,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         subscription takes over its durable name, it raises SubscriptionTakenError, which a client wraps in
         FeedEndedError.
         """
+        from dep2p.api.mqtt_hint import warn_of_mqtt_filter
+
         catch_up = catch_up_of(history, group=group, public=public)
         if not public:
             warn_of_mqtt_filter(topic)

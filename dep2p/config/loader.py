@@ -8,7 +8,6 @@ process's environment: it comes in as a mapping.
 """
 
 import re
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -485,6 +484,8 @@ def _find_file(
 
 
 def _read_file(file: Path, warnings: list[str]) -> dict[str, object]:
+    import tomllib
+
     text = ""
     try:
         text = read_text(file)

@@ -25,7 +25,6 @@ from dep2p.daemon.http.listeners import (
     read_token,
 )
 from dep2p.daemon.http.origins import AllowedOrigins
-from dep2p.daemon.http.port_guard import PortGuard
 from dep2p.daemon.http.server import HttpServer
 
 if TYPE_CHECKING:
@@ -51,6 +50,8 @@ class ControlListeners:
         self.servers.append(server := HttpServer(control.bounds))
         if UNIX_FAMILY is None:
             listener, file = await threads.run_sync(open_port_file, config.socket_path)
+            from dep2p.daemon.http.port_guard import PortGuard
+
             guard = PortGuard(file, partial(server.handle, ControlApp(control)))
             self.tasks.append(partial(trio.serve_listeners, guard, [listener]))
         else:

@@ -20,7 +20,6 @@ from dep2p.base.files.stored_json import JsonListFile
 from dep2p.base.seams import entropy, threads, time
 from dep2p.daemon.problems import Problem
 from dep2p.errors import AccessDeniedError
-from dep2p.protocols.rights.captured_topics import capture_denial
 from dep2p.protocols.rights.right_set import EVERY_NAME, NO_RIGHTS, RightKind, RightSet, uses_own_name
 from dep2p.types import PeerId
 
@@ -57,6 +56,8 @@ class IssuedToken:
 
     def require_captured(self, kinds: Sequence[RightKind], queue: str, captured: str) -> None:
         """Raises AccessDeniedError unless the token may reach the topics ``captured`` through the queue."""
+        from dep2p.protocols.rights.captured_topics import capture_denial
+
         if captured and (denial := capture_denial(self.rights, f"the token {self.name!r}", kinds, queue, captured)):
             raise AccessDeniedError(denial)
 

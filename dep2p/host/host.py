@@ -77,7 +77,6 @@ from dep2p.host.supervisor import Supervisor
 from dep2p.host.transports.registry import Transports
 from dep2p.host.transports.relay.circuit import RelayedTransport
 from dep2p.host.transports.relay.client import RelayClient, ReserveOptions
-from dep2p.host.transports.relay.server import RelayServer
 from dep2p.host.transports.web import WebOptions
 from dep2p.identity import Identity
 from dep2p.protocols.addresses.dialable import AddressScope, link_scope
@@ -91,6 +90,7 @@ from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.host.discovery.libp2p_adapter import FacadeHost
+    from dep2p.host.transports.relay.server import RelayServer
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -467,7 +467,9 @@ class LibP2PHost:
         elif serves:
             self._relay_server = self._new_relay_server()
 
-    def _new_relay_server(self) -> RelayServer:
+    def _new_relay_server(self) -> "RelayServer":
+        from dep2p.host.transports.relay.server import RelayServer
+
         limits, is_open = self._limits, self._relay_mode == "open"
         logger.info("this node relays for %s (node.relay)", "all peers" if is_open else "the members of its realms")
         return RelayServer(

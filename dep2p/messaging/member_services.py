@@ -29,7 +29,6 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.errors.outside_text import one_line
-from dep2p.messaging.broadcast import to_each
 from dep2p.messaging.context import MessageCall
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request
@@ -328,6 +327,8 @@ class MemberServices:
 
         Raises ServiceNotFoundError when none offers it.
         """
+        from dep2p.messaging.broadcast import to_each
+
         check_name(name)
         await self._membership.look_up(MemberQuery("service", name))
         peers = list(self._offers(name))

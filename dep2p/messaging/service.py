@@ -20,7 +20,6 @@ from dep2p.base.limits import HANDLER_CONCURRENCY, Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.errors import Dep2pError, RequestTimeoutError
 from dep2p.host.interface import ByteStream, Connection, Host
-from dep2p.messaging.broadcast import to_each
 from dep2p.messaging.caller import Caller, OutboundLink
 from dep2p.messaging.context import MessageCall, MessagingContext, OnAnswer, Withdraw
 from dep2p.messaging.handlers import (
@@ -436,6 +435,8 @@ class Messaging:
         """Send a `request` to each peer, at most ``concurrency`` at a time; return each one's response or error, in the
         order of the peers.
         """
+        from dep2p.messaging.broadcast import to_each
+
         check_name(name)
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
@@ -461,6 +462,7 @@ class Messaging:
         A peer whose link stays full for ``Limits.request_timeout_s`` gets RequestTimeoutError, and does not delay the
         others.
         """
+        from dep2p.messaging.broadcast import to_each
 
         check_name(name)
 

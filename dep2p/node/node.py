@@ -46,10 +46,8 @@ from dep2p.messaging.context import MessageCall
 from dep2p.messaging.member_services import ServiceMember, ServiceMemberInfo
 from dep2p.messaging.offered_services import offered_service
 from dep2p.messaging.service import MessageStream, Messaging, StreamHandler
-from dep2p.node import incoming
 from dep2p.node.host_factory import NetworkOptions, libp2p_host
 from dep2p.node.joined_realm import Joined, chosen_realm, counters_of, dial_if_member, warn_if_last_admin
-from dep2p.node.member_watch import MemberWatch
 from dep2p.node.outbox import Outbox
 from dep2p.node.parts import NodeParts
 from dep2p.node.pubsub_networks import PubSubs
@@ -79,7 +77,6 @@ from dep2p.protocols.realm.member_update import MemberUpdate
 from dep2p.protocols.rights.sealing import SealedNames
 from dep2p.protocols.services.options import AnyOptions, ServiceOptions
 from dep2p.pubsub.gathers import Gathering
-from dep2p.pubsub.publish_all import publish_all
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import Topic
@@ -89,7 +86,6 @@ from dep2p.realm.credentials import Realm, RealmChoice
 from dep2p.realm.handshake_responder import RealmResponder
 from dep2p.realm.idle_connections import IdleConnections
 from dep2p.realm.interface import MemberEvent
-from dep2p.realm.invite_addrs import check_invitable
 from dep2p.realm.ledger.governance import Governance
 from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.realm.rights.block_list import BlockList
@@ -533,6 +529,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         NotInRealmError, or GovernanceError in a realm with a ledger, where `Governance.invite` creates invites. Raises
         ``ValueError`` for an address that no node can dial.
         """
+        from dep2p.realm.invite_addrs import check_invitable
+
         membership = self.membership(realm)
         if membership.has_ledger:
             raise GovernanceError(
@@ -578,6 +576,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         To miss none, list the members inside the block. A reader that is 1,024 changes behind loses the oldest and gets
         a `Lagged` with the number lost. Raises NotInRealmError.
         """
+        from dep2p.node.member_watch import MemberWatch
+
         only = None if realm is None else self.membership(realm).realm_id
 
         def find(realm_id: RealmId, peer: PeerId) -> RealmMember | None:
@@ -799,6 +799,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
     async def _publish_from(
         self, at: TopicChoice, messages: AsyncIterator[bytes], on_no_peers: OnNoPeers, headers: Headers | None
     ) -> PublishedMany:
+        from dep2p.pubsub.publish_all import publish_all
+
         return await publish_all(self.pubsub(at.realm, public=at.public), at.topic, messages, on_no_peers, headers)
 
     async def _publish_reliably(
@@ -889,6 +891,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
     def _reply(
         self, at: Serving, service: ServiceOptions
     ) -> AbstractAsyncContextManager[AsyncIterator[IncomingRequest]]:
+        from dep2p.node import incoming
+
         return incoming.reply(self, *at, offered_service(at.name, service))
 
     def listen(
@@ -898,6 +902,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         loop, so that none is lost. Raises ``ValueError`` when the name already has a handler. The loop raises
         AccessDeniedError when this node is removed.
         """
+        from dep2p.node import incoming
+
         return incoming.listen(self, name, realm, rate_per_s)
 
     def accept(
@@ -908,6 +914,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         Leaving the block closes the streams that are still open. Raises ``ValueError`` when the name already has a
         handler. The loop raises AccessDeniedError when this node is removed.
         """
+        from dep2p.node import incoming
+
         return incoming.accept(self, name, realm, HANDLER_CONCURRENCY)
 
     # Running it

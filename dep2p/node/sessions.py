@@ -12,7 +12,6 @@ from dep2p.base.arguments import checks_arguments
 from dep2p.base.limits import Limits
 from dep2p.errors import SessionClosedError, SessionFullError, SessionNotFoundError
 from dep2p.node.services import RealmServices
-from dep2p.node.until_denied import until_denied
 from dep2p.protocols.sessions.options import SessionOptions
 from dep2p.realm.credentials import Realm, RealmChoice
 from dep2p.realm.rights.roster import NodeRoster
@@ -85,6 +84,8 @@ class Sessions:
         Leaving the block ends the sessions that are still open. Raises ``ValueError`` when the name is taken,
         NotInRealmError, and AccessDeniedError when this node is removed.
         """
+        from dep2p.node.until_denied import until_denied
+
         send, receive = trio.open_memory_channel[Session](math.inf)  # `Limits.sessions_max` bounds them
         taken: dict[Session, None] = {}
 

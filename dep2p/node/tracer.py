@@ -22,7 +22,6 @@ from dep2p.messaging.service import Messaging
 from dep2p.node.joined_realm import Joined
 from dep2p.node.queue_store import NodeQueueStore
 from dep2p.node.services import RealmServices
-from dep2p.protocols.timing.clock_sync import ClockExchange
 from dep2p.protocols.traces.collection import (
     CollectedMember,
     CollectOptions,
@@ -48,6 +47,7 @@ from dep2p.tracing.shared_trace import SharedTrace
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
+    from dep2p.protocols.timing.clock_sync import ClockExchange
     from dep2p.tracing.file_writer import TraceFiles
     from dep2p.tracing.periodic import PeriodicEvents
 
@@ -359,7 +359,7 @@ class Tracer:
     async def _read_clocks(self, run: _TraceRun, periodic: "PeriodicEvents") -> None:
         rtts: dict[PeerId, int] = {}
 
-        def note(peer: PeerId, exchange: ClockExchange) -> None:
+        def note(peer: PeerId, exchange: "ClockExchange") -> None:
             rtts[peer] = exchange.rtt_us
             if run is self._run:
                 periodic.reading(peer, exchange, self._sources.name_of(peer))

@@ -11,7 +11,6 @@ from dep2p.errors import QueueAccessError
 from dep2p.protocols.queues.message import author_mark
 from dep2p.protocols.queues.names import is_shard_of, queue_of_shard
 from dep2p.protocols.queues.rights import RIGHT_KINDS, Right
-from dep2p.protocols.rights.captured_topics import capture_denial
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.wire.cbor import decode_bounded, encode_canonical
@@ -56,6 +55,8 @@ def require_certified(
 
 
 def _require_topics(members: MemberRights, peer: PeerId, queue: str, right: Right, captured: str) -> None:
+    from dep2p.protocols.rights.captured_topics import capture_denial
+
     rights = members.of(peer)
     if rights is not None and (denial := capture_denial(rights, peer, RIGHT_KINDS[right], queue, captured)):
         raise QueueAccessError(denial)

@@ -7,7 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from inspect import CORO_CLOSED, getcoroutinestate
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import Struct
@@ -33,8 +33,6 @@ from dep2p.errors import (
     error_from_wire,
 )
 from dep2p.host.interface import ByteStream
-from dep2p.protocols.sessions.client import ClientSession
-from dep2p.protocols.sessions.resume_token import SessionToken, encode_token
 from dep2p.protocols.sessions.wire import (
     AFTER,
     BEFORE,
@@ -52,8 +50,11 @@ from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
-from dep2p.sessions.trace_events import SessionTrace
 from dep2p.types import PeerId, Rng, peer_id_bytes
+
+if TYPE_CHECKING:
+    from dep2p.protocols.sessions.client import ClientSession
+    from dep2p.sessions.trace_events import SessionTrace
 
 ANSWERS: Final = (RESPONSE, FAILURE)
 
@@ -333,6 +334,8 @@ class OpenSession(BaseOpenSession):
         return self.token if self.core.receiver.stale else self._token(self.core.epoch, seq)
 
     def _token(self, epoch: int, handled: int) -> str:
+        from dep2p.protocols.sessions.resume_token import SessionToken, encode_token
+
         return encode_token(SessionToken(self.core.session_id, epoch, handled, peer_id_bytes(self.peer), self.name))
 
     def handled(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import Struct
@@ -17,13 +17,15 @@ from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.errors import Dep2pError, ErrorCode, HandlerError, SessionClosedError, SessionFailedError, SessionFullError
 from dep2p.protocols.sessions.options import SessionOptions
-from dep2p.protocols.sessions.server import ServerSession
 from dep2p.protocols.sessions.wire import AFTER, BEFORE, PUSH, RESPONSE, SKIP, Resume, cut_text, encode_failure
 from dep2p.protocols.sessions.wire import FAILURE as FAILURE_KIND
 from dep2p.protocols.wire.frame import Frame
 from dep2p.realm.links.pull_link import SessionLink
-from dep2p.sessions.trace_events import SessionTrace
 from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.protocols.sessions.server import ServerSession
+    from dep2p.sessions.trace_events import SessionTrace
 
 logger: logging.Logger = RenamedLogger("dep2p.sessions", formerly="dep2p.io")
 
@@ -79,7 +81,13 @@ class Session:
     """
 
     def __init__(
-        self, core: ServerSession, entry: SessionEntry, peer: PeerId, body: bytes, counters: Counter[str], due: DueTimes
+        self,
+        core: ServerSession,
+        entry: SessionEntry,
+        peer: PeerId,
+        body: bytes,
+        counters: Counter[str],
+        due: DueTimes,
     ) -> None:
         self.core = core
         self.entry = entry

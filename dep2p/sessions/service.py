@@ -5,7 +5,7 @@ from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -29,10 +29,7 @@ from dep2p.errors import (
 )
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.protocols.rights.right_set import RightKind
-from dep2p.protocols.sessions.client import ClientSession
 from dep2p.protocols.sessions.options import SessionOptions
-from dep2p.protocols.sessions.resume_token import decode_token
-from dep2p.protocols.sessions.server import ServerSession
 from dep2p.protocols.sessions.wire import SESSION_ID_BYTES, Resume, decode_resume
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.protocols.wire.payload import check_body, check_name
@@ -41,9 +38,11 @@ from dep2p.realm.links.fairness import Fairness
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.sessions.client_session import OpenSession, SessionContext
 from dep2p.sessions.server_session import Session, SessionEntry, SessionHandler, SessionRequestHandler
-from dep2p.sessions.trace_events import SessionTrace
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
+
+if TYPE_CHECKING:
+    from dep2p.protocols.sessions.client import ClientSession
 
 logger: logging.Logger = RenamedLogger("dep2p.sessions", formerly="dep2p.io")
 
@@ -127,6 +126,8 @@ class SessionService:
 
     def trace_to(self, log: TraceLog | None) -> None:
         """Write events to this trace from now on; None stops tracing."""
+        from dep2p.sessions.trace_events import SessionTrace
+
         self._trace_log = log
         for session in self._served.values():
             session.trace = None if log is None else SessionTrace(log, session.id, session.peer, "in", session.core)
@@ -298,6 +299,9 @@ class SessionService:
         return session
 
     def _create(self, link: SessionLink, resume: Resume) -> Session | None:
+        from dep2p.protocols.sessions.server import ServerSession
+        from dep2p.sessions.trace_events import SessionTrace
+
         refusal: Dep2pError | None = None
         entry = self._registry.find(self._realm_id, resume.name)
         of_peer = sum(peer == link.peer for peer, _id in self._served)
@@ -422,6 +426,8 @@ class SessionService:
         timeout_s: float | None = None,
     ) -> OpenSession:
         """Like `open`, for a caller that ends it by `OpenSession.aclose` or `detach` itself."""
+        from dep2p.sessions.trace_events import SessionTrace
+
         nursery = self._nursery
         if nursery is None:
             raise StreamClosedError("sessions are not running")
@@ -445,7 +451,12 @@ class SessionService:
             raise
         return session
 
-    def _core(self, peer: PeerId, name: str, body: bytes, token: str | None, options: SessionOptions) -> ClientSession:
+    def _core(
+        self, peer: PeerId, name: str, body: bytes, token: str | None, options: SessionOptions
+    ) -> "ClientSession":
+        from dep2p.protocols.sessions.client import ClientSession
+        from dep2p.protocols.sessions.resume_token import decode_token
+
         if token is None:
             return ClientSession(self._rng.randbytes(SESSION_ID_BYTES), name, options, data=body)
         place = decode_token(token)

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -10,19 +10,11 @@ from dep2p.base.limits import Limits
 from dep2p.base.seams import time
 from dep2p.errors import Dep2pError, ProtocolError, ProtocolNotSupportedError
 from dep2p.host.interface import ByteStream, Connection, Host
-from dep2p.protocols.timing.clock_sync import (
-    ANSWER_BYTES,
-    ASK_BYTES,
-    ROUNDS,
-    ROUNDS_MAX,
-    ClockExchange,
-    best,
-    decode_answer,
-    encode_answer,
-    encode_ask,
-)
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId, RealmId
+
+if TYPE_CHECKING:
+    from dep2p.protocols.timing.clock_sync import ClockExchange
 
 _TIMEOUT_S: Final = 5.0
 _ANSWERING_MAX: Final = 64
@@ -85,6 +77,8 @@ class Clocks:
         return int(self._wall() * 1e6)
 
     async def _answer(self, stream: ByteStream) -> None:
+        from dep2p.protocols.timing.clock_sync import ASK_BYTES, ROUNDS_MAX, encode_answer
+
         peer = stream.connection.peer
         if (
             not self._gate.is_verified(stream.connection)
@@ -113,7 +107,7 @@ class Clocks:
 
     # Asking
 
-    async def ask_all(self, on_reading: Callable[[PeerId, ClockExchange], None]) -> None:
+    async def ask_all(self, on_reading: "Callable[[PeerId, ClockExchange], None]") -> None:
         """Read the clock of each connected member, a few at a time; failures are counted."""
         limiter = trio.CapacityLimiter(_ASKING_MAX)
         members: dict[PeerId, Connection] = {}
@@ -131,8 +125,10 @@ class Clocks:
             for connection in members.values():
                 nursery.start_soon(ask, connection)
 
-    async def ask(self, connection: Connection) -> ClockExchange | None:
+    async def ask(self, connection: Connection) -> "ClockExchange | None":
         """Return the best of some exchanges on a verified connection; None, and counted, when none succeeded."""
+        from dep2p.protocols.timing.clock_sync import ANSWER_BYTES, ROUNDS, best, decode_answer, encode_ask
+
         stream: ByteStream | None = None
         try:
             with trio.fail_after(_TIMEOUT_S):

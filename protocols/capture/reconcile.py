@@ -9,12 +9,14 @@ no state, and both sets may change meanwhile. Each member asks for itself.
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice, pairwise
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta, Struct
 
 from dep2p.errors import ProtocolError
-from dep2p.protocols.capture.key_set import KeySet
+
+if TYPE_CHECKING:
+    from dep2p.protocols.capture.key_set import KeySet
 
 RANGES_MAX: Final = 32
 _PARTS: Final = 8
@@ -41,18 +43,18 @@ Ranges = Annotated[list[RangeSummary], Meta(max_length=RANGES_MAX)]
 """The type of a question in a request."""
 
 
-def _ranks(keys: KeySet, low: bytes, high: bytes) -> tuple[int, int]:
+def _ranks(keys: "KeySet", low: bytes, high: bytes) -> tuple[int, int]:
     start = keys.rank(low)
     return start, max(start, keys.rank(high)) if high else len(keys)
 
 
-def summary(keys: KeySet, low: bytes = b"", high: bytes = b"") -> RangeSummary:
+def summary(keys: "KeySet", low: bytes = b"", high: bytes = b"") -> RangeSummary:
     """Return the count and fingerprint of a range."""
     start, end = _ranks(keys, low, high)
     return RangeSummary(low, high, end - start, keys.fingerprint(start, end))
 
 
-def answer(keys: KeySet, question: Sequence[RangeSummary]) -> list[RangeSummary]:
+def answer(keys: "KeySet", question: Sequence[RangeSummary]) -> list[RangeSummary]:
     """Return the details of the ranges in which this set may have keys that the asker lacks."""
     parts: list[RangeSummary] = []
     room = _LISTED_BYTES // keys.key_bytes
@@ -84,7 +86,7 @@ class Reconciliation:
     ``is_unwanted(low, high)`` may rule out a whole range, such as one that has expired here.
     """
 
-    def __init__(self, keys: KeySet, is_unwanted: Callable[[bytes, bytes], bool] | None = None) -> None:
+    def __init__(self, keys: "KeySet", is_unwanted: Callable[[bytes, bytes], bool] | None = None) -> None:
         self._keys = keys
         self._is_unwanted = is_unwanted
         self._pending = deque([RangeSummary(b"", b"", 0, 0)])

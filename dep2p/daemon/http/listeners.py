@@ -5,17 +5,20 @@ import os
 import socket
 import stat
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import trio
 
 from dep2p.base.files.bounded_files import read_text
-from dep2p.base.files.port_file import PortFile, connect_by_file
 from dep2p.base.seams import entropy
 from dep2p.base.system.files import open_descriptor
 from dep2p.base.system.permissions import exposure
 from dep2p.base.system.sockets import UNIX_FAMILY, listen_tcp, unix_family
 from dep2p.config.validation import split_address, split_loopback
 from dep2p.daemon.problems import Problem
+
+if TYPE_CHECKING:
+    from dep2p.base.files.port_file import PortFile
 
 _BACKLOG = 128
 _STALE_TIMEOUT_S = 1.0
@@ -45,8 +48,10 @@ def open_unix(path: Path) -> trio.SocketListener:
     return trio.SocketListener(trio.socket.from_stdlib_socket(opened))
 
 
-def open_port_file(path: Path) -> tuple[trio.SocketListener, PortFile]:
+def open_port_file(path: Path) -> "tuple[trio.SocketListener, PortFile]":
     """Like `open_unix`, without Unix sockets. Each connection must then pass a `PortGuard`."""
+    from dep2p.base.files.port_file import PortFile, connect_by_file
+
     try:
         with contextlib.suppress(FileNotFoundError, ConnectionError, TimeoutError):
             connect_by_file(path, _STALE_TIMEOUT_S).close()

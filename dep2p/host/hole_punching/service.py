@@ -7,7 +7,7 @@ the peer, then exchanges addresses and dials together with it, and tries again w
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 from multiaddr import Multiaddr
@@ -31,7 +31,6 @@ from dep2p.host.interface import (
     StreamHandler,
 )
 from dep2p.protocols.hole_punching.bounds import PunchBounds
-from dep2p.protocols.hole_punching.exchange import Answering, Asking, DialTogether
 from dep2p.protocols.hole_punching.messages import (
     ADDRS_MAX,
     DCUTR,
@@ -40,9 +39,11 @@ from dep2p.protocols.hole_punching.messages import (
     decode,
     encode,
 )
-from dep2p.protocols.hole_punching.schedule import Schedule, TryKind
-from dep2p.protocols.hole_punching.targets import is_punchable, punch_targets
 from dep2p.types import PeerId, Rng
+
+if TYPE_CHECKING:
+    from dep2p.protocols.hole_punching.exchange import DialTogether
+    from dep2p.protocols.hole_punching.schedule import TryKind
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 
@@ -180,6 +181,8 @@ class HolePunching:
             self.consider(peer)
 
     async def _upgrade(self, upgrade: _Upgrade) -> None:
+        from dep2p.protocols.hole_punching.schedule import Schedule, TryKind
+
         connection = upgrade.connection
         peer = connection.peer
         schedule = Schedule(self._rng)
@@ -217,13 +220,17 @@ class HolePunching:
                     "no direct path to %s was found: it stays on the relay; retrying in %.0f s", peer, step.wait_s
                 )
 
-    def _may_try(self, peer: PeerId, kind: TryKind) -> bool:
+    def _may_try(self, peer: PeerId, kind: "TryKind") -> bool:
         """Whether this host has addresses for hole punching and a free slot for the attempt. Takes the slot."""
+        from dep2p.protocols.hole_punching.schedule import TryKind
+
         if kind is TryKind.PUNCH and not self._own_addrs():
             return False
         return self._bounds.begin(peer, is_member=self._is_member(peer), now_s=trio.current_time()) is None
 
-    async def _try(self, upgrade: _Upgrade, kind: TryKind) -> None:
+    async def _try(self, upgrade: _Upgrade, kind: "TryKind") -> None:
+        from dep2p.protocols.hole_punching.schedule import TryKind
+
         if kind is TryKind.REVERSE:
             peer = upgrade.connection.peer
             with trio.move_on_after(REVERSE_S + REVERSE_RTTS * (upgrade.connection.rtt_s or 0.0)):
@@ -232,6 +239,8 @@ class HolePunching:
             await self._punch(upgrade, self._own_addrs())
 
     async def _punch(self, upgrade: _Upgrade, own: Sequence[bytes]) -> None:
+        from dep2p.protocols.hole_punching.exchange import Asking
+
         stream = await upgrade.connection.open_stream(DCUTR, timeout_s=self._timeout_s)
         try:
             with trio.fail_after(self._timeout_s):
@@ -276,8 +285,10 @@ class HolePunching:
             self._bounds.end(peer)
         self._counters.add("hole_punch_answered_failed" if found is None else "hole_punch_answered_succeeded")
 
-    async def _answer(self, stream: ByteStream) -> DialTogether:
+    async def _answer(self, stream: ByteStream) -> "DialTogether":
         """Exchange addresses; return at the time of the dial."""
+        from dep2p.protocols.hole_punching.exchange import Answering, DialTogether
+
         answering = Answering(self._own_addrs())
         try:
             while True:
@@ -302,6 +313,8 @@ class HolePunching:
 
     def _own_addrs(self) -> list[bytes]:
         """The multiaddrs at which others see this host's listeners. A relayed one begins with that of the relay."""
+        from dep2p.protocols.hole_punching.targets import is_punchable
+
         own = dict.fromkeys(
             addr
             for text in [*self._host.observed_addrs(), *self._host.listen_addrs()]
@@ -310,6 +323,8 @@ class HolePunching:
         return [Multiaddr(text).to_bytes() for text in list(own)[:ADDRS_MAX]]
 
     def _targets(self, addrs: Iterable[str]) -> list[Address]:
+        from dep2p.protocols.hole_punching.targets import punch_targets
+
         own = [*self._host.observed_addrs(), *self._host.listen_addrs()]
         return [parse_address(text) for text in punch_targets(addrs, own)]
 

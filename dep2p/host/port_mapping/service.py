@@ -11,8 +11,6 @@ from dep2p.base.token_bucket import TokenBucket
 from dep2p.host.counters import Counters
 from dep2p.host.port_mapping.gateway import NoGatewayError
 from dep2p.host.port_mapping.interface import Gateway, MappingRefusedError, NoAnswerError, PortMapper
-from dep2p.host.port_mapping.nat_pmp import NatPmpMapper
-from dep2p.host.port_mapping.pcp import PcpMapper
 from dep2p.host.scopes import new_scope
 from dep2p.protocols.port_mapping.model import (
     ExternalPort,
@@ -59,6 +57,8 @@ class MappedHost(Struct, frozen=True, kw_only=True):
 
 def all_protocols(gateway: Gateway, secret: bytes, rng: Rng, counters: Counters) -> tuple[OpenMapper, ...]:
     """PCP, then NAT-PMP, then UPnP. ``secret``: of this node, for the nonces of PCP."""
+    from dep2p.host.port_mapping.nat_pmp import NatPmpMapper
+    from dep2p.host.port_mapping.pcp import PcpMapper
 
     async def open_upnp() -> PortMapper:
         try:

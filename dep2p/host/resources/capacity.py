@@ -4,11 +4,13 @@ The default limits suit a hub with thousands of members, so most of their slots 
 """
 
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dep2p.base.limits import Limits
 from dep2p.base.system.process import descriptors_max, raise_descriptors_max
-from dep2p.protocols.relay.bounds import CircuitBounds, ReservationBounds, unproven_places
+
+if TYPE_CHECKING:
+    from dep2p.protocols.relay.bounds import CircuitBounds, ReservationBounds
 
 _DEFAULT: Final = Limits()
 _SHARED_CONNECTIONS: Final = 512
@@ -46,16 +48,20 @@ def connections_max(limits: Limits, connections: int) -> int:
     return min(limits.connections_max, max(unproven_connections_max(limits), soft - _SPARE_DESCRIPTORS))
 
 
-def reservation_bounds(limits: Limits) -> ReservationBounds:
+def reservation_bounds(limits: Limits) -> "ReservationBounds":
     """Return the bounds of a relay's reservations. All members may be behind the NAT of one carrier."""
+    from dep2p.protocols.relay.bounds import ReservationBounds, unproven_places
+
     total = limits.relay_reservations_max
     shared = _shared(total, _DEFAULT.relay_reservations_max, _SHARED_RELAY_SLOTS)
     per_block = max(ReservationBounds().members_per_block_max, total - total // 8)
     return ReservationBounds(total_max=total, unproven_max=unproven_places(shared), members_per_block_max=per_block)
 
 
-def circuit_bounds(limits: Limits) -> CircuitBounds:
+def circuit_bounds(limits: Limits) -> "CircuitBounds":
     """Return the bounds of a relay's circuits. One member may command a whole fleet, or be called by it."""
+    from dep2p.protocols.relay.bounds import CircuitBounds, unproven_places
+
     total = limits.relay_circuits_max
     streams = limits.streams_per_connection_max - _SPARE_STREAMS
     per_member = max(CircuitBounds().per_member_max, min(total // 2, streams))

@@ -5,7 +5,6 @@ The code of queues is loaded only by a node that has a capturing queue.
 
 import logging
 import math
-import shlex
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -476,6 +475,8 @@ class Captures:
 
     def not_captured(self, topic: str) -> NotCapturedError:
         """Return the error for a topic or pattern that no capture includes."""
+        import shlex
+
         realm = self._membership.realm.name
         others = sorted({each.capture.pattern for each in self._sources(bool)})[:8]
         return NotCapturedError(

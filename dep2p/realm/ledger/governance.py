@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from dep2p.api.control.governance import LedgerReport
 from dep2p.base.arguments import checks_arguments
@@ -13,17 +13,18 @@ from dep2p.identity import Identity, public_key_from_peer_id
 from dep2p.protocols.addresses.dialable import addrs_for_others
 from dep2p.protocols.realm.address_book import AddressBook
 from dep2p.protocols.realm.ledger.entries import decode_entry, invite_id
-from dep2p.protocols.realm.ledger.proposal import AuthorityProposal, proposal_of
 from dep2p.protocols.realm.ledger.signer import InviteTicket, LedgerSigner
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.realm.marks import HUB_MARK, LEAF_MARK
 from dep2p.protocols.realm.member_table import RealmMember
 from dep2p.protocols.realm.overlay import Overlay
 from dep2p.realm.credentials import Realm
-from dep2p.realm.invite_addrs import check_invitable
 from dep2p.realm.ledger.report import ledger_report
 from dep2p.realm.ledger.service import AdmissionService
 from dep2p.types import PeerId, parse_peer_id
+
+if TYPE_CHECKING:
+    from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
 
 _REDEEMERS_MAX: Final = 3
 """Other nodes whose addresses an invite names."""
@@ -119,6 +120,8 @@ class Governance:
         Without ``addrs`` it names this node, and up to three others that can redeem it. Raises ``ValueError`` for an
         address that no node can dial.
         """
+        from dep2p.realm.invite_addrs import check_invitable
+
         check_invitable(addrs)
         wanted = terms or InviteTerms()
         replaced = self._core.roster.names.get(wanted.replaces)
@@ -149,16 +152,18 @@ class Governance:
 
     def propose_authority(
         self, keys: Sequence[str], *, threshold: int = 1, certificate_life_s: float | None = None
-    ) -> AuthorityProposal:
+    ) -> "AuthorityProposal":
         """Draft the next authority from the ids of 1 to 16 keys; nothing changes until `replace_authority`.
 
         ``certificate_life_s``: 1 hour to 366 days; unchanged by default.
         """
+        from dep2p.protocols.realm.ledger.proposal import proposal_of
+
         signer = self._core.signer(self._admission.time())
         entry = signer.propose([parse_peer_id(key) for key in keys], threshold, certificate_life_s)
         return proposal_of(self._realm.realm_id, entry)
 
-    async def replace_authority(self, proposal: AuthorityProposal) -> LedgerReport:
+    async def replace_authority(self, proposal: "AuthorityProposal") -> LedgerReport:
         """Apply a proposal that enough keys of the current authority have signed. Any member can do it."""
         if proposal.realm_id != self._realm.realm_id:
             raise GovernanceError(f"the proposal is for the realm {proposal.realm_id}: name that realm")

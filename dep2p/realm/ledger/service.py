@@ -35,7 +35,6 @@ from dep2p.protocols.realm.ledger.effects import (
     SendLedger,
 )
 from dep2p.protocols.realm.ledger.entries import LedgerEntry
-from dep2p.protocols.realm.ledger.leaf import SUBJECTS_MAX
 from dep2p.protocols.realm.ledger.messages import LedgerClock, LedgerMessage, ledger_protocol
 from dep2p.protocols.realm.ledger.signer import EnvelopesDraft, InviteTicket, LedgerSigner
 from dep2p.realm.credentials import Realm
@@ -264,6 +263,8 @@ class AdmissionService:
 
     async def need(self, subjects: Iterable[str]) -> None:
         """Do as `want`, and wait for the hub's answer, for `NEED_TIMEOUT_S` and a few round trips."""
+        from dep2p.protocols.realm.ledger.leaf import SUBJECTS_MAX
+
         waiting = list(subjects)
         hub = next((each.connection for each in self._proved.values()), None)
         with trio.move_on_after(with_round_trips(NEED_TIMEOUT_S, 3, hub)):

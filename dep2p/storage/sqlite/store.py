@@ -18,7 +18,6 @@ from dep2p.base.files.checksums import row_sum
 from dep2p.base.seams import time
 from dep2p.base.system.files import sync_file
 from dep2p.errors import StoreError, StoreFullError
-from dep2p.protocols.queues.range_set import joined
 from dep2p.protocols.queues.records import (
     Cursor,
     CursorChange,
@@ -236,6 +235,8 @@ class SqliteStore:
 
     def load_partition(self, partition: int) -> PartitionRecord:
         """All of a partition but its messages."""
+        from dep2p.protocols.queues.range_set import joined
+
         db = self._open_db
         if self._trims.get(partition) == SEQ_MASK:  # the partition was removed, though some of it is still in the file
             return PartitionRecord()

@@ -11,7 +11,7 @@ the leaves that wait for it, and only other changes visit all.
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dep2p.errors import GovernanceError, ProtocolError
 from dep2p.identity import Identity, verify
@@ -37,9 +37,7 @@ from dep2p.protocols.realm.ledger.entries import (
     sign_entry,
 )
 from dep2p.protocols.realm.ledger.epoch_keys import EpochKey, level_of
-from dep2p.protocols.realm.ledger.excerpt import LeafWatch, key_proof
 from dep2p.protocols.realm.ledger.keyring import Keyring
-from dep2p.protocols.realm.ledger.leaf import LeafLedger
 from dep2p.protocols.realm.ledger.link import LinkState
 from dep2p.protocols.realm.ledger.messages import (
     CHALLENGE_BYTES,
@@ -82,6 +80,10 @@ from dep2p.protocols.realm.ledger.witnesses import (
 )
 from dep2p.protocols.realm.marks import LEAF_MARK
 from dep2p.types import PeerId, Rng
+
+if TYPE_CHECKING:
+    from dep2p.protocols.realm.ledger.excerpt import LeafWatch
+    from dep2p.protocols.realm.ledger.leaf import LeafLedger
 
 CATCH_UP_S: Final = 3.0
 """Seconds for which a node that was alone admits no peer, unless it has compared with enough members."""
@@ -304,6 +306,8 @@ class RealmAdmission:
 
     def become_leaf(self) -> None:
         """Keep only an excerpt from now on, unless this node is an admin. Call it before the first link."""
+        from dep2p.protocols.realm.ledger.leaf import LeafLedger
+
         if not self.ledger.is_admin(self._own):
             self.ledger.is_excerpt = True
             self.leaf = LeafLedger(self._own, self.ledger, self.keyring)
@@ -520,6 +524,8 @@ class RealmAdmission:
 
     def _on_need(self, state: LinkState, need: LedgerNeed) -> list[LedgerMessage]:
         """Note what a leaf asks for, and fetch what only the leaf has: this node may have been away."""
+        from dep2p.protocols.realm.ledger.excerpt import LeafWatch
+
         is_first, state.watch = state.watch is None, state.watch or LeafWatch()
         state.watch.take(need)
         is_listed = self._may_read(state.peer)  # another peer does not learn which entries exist
@@ -899,7 +905,9 @@ class RealmAdmission:
         state.active_at = now if out else state.active_at
         return out if state.watch is None else [*out, *self._excerpt_owed(state, state.watch)]
 
-    def _excerpt_owed(self, state: LinkState, watch: LeafWatch) -> list[LedgerMessage]:
+    def _excerpt_owed(self, state: LinkState, watch: "LeafWatch") -> list[LedgerMessage]:
+        from dep2p.protocols.realm.ledger.excerpt import key_proof
+
         if not self._may_read(state.peer) or state.asked_at is not None:
             self._expect(state, (state.peer,))
             return []

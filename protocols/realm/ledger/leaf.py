@@ -12,7 +12,6 @@ from typing import Final
 from dep2p.base.text.member_names import is_member_name
 from dep2p.identity import public_key_from_peer_id
 from dep2p.protocols.realm.ledger.entries import EpochEnvelopes, LedgerEntry, RealmEpoch
-from dep2p.protocols.realm.ledger.excerpt import excerpt_of, key_proof
 from dep2p.protocols.realm.ledger.keyring import Keyring
 from dep2p.protocols.realm.ledger.link import LinkState
 from dep2p.protocols.realm.ledger.messages import (
@@ -130,6 +129,8 @@ class LeafLedger:
 
     def proved(self, link: LinkState, mac: bytes) -> None:
         """Check the peer's proof of the current key."""
+        from dep2p.protocols.realm.ledger.excerpt import key_proof
+
         key = self._keyring.current
         if key is not None and _is_subject(link.peer):
             self._peers[link.number].has_proved = hmac.compare_digest(mac, key_proof(key, link.peer, self._own))
@@ -167,6 +168,8 @@ class LeafLedger:
 
     def trim(self) -> None:
         """Follow every member of the excerpt, and drop what exceeds its bounds."""
+        from dep2p.protocols.realm.ledger.excerpt import excerpt_of
+
         ledger = self._ledger
         if any(each.link.asked_at for each in self._peers.values()):
             return

@@ -19,6 +19,7 @@ from dep2p.host.counters import Counters
 from dep2p.host.hole_punching import dials, service
 from dep2p.host.interface import ByteStream, NetworkChanged
 from dep2p.identity import Identity
+from dep2p.protocols.hole_punching import targets
 from dep2p.protocols.hole_punching.messages import DCUTR, MESSAGE_BYTES_MAX, HolePunch, MessageType, decode, encode
 
 pytestmark = pytest.mark.real
@@ -59,8 +60,8 @@ def loopback_is_public(monkeypatch: pytest.MonkeyPatch) -> None:
         own = list(own)
         return tuple(addr for addr in addrs if addr and addr not in own and "/p2p-circuit" not in addr)
 
-    monkeypatch.setattr(service, "is_punchable", is_punchable)
-    monkeypatch.setattr(service, "punch_targets", punch_targets)
+    monkeypatch.setattr(targets, "is_punchable", is_punchable)
+    monkeypatch.setattr(targets, "punch_targets", punch_targets)
 
 
 @pytest.fixture

@@ -18,7 +18,6 @@ from dep2p.base.concurrency.stream_writer import StreamWriter
 from dep2p.base.seams import entropy
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.link.decoding import decode_op
-from dep2p.daemon.api.link.liveness import probe_when_idle, retransmits_in_vain
 from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation
 from dep2p.daemon.api.link.route_call import RouteCall
 from dep2p.daemon.asgi import ASGIApp
@@ -238,6 +237,8 @@ class ControlLink:
             link.cancel_scope.cancel()
 
     async def _watch_network(self, tcp: trio.SocketStream) -> None:
+        from dep2p.daemon.api.link.liveness import probe_when_idle, retransmits_in_vain
+
         probe_when_idle(tcp)
         while not retransmits_in_vain(tcp):
             reads = self._reads

@@ -32,7 +32,6 @@ from dep2p.errors import (
     SessionNotFoundError,
     SessionResetError,
 )
-from dep2p.protocols.sessions.resume_token import decode_token
 from dep2p.protocols.sessions.wire import AFTER, BEFORE, PUSH, RESET, Push
 from dep2p.sessions.service import OpenSession, Session
 from dep2p.types import PeerId
@@ -124,6 +123,8 @@ class SessionRegistry:
         timeout_s: float | None = None,
     ) -> OpenSession:
         """Open a session, or go on with one. Raises what `Sessions.open` raises, and :class:`Problem` D3008."""
+        from dep2p.protocols.sessions.resume_token import decode_token
+
         if len(self._opened) >= self._bounds.streams_max:
             raise Problem(
                 "D3008",

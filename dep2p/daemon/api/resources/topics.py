@@ -34,7 +34,6 @@ from dep2p.gossipsub.topic_types import (
     TopicMessage,
     TopicQuestion,
 )
-from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.unconfirmed import ConfirmationWanted, Unconfirmed
 from dep2p.types import RealmId
 
@@ -310,6 +309,8 @@ class TopicLines:
         messages.close()
 
     async def _send_batches(self, messages: TopicMessages, ending: LineQueue, send: Send) -> None:
+        from dep2p.pubsub.capture.subscription import HistorySubscription
+
         push = self._push if self._send_now is not None and self._reading.form is PACKED else None
         if (reading := self._reading).resume is not None:
             self._bookmarks = messages.bookmarks if isinstance(messages, HistorySubscription) else {}

@@ -24,7 +24,6 @@ from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.identity import Identity
-from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
 from dep2p.protocols.realm.ledger.terms import INVITE_LIFE_S, InviteTerms, MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
@@ -90,6 +89,8 @@ async def propose(control: Control, request: HttpRequest) -> Reply:
 
 async def replace_authority(control: Control, request: HttpRequest) -> Reply:
     """Apply a signed proposal."""
+    from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
+
     call = await read_call(request, control.bounds, ReplaceAuthority)
     return await _governance(control, request).replace_authority(AuthorityProposal.parse(call.proposal))
 

@@ -36,7 +36,6 @@ from dep2p.daemon.api.fields import (
     within,
     wrong_field,
 )
-from dep2p.daemon.api.handler_lines import handler_lines
 from dep2p.daemon.api.route_rights import AnyName, InBody, InQuery
 from dep2p.daemon.api.route_types import REALM_QUERY, Flag, RouteTypes, feed_of, takes
 from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
@@ -186,6 +185,8 @@ def _broadcast(results: Mapping[PeerId, bytes | Dep2pError | None]) -> Broadcast
 
 async def listen(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Stream incoming notifies to the client."""
+    from dep2p.daemon.api.handler_lines import handler_lines
+
     query = query_fields(incoming)
     name, realm = query.name(), query.optional_text("realm")
     rate_per_s, confirms, feed = _rate(query), query.flag("confirm"), query.optional_text("feed")
@@ -223,6 +224,8 @@ def _rate(query: Fields) -> float:
 
 async def reply(control: Control, incoming: HttpRequest) -> ASGIApp:
     """Stream incoming requests to the client, which answers each one."""
+    from dep2p.daemon.api.handler_lines import handler_lines
+
     call = await read_call(incoming, control.bounds, ServeRequests)
     name, most = checked_name(call.name), control.bounds.replies_concurrency_max
     if call.concurrency > most:

@@ -26,7 +26,6 @@ from dep2p.daemon.problems import json_response
 from dep2p.errors import GovernanceError, NotInRealmError
 from dep2p.protocols.addresses.dialable import addrs_for_others
 from dep2p.realm.credentials import Realm
-from dep2p.realm.invite_addrs import check_invitable
 
 
 async def listing(control: Control, _request: HttpRequest) -> ASGIApp:
@@ -111,6 +110,8 @@ def _fields_reply(control: Control, realm: str | None) -> ASGIApp:
 
 def check_invite_addrs(addrs: tuple[str, ...]) -> None:
     """Raises :class:`Problem` for an address that an invite cannot hold."""
+    from dep2p.realm.invite_addrs import check_invitable
+
     try:
         check_invitable(addrs)
     except ValueError as error:

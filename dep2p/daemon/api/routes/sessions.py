@@ -22,7 +22,6 @@ from dep2p.api.control.replies import (
 )
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import checked_name, payload_of, query_fields, read_call, within, wrong_field
-from dep2p.daemon.api.handler_lines import handler_lines
 from dep2p.daemon.api.route_rights import AnyName, InBody
 from dep2p.daemon.api.route_types import Flag, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
@@ -48,6 +47,8 @@ async def open_session(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def listing(control: Control, request: HttpRequest) -> ASGIApp:
     """List all sessions of the node. With ``serve``, serve a name instead, and send the sessions' events."""
+    from dep2p.daemon.api.handler_lines import handler_lines
+
     query = query_fields(request)
     if query.has("serve"):
         name, realm = query.name("serve"), query.optional_text("realm")

@@ -12,7 +12,6 @@ from dep2p.api.control.encoding import ITEM_ABORT, LENGTH_BYTES, ItemSplitter, I
 from dep2p.api.control.replies import StreamClosed, StreamItems, StreamLine, StreamOpenedReply, WithdrawnLine
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import body_piece, checked_name, headers_of, payload_of, query_fields, read_call
-from dep2p.daemon.api.handler_lines import handler_lines
 from dep2p.daemon.api.resources.streams import ControlStream
 from dep2p.daemon.api.route_rights import AnyName, InBody, InQuery
 from dep2p.daemon.api.route_types import ITEMS, REALM_QUERY, Flag, RouteTypes, feed_of, returns, takes
@@ -38,6 +37,8 @@ async def open_stream(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def accept(control: Control, request: HttpRequest) -> ASGIApp:
     """Report each new stream that a member opens."""
+    from dep2p.daemon.api.handler_lines import handler_lines
+
     query = query_fields(request)
     name, realm, feed = query.name("accept"), query.optional_text("realm"), query.optional_text("feed")
     query.finish()
