@@ -200,11 +200,11 @@ async def test_what_is_no_exchange_costs_the_stream_only(open_host: Any, eventua
         open_host(relay="client") as dialler,
     ):
         relayed = await meet(middle, target, dialler, eventually)
-        stream = await relayed.open_stream(DCUTR)
-        await stream.write(sent)
-        await stream.close_write()
         with trio.fail_after(10):
-            try:
+            try:  # on a new connection, a refusal can share a write with the opening
+                stream = await relayed.open_stream(DCUTR)
+                await stream.write(sent)
+                await stream.close_write()
                 while await stream.read():
                     pass
             except StreamClosedError:
