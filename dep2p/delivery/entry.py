@@ -3,6 +3,9 @@
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
+from typing import ClassVar
+
+from msgspec import Struct
 
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.receipts import Receipt
@@ -77,3 +80,33 @@ class LogEntry(ABC):
     def _wake(self) -> None:
         if self._sleeper is not None:
             self._sleeper.wake()
+
+
+class SingleEntry(Struct):
+    """A direct message that has room. It skips what `LogEntry` does for many readers, a quarter of its cost."""
+
+    lane: PeerSender
+    receipt: Receipt
+    rows: tuple[OutboxRow]
+    caller: Sleeper
+    error: Exception | None = None
+    notes: ClassVar[Mapping[tuple[str, str], bytes]] = MappingProxyType({})
+
+    def windows(self) -> dict[tuple[str, str], SendWindowRow]:
+        """See `Addition`."""
+        return {(self.rows[0].realm, self.lane.key): SendWindowRow(self.lane.core.epoch, self.lane.core.epoch_end)}
+
+    def accept(self) -> None:
+        """See `Addition`."""
+        self.lane.add(self.receipt)
+        self.caller.wake()
+
+    def refuse(self, error: Exception) -> None:
+        """See `Addition`."""
+        self.lane.withdraw(self.receipt)
+        self.doubt(error)
+
+    def doubt(self, error: Exception) -> None:
+        """See `Addition`."""
+        self.error = error
+        self.caller.wake()

@@ -14,11 +14,12 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.entry import LogEntry
+from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.receipts import EXPENDABLE, UNSTORED, Receipt, Statuses
 from dep2p.delivery.sender import PeerSender, window_items
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
@@ -189,6 +190,27 @@ class MessageLog:
         if entry.error is not None and not entry.receipts:
             raise entry.error
         return full is not None
+
+    def append_direct(self, lane: PeerSender, new: Receipt) -> SingleEntry | None:
+        """Do `append` on disk for a direct message. Returns None, with nothing done, near any bound."""
+        context, core, size = self.context, lane.core, new.size_bytes
+        if (
+            context.nursery is None
+            or context.is_draining
+            or context.admission.lines
+            or lane.tail.items
+            or lane.items >= context.limits.delivery_queue_items_max
+            or lane.size_bytes + size > context.limits.delivery_queue_bytes_max
+            or self._journal.store.used_bytes + size > self._bytes_max * _SKIPPED_FROM
+            or core.next_number > NUMBER_MAX
+        ):
+            return None
+        number = new.number = core.reserve()
+        lane.count(1, size)
+        at_us, ttl_ms = context.clock.latest_unix_us(new.created_s), round(new.ttl_s * 1_000)
+        row = OutboxRow(context.realm_id, lane.key, number, at_us, new.name, "", new.head, new.flags, new.body, ttl_ms)
+        self._journal.add(entry := SingleEntry(lane, new, (row,), Sleeper()))
+        return entry
 
     def _refusal(self, full: PeerSender) -> DeliveryQueueFullError:
         self._counts["messages_refused_queue_full"] += 1

@@ -276,6 +276,11 @@ class ReliableDelivery:
         receipt = Receipt(head, HEADERS, body, self._time(), peer=peer, name=name)
         if ttl_s is not None:
             receipt.ttl_s = checked_ttl_s(ttl_s)
+        if self._is_durable and sending is not None and (entry := self._log.append_direct(sending, receipt)):
+            await entry.caller.wait()
+            if entry.error is not None:
+                raise type(entry.error)(str(entry.error))
+            return receipt
         if (
             sending is None
             or not self._takes_now
