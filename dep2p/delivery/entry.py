@@ -3,7 +3,6 @@
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import ClassVar
 
 from msgspec import Struct
 
@@ -90,7 +89,7 @@ class SingleEntry(Struct):
     rows: tuple[OutboxRow]
     caller: Sleeper
     error: Exception | None = None
-    notes: ClassVar[Mapping[tuple[str, str], bytes]] = MappingProxyType({})
+    notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
 
     def windows(self) -> dict[tuple[str, str], SendWindowRow]:
         """See `Addition`."""
