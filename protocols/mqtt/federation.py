@@ -229,8 +229,8 @@ class Federation:
         self._failover.receive(site, update, now)
         self.set_reachable(site, True, now)
         if update.interest is not None and update.interest != site.record.interest:
-            if update.resets_wills:  # its workers may have ended with a crash
-                self._dispatch.jobs.expect_workers(filter(self._dispatch.jobs.first, site.record.interest.shares), now)
+            # Its workers may have ended with a crash, or with a stop that it has not finished yet.
+            self._dispatch.jobs.expect_workers(filter(self._dispatch.jobs.first, site.record.interest.shares), now)
             before, since_s = site.record.interest.shares, site.working_since_s
             site.working_since_s = {
                 text: since_s.get(text, 0.0) if before.get(text) else now for text in update.interest.shares

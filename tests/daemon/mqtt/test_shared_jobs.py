@@ -33,6 +33,16 @@ async def test_the_jobs_of_a_clean_session_outlive_its_site(autojump_clock, stuc
         assert sorted(await (await sites[new_at].subscriber(SHARE)).payloads(wait_s=10), key=int) == JOBS
 
 
+async def test_jobs_wait_when_a_site_closes_its_workers_before_it_stops(autojump_clock):
+    async with open_sites(2) as (here, there):
+        worker = await there.subscriber(SHARE)
+        await publish_all(await here.connect(), "jobs", 1, JOBS)
+        await trio.sleep(10)
+        await worker.drop()
+        await trio.sleep(10)
+        assert JOBS[-1] in await (await here.subscriber(SHARE)).payloads(wait_s=10)
+
+
 async def test_jobs_end_with_their_subscription_and_are_counted(autojump_clock):
     async with open_sites() as (site,):
         worker = await site.subscriber(SHARE)
