@@ -48,6 +48,12 @@ class KnownReaders:
             return self._context.has_lanes(connection)
         return peer in self._with_lanes
 
+    def note_lanes(self, peer: PeerId) -> None:
+        """Note that a member has lanes, although this node may never have been connected to it."""
+        if peer not in self._with_lanes:
+            self._with_lanes.add(peer)
+            self._changed.set()
+
     def prefixes(self, peer: PeerId) -> frozenset[str]:
         """Return what separates a member's subscriptions into lanes; nothing if they must share one.
 
