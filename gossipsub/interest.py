@@ -1,6 +1,6 @@
 """All that a router knows about the subscriptions of other members, in a form that can be stored. Pure."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from dep2p.gossipsub.state.router_state import RouterState
 from dep2p.types import PeerId
@@ -16,6 +16,15 @@ class RealmInterest:
         self.peer_up = core.absent.peer_up
         self.left_again = core.absent.left_again
         self.next_end_s = core.absent.next_end_s
+
+    def subscribers_of(self, name: str) -> Collection[PeerId]:
+        """Return the known subscribers of exactly this topic or pattern."""
+        known = self._core.topics.get(name)
+        return () if known is None else dict.fromkeys(known.readers())
+
+    def absent_subscribers(self, topic: str, now: float, ttl_s: float = 0.0) -> list[PeerId]:
+        """Return the peers that subscribed to a topic until they disconnected, a short time or ``ttl_s`` ago."""
+        return self._core.absent.of(topic, now, ttl_s)
 
     def restore(self, peer: PeerId, names: Iterable[str], since_s: float) -> None:
         """Expect a subscriber of an earlier run."""

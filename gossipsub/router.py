@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import ClassVar
 
 from dep2p.errors import TooManyTopicsError
@@ -268,11 +268,6 @@ class Router:
         found = {peer: None for route in core.routes_or_pattern(topic) for peer in route.readers()}
         return [peer for peer in found if peer not in core.blocked_peers]
 
-    def subscribers_of(self, name: str) -> Collection[PeerId]:
-        """Return the known subscribers of exactly this topic or pattern."""
-        known = self._core.topics.get(name)
-        return () if known is None else dict.fromkeys(known.readers())
-
     def hubs(self) -> list[PeerId]:
         """Return the neighbours that are hubs."""
         return list(self._core.hubs)
@@ -285,10 +280,6 @@ class Router:
     def readers_version(self) -> int:
         """A number that grows with each change of what hubs report."""
         return self._core.readers_version
-
-    def absent_subscribers(self, topic: str, now: float, ttl_s: float = 0.0) -> list[PeerId]:
-        """Return the peers that subscribed to a topic until they disconnected, a short time or ``ttl_s`` ago."""
-        return self._core.absent.of(topic, now, ttl_s)
 
     def make_interest(self) -> RealmInterest:
         """Return a view of all subscriptions."""

@@ -29,7 +29,7 @@ from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.realm.topology import Topology
 from dep2p.storage.wall_clock import WallClock
 from dep2p.tracing.event_log import TraceLog
-from dep2p.types import PeerId, RealmId, Rng
+from dep2p.types import RealmId, Rng
 
 _KEY_WAIT_S: Final = 3.0
 """How long a sealed message waits for its key epoch when it arrives first."""
@@ -46,8 +46,6 @@ class DeliveryGate(RealmGate, Protocol):
 
     @property
     def topology(self) -> Topology: ...
-
-    def may_answer(self, peer: PeerId) -> bool: ...
 
 
 @dataclass(slots=True, eq=False)

@@ -165,7 +165,7 @@ class MessageLog:
     def is_gone(self, lane: PeerSender, handler: str = "") -> bool:
         """Whether a reader, or its handler of this name, is absent and not expected within moments."""
         peer, host = lane.peer, self._host
-        has_way = bool(lane.backlog) and (bool(host.addrs(peer)) or self.context.gate.may_answer(peer))
+        has_way = bool(lane.backlog) and (bool(host.addrs(peer)) or self.context.gate.topology.may_answer(peer))
         is_known_down = not self.is_connected(peer) and (host.dial_failure(peer) is not None or not has_way)
         return lane.is_gone(handler, is_known_down=is_known_down)
 

@@ -149,7 +149,7 @@ class ProgramFilters:
 
 
 class ProgramFeed:
-    """Sets itself as `PubSub.outcomes`. A message is settled by the first subscription that is done with it."""
+    """Sets itself as `JoinedTopics.outcomes`. A message is settled by the first subscription that is done with it."""
 
     def __init__(self, context: DeliveryContext, pubsub: PubSub, resend: Callable[[str], None]) -> None:
         """``resend``: has the senders repeat what waits for a topic or pattern."""
@@ -172,7 +172,7 @@ class ProgramFeed:
         """Links that serve only captures and sessions. Their senders keep the messages for a program that is stuck."""
         self._is_behind = True
         """Whether a message may wait in a lane to this node, and not be with the programs."""
-        pubsub.outcomes = self
+        pubsub.joined.outcomes = self
 
     def may_come_by_gossip(self, arrival: Arrival) -> bool:
         """Whether this node also accepts a copy from gossip."""
@@ -212,7 +212,7 @@ class ProgramFeed:
                     self._allow_replay(message.id)
                 return True
             if (has_come := self.has_come(arrival)) or arrival.is_question:
-                if not self._pubsub.has_subscription(message.topic):
+                if not self._pubsub.joined.has_subscription(message.topic):
                     return False
                 for one in () if message.id in self._holders else self._logged.programs(message.topic):
                     one.want_confirmation(message.id)

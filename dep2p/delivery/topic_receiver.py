@@ -142,7 +142,7 @@ class TopicReceiver:
         """Record a delivery, unless the message has no reader now, and stays with its sender."""
         message, topic, now = arrival.message, arrival.message.topic, trio.current_time()
         is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
-        if is_kept or self._pubsub.has_subscription(topic) or self._is_kept_for_programs(arrival):
+        if is_kept or self._pubsub.joined.has_subscription(topic) or self._is_kept_for_programs(arrival):
             self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
 
     def _objection(self, arrival: Arrival) -> str:
@@ -164,7 +164,11 @@ class TopicReceiver:
         try:
             if is_sealed(payload):
                 arrival.payload = None  # a capture keeps it sealed
-                if is_judged or self._pubsub.has_subscription(message.topic) or self.is_broker_expected(message.topic):
+                if (
+                    is_judged
+                    or self._pubsub.joined.has_subscription(message.topic)
+                    or self.is_broker_expected(message.topic)
+                ):
                     payload = arrival.payload = await self._context.open_sealed("topic", message.topic, payload)
             if is_judged:
                 await self._pubsub.validators.judge_own(message.topic, payload, arrival.author, message.headers)

@@ -190,7 +190,7 @@ class DeliveryTopics:
 
     def _is_sending(self, lane: PeerSender) -> bool:
         has_work = lane.backlog > lane.waiting_for_programs and not lane.is_unreachable
-        return has_work and self._membership.may_answer(lane.peer)
+        return has_work and self._membership.topology.may_answer(lane.peer)
 
     def counters(self) -> dict[str, int]:
         """Return no counts: they are among those of delivery."""
@@ -203,7 +203,7 @@ class DeliveryTopics:
     def _on_member(self, event: MemberEvent) -> None:
         is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
         for lane in self._log.lanes_of(event.peer) if is_gone else ():
-            if lane.lane == CLIENT_LANE and not self._membership.is_expected_back(event.peer):
+            if lane.lane == CLIENT_LANE and not self._membership.topology.is_expected_back(event.peer):
                 lane.drop_all("the receiver has left the realm")
 
     # Programs
@@ -267,7 +267,7 @@ class DeliveryTopics:
                 await self._subscribers.expected(topic, ttl_s) if is_asked else self._subscribers.known(topic, ttl_s)
             )
             is_expected = self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
-            peers += [self._rights.own] * (is_expected or self._pubsub.has_local_readers(topic, origin))
+            peers += [self._rights.own] * (is_expected or self._pubsub.joined.has_local_readers(topic, origin))
         if is_asked:
             await self._captures.look_up()
         capturing, patterns = self._captures.of_topic(topic)

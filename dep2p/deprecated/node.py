@@ -104,7 +104,7 @@ def is_connected(delivery: "ReliableDelivery", peer: "PeerId") -> bool:
 
 def want_confirmation(pubsub: "PubSub", topic: str, message_id: bytes) -> None:
     """Tell the subscriptions of a topic that a publisher waits until a message is handled."""
-    for subscription in pubsub._joined.local_readers(topic, None):
+    for subscription in pubsub.joined.local_readers(topic, None):
         subscription.want_confirmation(message_id)
 
 

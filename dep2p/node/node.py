@@ -772,7 +772,10 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         """
         pubsub = self.pubsub(realm, public=public)
         topics_max = pubsub.params.topics_max
-        if not pubsub.has_handle(topic) and sum(each.held_topics for each in self.all_pubsubs()) >= topics_max:
+        if (
+            not pubsub.joined.has_handle(topic)
+            and sum(each.joined.held_topics for each in self.all_pubsubs()) >= topics_max
+        ):
             raise TooManyTopicsError(
                 f"this node is in {topics_max} topics already: leave one, or raise pubsub_topics_max in [limits]"
             )

@@ -38,7 +38,7 @@ class QueueOwners:
     def hosted(self, name: str, peer: PeerId, claim: NameClaim = "owner") -> HostedQueue:
         """Describe a member's queue."""
         is_here, realm_id = peer == self._rights.own, self._membership.realm_id
-        is_up = is_here or self._is_up(peer)
+        is_up = is_here or self._membership.is_up(peer)
         return HostedQueue(name=name, realm_id=realm_id, host=peer, is_here=is_here, is_up=is_up, claim=claim)
 
     def listing(self, own_names: Sequence[str]) -> list[HostedQueue]:
@@ -64,7 +64,7 @@ class QueueOwners:
                 await trio.sleep_until(deadline_s)
                 peers = self._announced(ANNOUNCED_AS).get(name, [])
             found = self._judged(name, peers)
-            if len(running := list(filter(self._is_up, peers))) == 1 < len(peers):
+            if len(running := list(filter(self._membership.is_up, peers))) == 1 < len(peers):
                 absent = [peer for peer in peers if peer not in running]
                 if await self._says_it_stands_in(running[0], absent, name):
                     found = [self.hosted(name, running[0])]
@@ -123,10 +123,6 @@ class QueueOwners:
         is_agreed = all(self._vouches(peer, other) for peer in peers for other in peers)
         return [self.hosted(name, peer, "owner" if is_agreed else "contested") for peer in peers]
 
-    def _is_up(self, peer: PeerId) -> bool:
-        member = self._membership.member(peer)
-        return member is not None and member.state != "down"
-
     def _may_administer(self, peer: PeerId, name: str) -> bool:
         return not self._rights.lacks(peer, RightKind.QUEUE_ADMINISTER, name)
 
@@ -138,8 +134,8 @@ class QueueOwners:
         group = [peer for peer in peers if self._vouches(owner, peer)]
         if not group and not await self._keeps(owner, name, peers):
             return []
-        if not any(map(self._is_up, [owner, *group])):
-            for peer in list(filter(self._is_up, peers))[:_ASKED_MAX]:
+        if not any(map(self._membership.is_up, [owner, *group])):
+            for peer in list(filter(self._membership.is_up, peers))[:_ASKED_MAX]:
                 if await self._says_it_stands_in(peer, [owner], name):
                     return [self.hosted(name, peer)]
         return [self.hosted(name, peer) for peer in group or [owner]]
@@ -149,7 +145,7 @@ class QueueOwners:
         membership, member = self._membership, self._membership.member(owner)
         if self._rights.is_shut_out(owner) or self._rights.lacks(owner, RightKind.QUEUE_HOST, name):
             return False
-        if not membership.is_expected_back(owner) and (member is None or member.state != "up"):
+        if not membership.topology.is_expected_back(owner) and not membership.is_up(owner):
             # It has left, was forgotten, or has no lasting identity. Then a restart makes it another member.
             may_return = member is not None and member.state == "down"
             return may_return and bool(successors) and not any(self._may_administer(peer, name) for peer in successors)
@@ -174,7 +170,7 @@ class QueueOwners:
                 found.append(peer)
 
         async with trio.open_nursery() as nursery:
-            for peer in list(filter(self._is_up, dict.fromkeys(peers)))[:_ASKED_MAX]:
+            for peer in list(filter(self._membership.is_up, dict.fromkeys(peers)))[:_ASKED_MAX]:
                 nursery.start_soon(ask, peer)
         seconds = self._announced(SECOND_KIND).get(name, ()) if found else ()
         return sorted(
@@ -183,7 +179,7 @@ class QueueOwners:
 
     async def _hosts(self, peer: PeerId, name: str) -> bool | None:
         """Ask a member whether it has the queue. Return None if it does not say."""
-        if self._is_up(peer):
+        if self._membership.is_up(peer):
             with trio.move_on_after(_ASK_S), suppress(Dep2pError):
                 try:
                     await self._queues.service().at(peer).info(name)

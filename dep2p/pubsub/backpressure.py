@@ -33,6 +33,38 @@ ROOM_DEADLINE: Final = ContextVar("room_deadline", default=float("inf"))
 """The time from which the task's publishes stop waiting for a peer's full queue, which then drops them."""
 
 
+class ReadingHolds:
+    """Stops reading from all neighbours while a subscription, a recorder or the validation is full."""
+
+    def __init__(self, links: PubSubLinks, on_first: Callable[[], None]) -> None:
+        self._links = links
+        self._on_first = on_first
+        self.by: dict[object, None] = {}
+        self.released: trio.lowlevel.ParkingLot = trio.lowlevel.ParkingLot()
+
+    def hold(self, who: object) -> None:
+        """Take nothing from any neighbour until `release`."""
+        if not self.by:
+            self._links.counters["receiving_paused"] += 1
+            self._on_first()
+        self.by[who] = None
+        self._links.is_held = True
+
+    def release(self, who: object) -> None:
+        """End the hold of ``who``."""
+        self.by.pop(who, None)
+        self.released.unpark_all()
+        if not self.by and self._links.is_held:
+            self._links.is_held = False
+            self._links.process_waiting()
+
+    async def wait_until_reading(self) -> None:
+        """Wait until no hold is left."""
+        await trio.lowlevel.checkpoint()
+        while self.by:
+            await self.released.park()
+
+
 class Backpressure:
     """The waits for the send queues of one network."""
 

@@ -97,7 +97,7 @@ class TopicGathers:
         self._collector = AnswerCollector()
         self._gatherings: dict[bytes, Gathering] = {}
         self._counts: Counter[str] = Counter()
-        pubsub.give_answer = self.answer
+        pubsub.local.give_answer = self.answer
         # Registered here rather than in `run`, so that no app can take the name first.
         messaging.on_request(ANSWER_NAME, self._take, concurrency=_CONCURRENCY)
 
@@ -137,7 +137,8 @@ class TopicGathers:
         try:
             self._counts["sent"] += 1
             with trio.move_on_at(deadline) as publishing:
-                expected = await self._pubsub.expected_readers(topic)
+                readers = self._pubsub.readers
+                expected = self._pubsub.peers(topic) if readers is None else await readers.expected(topic)
                 silent = () if self.never_answering is None else await self.never_answering(topic)
                 published = await self._pubsub.publish(topic, as_bytes(body, "the message"), headers=headers)
                 here = [self._own] if published.local_subscriptions else []

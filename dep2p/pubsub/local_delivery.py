@@ -30,23 +30,16 @@ from dep2p.pubsub.peer_links import PubSubLinks
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
 from dep2p.pubsub.trace_sink import RouterTrace
-from dep2p.pubsub.types import GroupReaders, ProgramOutcomes
 from dep2p.types import PeerId
 
 
 class DeliveryOwner(Protocol):
-    """The pub/sub, with the hooks that the realm's services set on it."""
+    """The router's shell."""
 
     params: GossipParams
     hubs: PubSubHubs
     logged: LoggedTopics
     retaining: dict[object, list[RouterMessage]]
-    groups: GroupReaders | None
-    give_answer: GiveAnswer | None
-    outcomes: ProgramOutcomes | None
-    on_heard: Callable[[SharedTopic, bytes, int, int], None] | None
-
-    def message_handled(self, *message_ids: bytes) -> None: ...
 
 
 class LocalReaders:
@@ -63,6 +56,10 @@ class LocalReaders:
     ) -> None:
         self.wall_offset_s: float = time.time() - trio.current_time()
         """The Unix time at the zero of trio's clock. The owner refreshes it at each heartbeat."""
+        self.on_heard: Callable[[SharedTopic, bytes, int, int], None] | None = None
+        """Called with the author, the first number and the count of messages that came from a neighbour."""
+        self.give_answer: GiveAnswer | None = None
+        """Sends answers to authors that wait for some; None on the public network."""
         self._owner = owner
         self._joined = joined
         self._matching = joined.matching
@@ -82,10 +79,10 @@ class LocalReaders:
         made = TopicMessage(
             message.topic, data, sender, seqno, message.id, peer, message.headers, now + self.wall_offset_s
         )
-        if message.headers is NO_HEADERS or self._owner.give_answer is None or sender is None:
+        if message.headers is NO_HEADERS or self.give_answer is None or sender is None:
             return made
         wanted = reply_wanted(message.headers, now)
-        return made if wanted is None else TopicQuestion(made, sender, wanted, self._owner.give_answer)
+        return made if wanted is None else TopicQuestion(made, sender, wanted, self.give_answer)
 
     def deliver_local(self, message: RouterMessage, origin: object | None) -> int:
         """Give a publish of ``origin`` to the other subscriptions of this node; return their number."""
@@ -100,7 +97,7 @@ class LocalReaders:
         for state in self._matching(message.topic):
             state.activity.note(message, None)
             if state.subscriptions:
-                chosen = state.chosen(message.id, self._owner.groups) if state.groups else state.subscriptions
+                chosen = state.chosen(message.id, self._joined.groups) if state.groups else state.subscriptions
                 readers += [one for one in chosen if one.hears(origin)]
         if readers:
             now = trio.current_time()
@@ -139,8 +136,8 @@ class LocalReaders:
             return
         for state in states:
             state.activity.note(deliver.message, deliver.peer)
-            if self._owner.on_heard is not None and deliver.peer is not None:
-                self._owner.on_heard(state, deliver.message.author, int.from_bytes(deliver.message.seqno), 1)
+            if self.on_heard is not None and deliver.peer is not None:
+                self.on_heard(state, deliver.message.author, int.from_bytes(deliver.message.seqno), 1)
             is_read = is_read or bool(state.subscriptions)
         if is_read:
             try:
@@ -156,19 +153,19 @@ class LocalReaders:
             self._counters["messages_without_subscription"] += 1
         else:
             self._counters["messages_only_captured"] += 1
-        if self._owner.outcomes is not None:
-            self._owner.outcomes.unread(deliver.message.id)
+        if self._joined.outcomes is not None:
+            self._joined.outcomes.unread(deliver.message.id)
 
     def _put(self, states: Sequence[SharedTopic], message: TopicMessage) -> bool:
         """Give a message to the subscriptions, and return whether any of them is chosen for it."""
         chosen: list[Subscription] = []
         for state in states:
-            chosen += state.chosen(message.id, self._owner.groups) if state.groups else state.subscriptions
+            chosen += state.chosen(message.id, self._joined.groups) if state.groups else state.subscriptions
         for subscription in chosen:
             subscription.put(message)
         if not chosen and any(state.groups for state in states):
             # Another reader of the group has it: as far as its author is concerned, this node is done with it.
-            self._owner.message_handled(message.id)
+            states[0].message_handled(message.id)
         return bool(chosen)
 
     def deliver_all(
@@ -189,16 +186,16 @@ class LocalReaders:
         for state in states:
             readers += state.subscriptions
             state.activity.note_all(messages, peer)
-            if self._owner.on_heard is not None:
-                self._owner.on_heard(state, first.author, int.from_bytes(first.seqno), len(messages))
+            if self.on_heard is not None:
+                self.on_heard(state, first.author, int.from_bytes(first.seqno), len(messages))
         if readers:
             self._counters["messages_delivered"] += len(messages)
             self._put_all(readers, messages, bodies, peer, now)
             return
         self._counters["messages_without_subscription" if states else "messages_carried"] += len(messages)
-        if self._owner.outcomes is not None:
+        if self._joined.outcomes is not None:
             for message in messages:
-                self._owner.outcomes.unread(message.id)
+                self._joined.outcomes.unread(message.id)
 
     def _put_all(
         self,

@@ -15,11 +15,11 @@ from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import PublishResult
+from dep2p.pubsub.joined_topics import JoinedTopics
 from dep2p.pubsub.publisher import Publishing
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
 from dep2p.pubsub.trace_sink import RouterTrace
-from dep2p.pubsub.types import GroupReaders
 from dep2p.types import PeerId, peer_id_bytes
 
 _MARK_BYTES: Final = 6
@@ -29,7 +29,7 @@ MARKS_MAX: Final = 1_024
 class LoggingPubSub(Protocol):
     """The pub/sub of a realm."""
 
-    groups: GroupReaders | None
+    joined: JoinedTopics
     retaining: dict[object, list[RpcMessage]]
 
     @property
@@ -123,7 +123,9 @@ class LoggedTopics:
         return [
             one
             for state in self._matching(message.topic)
-            for one in (state.chosen(message.id, self._pubsub.groups, sent_to) if state.groups else state.subscriptions)
+            for one in (
+                state.chosen(message.id, self._pubsub.joined.groups, sent_to) if state.groups else state.subscriptions
+            )
             if one.is_program and one.hears(origin)
         ]
 

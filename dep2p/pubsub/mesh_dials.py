@@ -62,7 +62,7 @@ class MeshDials:
         others.sort(key=lambda peer: (peer not in dialable, hashlib.sha256(f"{own}|{peer}".encode()).digest()))
         chosen: dict[PeerId, None] = {}
         for name, count in wanted.items():
-            subscribers = pubsub.subscribers_of(name) if count and others else ()
+            subscribers = pubsub.interest.subscribers_of(name) if count and others else ()
             chosen |= dict.fromkeys([peer for peer in others if peer in subscribers][:count])
         return list(chosen)[:_DIALS_MAX]
 

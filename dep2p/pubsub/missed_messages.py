@@ -59,7 +59,7 @@ class _PassedQuestion:
 
 
 class MissedMessages:
-    """Both ends of the comparison, for one realm. Sets itself as `PubSub.on_heard`."""
+    """Both ends of the comparison, for one realm. Sets itself as `LocalReaders.on_heard`."""
 
     _nursery: trio.Nursery
 
@@ -75,7 +75,7 @@ class MissedMessages:
         self._answering: set[PeerId] = set()
         """The hubs whose batch this author is counting."""
         self._counts: Counter[str] = Counter()
-        pubsub.on_heard = self._heard
+        pubsub.local.on_heard = self._heard
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""
@@ -159,7 +159,7 @@ class MissedMessages:
             heard.close_range((await self._ask(peer, topic.name, 1, 0))[1] if was_disconnected else 0)
             was_disconnected = False
             await trio.sleep(_REORDER_S)
-            await self._pubsub.wait_until_reading()
+            await self._pubsub.joined.holds.wait_until_reading()
             is_settled = heard.is_whole or not self._is_counted(topic)
             published = 0 if is_settled else (await self._ask(peer, topic.name, heard.checked + 1, heard.fence))[0]
         except RateLimitedError:
@@ -169,7 +169,7 @@ class MissedMessages:
         except (Dep2pError, struct.error):  # it is gone again, or runs dep2p 0.2: the range is compared with the next
             return
         await trio.sleep(_SETTLE_S)
-        await self._pubsub.wait_until_reading()
+        await self._pubsub.joined.holds.wait_until_reading()
         if missed := heard.settle(published if self._is_counted(topic) else 0):
             self._counts["dropped_in_transit"] += missed
             for subscription in topic.subscriptions:

@@ -22,6 +22,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.signing.merkle_batch import BATCH_MAX
 from dep2p.gossipsub.topic_types import OnNoPeers, PublishResult
 from dep2p.pubsub.backpressure import Backpressure
+from dep2p.pubsub.joined_topics import JoinedTopics
 from dep2p.pubsub.peer_links import PubSubLinks
 from dep2p.pubsub.rpc_sender import RpcSender
 from dep2p.pubsub.trace_sink import RouterTrace
@@ -47,9 +48,9 @@ _IF_NO_PEERS: Final[dict[str, Literal["error", "queue", "ignore"]]] = {
 class Performer(Protocol):
     """The pub/sub that publishes."""
 
-    def perform(self, effects: list[Effect], now: float) -> None: ...
+    joined: JoinedTopics
 
-    def has_local_readers(self, topic: str, origin: object | None) -> bool: ...
+    def perform(self, effects: list[Effect], now: float) -> None: ...
 
     def deliver_local(self, message: RpcMessage, origin: object | None) -> int:
         """Give a publish to subscriptions of this node; return their number."""
@@ -180,7 +181,7 @@ class Publishing:
         try:
             effects = self._router.handle(event, now)
         except NoPeersSubscribedError:
-            if not self._performer.has_local_readers(event.topic, origin):
+            if not self._performer.joined.has_local_readers(event.topic, origin):
                 self._counters["publishes_refused_no_peers"] += 1
                 raise
             effects = self._router.handle(Publish(event.topic, event.data, 0, "ignore", event.headers), now)

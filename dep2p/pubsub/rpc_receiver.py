@@ -26,6 +26,7 @@ from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.pubsub.access import TopicAccess
+from dep2p.pubsub.local_delivery import LocalReaders
 from dep2p.pubsub.peer_links import PubSubLinks
 from dep2p.pubsub.topic import SharedTopic
 from dep2p.pubsub.validation import Validation
@@ -53,6 +54,7 @@ class ReceiverOwner(Protocol):
     """The pub/sub that receives."""
 
     realm_id: RealmId | None
+    local: LocalReaders
 
     def perform(self, effects: list[Effect], now: float) -> None: ...
 
@@ -62,10 +64,6 @@ class ReceiverOwner(Protocol):
 
     @property
     def interest(self) -> RealmInterest: ...
-
-    def deliver_all(
-        self, messages: Sequence[RpcMessage], bodies: list[bytes], peer: PeerId, now: float, is_plain: bool
-    ) -> None: ...
 
 
 class RpcReceiver:
@@ -241,7 +239,7 @@ class RpcReceiver:
         for index, run in enumerate(runs):
             if effects := self._router.inbound.accept_all(peer, run, now, check_later):
                 self._owner.perform(effects, now)
-            self._owner.deliver_all(run, opened[index], peer, now, is_plain)
+            self._owner.local.deliver_all(run, opened[index], peer, now, is_plain)
             self._validation.note_passed(len(run))
         return True
 

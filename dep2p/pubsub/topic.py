@@ -15,8 +15,9 @@ from dep2p.gossipsub.missed import Heard
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.topic_types import Acknowledgement, OnFull, OnNoPeers, PublishResult
 from dep2p.protocols.realm.statement import TopicGroup, check_group
+from dep2p.pubsub.backpressure import ReadingHolds
 from dep2p.pubsub.subscription import Subscription
-from dep2p.pubsub.types import GroupReaders, ReliableTopics, TopicValidator
+from dep2p.pubsub.types import GroupReaders, ProgramOutcomes, ReliableTopics, TopicValidator
 from dep2p.pubsub.validation import Validation, Validator
 from dep2p.types import Headers, PeerId, RealmId
 
@@ -100,16 +101,17 @@ class TopicNetwork(Protocol):
     def scores(self) -> dict[PeerId, float]: ...
     def require_subscribe(self, topic: str) -> None: ...
     def leave(self, state: "SharedTopic") -> None: ...
-    def join_group(self, group: TopicGroup) -> None: ...
-    def leave_group(self, group: TopicGroup) -> None: ...
-    def hold(self, who: object) -> None: ...
-    def release(self, who: object) -> None: ...
-    def message_handled(self, *message_ids: bytes) -> None: ...
-    def message_failed(self, message_id: bytes, reason: str) -> None: ...
-    def message_returned(self, message_id: bytes) -> None: ...
 
+
+class TopicHolder(Protocol):
+    """The joined topics of a network (`dep2p.pubsub.joined_topics.JoinedTopics`)."""
+
+    holds: ReadingHolds
+    groups: GroupReaders | None
+    outcomes: ProgramOutcomes | None
+
+    def leave(self, state: "SharedTopic") -> None: ...
     def subscription_opened(self, topic: str) -> None: ...
-    def subscription_closed(self, topic: str) -> None: ...
     def count_lagged(self, policy: OnFull) -> None: ...
     def join_pattern(self, pattern: str) -> "SharedTopic": ...
 
@@ -126,8 +128,8 @@ def group_of(topic: str, group: str, realm_id: RealmId | None) -> TopicGroup:
 class SharedTopic:
     """The state that all handles of one topic or pattern share; the owner of its subscriptions."""
 
-    def __init__(self, pubsub: TopicNetwork, name: str, *, is_pattern: bool = False) -> None:
-        self._pubsub = pubsub
+    def __init__(self, table: TopicHolder, name: str, *, is_pattern: bool = False) -> None:
+        self._table = table
         self.name = name
         self.is_pattern = is_pattern
         self.handles = 0
@@ -181,34 +183,38 @@ class SharedTopic:
     def open_subscription(self, subscription: Subscription) -> None:
         if self.is_over:
             raise TopicNotFoundError(f"the topic {self.name!r} was left")
-        if subscription.group is not None:
-            self._pubsub.join_group(subscription.group)
+        if subscription.group is not None and self._table.groups is not None:
+            self._table.groups.join(subscription.group)
         self.add(subscription)
-        self._pubsub.subscription_opened(self.name)
+        self._table.subscription_opened(self.name)
 
     def close_subscription(self, subscription: Subscription) -> None:
         self.remove(subscription)
-        if subscription.group is not None:
-            self._pubsub.leave_group(subscription.group)
-        self._pubsub.subscription_closed(self.name)
+        if subscription.group is not None and self._table.groups is not None:
+            self._table.groups.leave(subscription.group)
+        if (outcomes := self._table.outcomes) is not None:
+            outcomes.subscriptions_changed(self.name, has_new=False)
 
     def subscription_full(self, subscription: Subscription) -> None:
-        self._pubsub.hold(subscription)
+        self._table.holds.hold(subscription)
 
     def subscription_low(self, subscription: Subscription) -> None:
-        self._pubsub.release(subscription)
+        self._table.holds.release(subscription)
 
     def message_handled(self, *message_ids: bytes) -> None:
-        self._pubsub.message_handled(*message_ids)
+        if (outcomes := self._table.outcomes) is not None:
+            outcomes.handled(message_ids)
 
     def message_failed(self, message_id: bytes, reason: str) -> None:
-        self._pubsub.message_failed(message_id, reason)
+        if (outcomes := self._table.outcomes) is not None:
+            outcomes.failed(message_id, reason)
 
     def message_returned(self, message_id: bytes) -> None:
-        self._pubsub.message_returned(message_id)
+        if (outcomes := self._table.outcomes) is not None:
+            outcomes.unread(message_id)
 
     def count_lagged(self, policy: OnFull) -> None:
-        self._pubsub.count_lagged(policy)
+        self._table.count_lagged(policy)
 
 
 class PatternOwner(SharedTopic):
@@ -217,16 +223,16 @@ class PatternOwner(SharedTopic):
     _joined: SharedTopic
 
     def open_subscription(self, subscription: Subscription) -> None:
-        self._joined = self._pubsub.join_pattern(self.name)
+        self._joined = self._table.join_pattern(self.name)
         try:
             self._joined.open_subscription(subscription)
         except BaseException:
-            self._pubsub.leave(self._joined)
+            self._table.leave(self._joined)
             raise
 
     def close_subscription(self, subscription: Subscription) -> None:
         self._joined.close_subscription(subscription)
-        self._pubsub.leave(self._joined)
+        self._table.leave(self._joined)
 
 
 @has_old_names

@@ -45,7 +45,7 @@ class TopicGroups:
         self._counts: Counter[str] = Counter()
         self._is_withdrawn = False
         self._is_reading = True
-        pubsub.groups = self
+        pubsub.joined.groups = self
 
     # PubSub
 
@@ -89,14 +89,15 @@ class TopicGroups:
             self._version = version
         found = self._readers.get(group)
         if found is None:
-            connected = (peer for peer in index.readers(group) if peer != self._own and self._is_reachable(peer))
+            connected = (
+                peer
+                for peer in index.readers(group)
+                if peer != self._own and self._membership.topology.is_reachable(peer)
+            )
             rights = self._membership.rights
             others = (peer for peer in connected if rights.allows(peer, RightKind.SUBSCRIBE, group.topic))
             found = self._readers[group] = (self._own, *others) if self._is_reading else tuple(others)
         return found
-
-    def _is_reachable(self, peer: PeerId) -> bool:
-        return self._membership.topology.is_reachable(peer)
 
     def _announce(self) -> None:
         self._readers.clear()
@@ -153,8 +154,10 @@ class TopicGroups:
             return
         for group in list(self._subscriptions):
             readers = sorted(self._membership.offers.readers(group))
-            room = CONNECTED_READERS_MAX - sum(map(self._is_reachable, readers))
-            missing = [peer for peer in readers if peer != self._own and not self._is_reachable(peer)]
+            room = CONNECTED_READERS_MAX - sum(map(self._membership.topology.is_reachable, readers))
+            missing = [
+                peer for peer in readers if peer != self._own and not self._membership.topology.is_reachable(peer)
+            ]
             for peer in missing[: max(0, room)]:
                 try:
                     await self._membership.connect(peer, timeout_s=_CONNECT_TIMEOUT_S)

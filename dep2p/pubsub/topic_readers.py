@@ -85,7 +85,7 @@ class _Viewers:
                     await trio.sleep(_SPREAD_S if is_issued else _POLL_S)
                     if is_issued:
                         break
-            joined = self._pubsub.join_name(name)
+            joined = self._pubsub.joined.join_name(name)
             joined.viewers += 1
             try:
                 yield
@@ -102,7 +102,7 @@ class _Viewers:
         topic = request.body.decode(errors="replace")
         if denial := self._membership.rights.denial(request.peer, RightKind.PUBLISH, topic):
             raise HandlerError(str(denial))
-        return b"" if self._pubsub.is_joined_by_program(topic) else _ONLY_VIEWS
+        return b"" if self._pubsub.joined.is_joined_by_program(topic) else _ONLY_VIEWS
 
     async def among(self, peers: Sequence[PeerId], topic: str) -> set[PeerId]:
         """Return those of a topic's subscribers that only view it. One that does not answer counts as a reader."""
@@ -224,16 +224,16 @@ class TopicReaders:
         """Return the members that should get a message: the subscribers, and those that were until they went down."""
         await self._pubsub.hubs.learn_all(topic)
         await self._look_up(topic)
-        absent = self._pubsub.absent_subscribers(topic, ttl_s)
+        absent = self._pubsub.interest.absent_subscribers(topic, trio.current_time(), ttl_s)
         peers = self._readers(topic, await self._expected_back(absent))
         viewers = await self._viewers.among(peers, topic)
         return [peer for peer in peers if peer not in viewers or peer in absent]
 
     def known(self, topic: str, ttl_s: float) -> list[PeerId]:
         """Do `expected` without asking any member."""
-        absent = self._pubsub.absent_subscribers(topic, ttl_s)
+        absent = self._pubsub.interest.absent_subscribers(topic, trio.current_time(), ttl_s)
         return self._readers(
-            topic, absent if self._topology.is_leaf else [*filter(self._membership.is_expected_back, absent)]
+            topic, absent if self._topology.is_leaf else [*filter(self._topology.is_expected_back, absent)]
         )
 
     def _readers(self, topic: str, others: list[PeerId]) -> list[PeerId]:
@@ -250,7 +250,7 @@ class TopicReaders:
             async with trio.open_nursery() as nursery:
                 for peer in absent[:known]:
                     nursery.start_soon(membership.look_up, MemberQuery("peer", peer))
-        return [*filter(membership.is_expected_back, absent[:known]), *absent[known:]]
+        return [*filter(membership.topology.is_expected_back, absent[:known]), *absent[known:]]
 
     def _may_read(self, peer: PeerId, name: str) -> bool:
         """Whether nothing that this node knows speaks against it: a leaf has few certificates."""
@@ -317,7 +317,7 @@ class TopicReaders:
 
     def _forwarders(self, name: str) -> int:
         """Count the known subscribers that are in the mesh of those that announce a name."""
-        known = self._pubsub.subscribers_of(name)
+        known = self._pubsub.interest.subscribers_of(name)
         return sum(peer in known and not self._topology.is_leaf_peer(peer) for peer in self._announced.get(name, ()))
 
     def _refresh(self) -> None:
@@ -344,7 +344,7 @@ class TopicReaders:
         order that differs for each node, so that publishers dial different ones."""
         now, membership = trio.current_time(), self._membership
         self._failed_until = {peer: until for peer, until in self._failed_until.items() if until > now}
-        known, found = self._pubsub.subscribers_of(name), list[PeerId]()
+        known, found = self._pubsub.interest.subscribers_of(name), list[PeerId]()
         for peer in self._announced.get(name, ()):
             if peer in known:
                 if self._pubsub.is_neighbour(peer):
@@ -374,10 +374,10 @@ class TopicReaders:
             with suppress(Dep2pError), trio.move_on_after(self._connect_s):
                 await self._membership.connect(peer, timeout_s=self._connect_s)
                 self._pubsub.add_neighbour(peer)
-                while peer not in self._pubsub.subscribers_of(name):  # noqa: ASYNC110  (once for a connection)
+                while peer not in self._pubsub.interest.subscribers_of(name):  # noqa: ASYNC110  (once for a connection)
                     await trio.sleep(_POLL_S)
                 self._hold(peer)
         finally:
-            is_there = peer in self._pubsub.subscribers_of(name)
+            is_there = peer in self._pubsub.interest.subscribers_of(name)
             self._failed_until[peer] = 0.0 if is_there else trio.current_time() + _RETRY_S
         return is_there

@@ -310,11 +310,6 @@ class Membership(LedgerStanding):
         """The number of other members that have a record."""
         return self._table.standing_count
 
-    def is_expected_back(self, peer: PeerId) -> bool:
-        """Whether a member keeps its identity over restarts, and has neither left nor been forgotten."""
-        entry = self._table.book.get(peer)
-        return entry is not None and entry.is_lasting
-
     def member(self, peer: PeerId) -> RealmMember | None:
         """One other member."""
         return self._table.member(peer)
@@ -817,14 +812,8 @@ class Membership(LedgerStanding):
         self.topology.verified(connection.peer)
 
     def is_up(self, peer: PeerId) -> bool:
-        """For `HandshakeScheduler`: whether the peer is a member that is up, as far as this node knows."""
-        member = self._table.member(peer)
-        return member is not None and member.state == "up"
-
-    def may_answer(self, peer: PeerId) -> bool:
-        """Whether a member is reachable, or this leaf has yet to ask its hub."""
-        topology = self.topology
-        return topology.is_reachable(peer) or (topology.is_leaf and bool(topology.hubs()) and not self.member(peer))
+        """Whether the peer is a member that is up, as far as this node knows."""
+        return self.topology.is_up(peer)
 
     def discovered(self) -> list[PeerDiscovered]:
         """For `HandshakeScheduler`: the peers that discovery has named."""

@@ -140,11 +140,6 @@ class Topology:
         """Whether a member has chosen this node as its hub."""
         return peer in self._overlay.attached
 
-    def is_reachable(self, peer: PeerId) -> bool:
-        """Whether a member is connected, or reported as up. Unlike its state, this has no grace period."""
-        is_connected = peer == self._host.peer_id or self._handshakes.connection(peer) is not None
-        return is_connected or self._overlay.counts_as_up(peer)
-
     def subscribe(self, on_change: Callable[[PeerId], None]) -> Callable[[], None]:
         """Call ``on_change`` when a peer enters or leaves `hubs`, or its `is_attached` changes. Returns a function
         that ends it."""
@@ -179,6 +174,27 @@ class Topology:
             if not lookup.waiting and not lookup.done.is_set():
                 del self._lookups[query]
         return lookup.peers
+
+    # Who is up. Every part of a node asks here.
+
+    def is_reachable(self, peer: PeerId) -> bool:
+        """Whether a member is connected, or reported as up. Unlike `is_up`, this has no grace period."""
+        is_connected = peer == self._host.peer_id or self._handshakes.connection(peer) is not None
+        return is_connected or self._overlay.counts_as_up(peer)
+
+    def is_up(self, peer: PeerId) -> bool:
+        """Whether another member has the state ``up``: it is reachable, or was so moments ago."""
+        member = self._table.member(peer)
+        return member is not None and member.state == "up"
+
+    def may_answer(self, peer: PeerId) -> bool:
+        """Whether a member is reachable, or this leaf has yet to ask its hub."""
+        return self.is_reachable(peer) or (self.is_leaf and bool(self._overlay.hubs) and not self._table.member(peer))
+
+    def is_expected_back(self, peer: PeerId) -> bool:
+        """Whether a member keeps its identity over restarts, and has neither left nor been forgotten."""
+        entry = self._table.book.get(peer)
+        return entry is not None and entry.is_lasting
 
     # For Membership
 

@@ -102,7 +102,7 @@ _MAY_LOG = {
     ("dep2p/host/discovery/interface.py", "name"): "of a class of ours",
     ("dep2p/host/supervisor.py", "name"): "of a part of ours",
     ("dep2p/host/transports/tcp.py", "text"): "an address of our own listener",
-    ("dep2p/pubsub/peer_effects.py", "reason"): "our own sentence",
+    ("dep2p/pubsub/router_shell.py", "reason"): "our own sentence",
     ("dep2p/queues/broker/connection.py", "reason"): "our own sentence",
     ("dep2p/tracing/file_writer.py", "reason"): "the operating system's",
 }

@@ -135,7 +135,7 @@ def test_a_publish_reaches_exactly_the_subscribers_after_any_changes(seed):
         )
         assert realm.publish(author, topic) == expected
         assert sorted(router.peers(topic)) == expected if topic == "a.1" else set(router.peers(topic)) <= set(expected)
-        assert not router.absent_subscribers(topic, 61)
+        assert not router.make_interest().absent_subscribers(topic, 61)
 
 
 def test_connected_hubs_get_one_copy_of_a_message_and_agree_who_is_absent():
@@ -148,7 +148,7 @@ def test_connected_hubs_get_one_copy_of_a_message_and_agree_who_is_absent():
     assert realm.received_bytes == dict.fromkeys([*realm.hubs[:3], *readers], realm.received_bytes[readers[0]])
     realm.handle(readers[0], Leave("t"))
     realm.disconnect(readers[1], realm.hubs[2])
-    assert [realm.routers[hub].absent_subscribers("t", 1) for hub in realm.hubs] == [readers[1:]] * 4
+    assert [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in realm.hubs] == [readers[1:]] * 4
 
 
 def test_an_older_member_reaches_all_leaves_through_one_and_hears_them():

@@ -21,11 +21,11 @@ async def command_all(monkeypatch):
         author, *leaves = [await fleet.add(leaf=True) for _ in range(13)]
         inboxes = [await stack.enter_async_context(leaf.subscribe(f"to.{n}.>")) for n, leaf in enumerate(leaves)]
         await trio.sleep(30)
-        hears = [leaf.pubsub().on_heard for leaf in leaves]
+        hears = [leaf.pubsub().local.on_heard for leaf in leaves]
         for turn in range(len(leaves) + 1):
             for number, leaf in enumerate(leaves):
                 is_lost = 0 < turn <= number
-                leaf.pubsub().on_heard = None if is_lost else hears[number]
+                leaf.pubsub().local.on_heard = None if is_lost else hears[number]
                 if is_lost or turn in (0, len(leaves)):
                     await author.publish(f"to.{number}.valve", b"open")
             await trio.sleep(1)

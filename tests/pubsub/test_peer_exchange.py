@@ -55,7 +55,7 @@ async def test_a_name_that_is_no_peer_is_counted_and_nothing_is_dialed(autojump_
     host = network.host()
     async with Node.open(host=host, identity=host.identity, public_pubsub=True) as node:
         pubsub = node.pubsub(public=True)
-        pubsub.perform([Dial(None, PeerInfo(identity))], trio.current_time())
+        pubsub._shell.perform([Dial(None, PeerInfo(identity))], trio.current_time())
         counters = node.counters()
         assert counters["public_pubsub_px_peers_malformed"] == 1
         assert "public_pubsub_px_peers_dialed" not in counters
@@ -102,6 +102,6 @@ async def test_dials_at_the_same_time_are_bounded(autojump_clock: Clock) -> None
     async with Node.open(host=host, identity=host.identity, public_pubsub=True) as node:
         pubsub = node.pubsub(public=True)
         named = [PeerInfo(peer_id_bytes(other.peer_id)) for other in others]
-        pubsub.perform([Dial(None, info) for info in (*named, *named)], trio.current_time())
+        pubsub._shell.perform([Dial(None, info) for info in (*named, *named)], trio.current_time())
         await until(lambda: node.counters().get("public_pubsub_dials_failed") == 64)
         assert node.counters()["public_pubsub_dials_dropped_busy"] == 72

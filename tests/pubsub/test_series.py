@@ -192,7 +192,7 @@ async def test_a_series_of_large_messages_ends_at_its_bytes(autojump_clock: Cloc
     async with public_pair() as (a, b):
         await meshed(a, b)
         payloads = deque(codec.encode(Rpc((message,)))[0] for message in large)
-        b.pubsub(public=True).receive_series(a.peer_id, payloads, is_old=False)
+        b.pubsub(public=True)._shell.receive_series(a.peer_id, payloads, is_old=False)
         assert (len(payloads), whole(b)) == (6, 1)
 
 

@@ -128,7 +128,7 @@ class RealmFeed:
         try:
             for name in wanted:
                 if name not in self._sinks:
-                    state = self._pubsub.join_name(name)
+                    state = self._pubsub.joined.join_name(name)
                     sink = self._sinks[name] = _Sink(state, self._origin, partial(self._on_messages, name))
                     state.open_subscription(sink)
         except (Dep2pError, ValueError) as error:

@@ -233,8 +233,8 @@ class RealmBroker:
             await self._has_unconfirmed.wait()
             ids, self._unconfirmed, self._has_unconfirmed = self._unconfirmed, [], trio.Event()
             await self.store.wait()
-            for message_id in ids:
-                self._joined.pubsub.message_handled(message_id)
+            if (outcomes := self._joined.pubsub.joined.outcomes) is not None:
+                outcomes.handled(ids)
 
     # BrokerRealm
 

@@ -270,7 +270,7 @@ class Captures:
         context = RepairContext(self, self._pubsub, self._counts, self._other_copies, engine.wall_us)
         running = _Running(recorder, history, Repair(context, _capture_of(queue), history, recorder))
         tapping = ExitStack()
-        tapping.enter_context(self._pubsub.recording(queue.options.capture, running.recorder))
+        tapping.enter_context(self._pubsub.joined.recording(queue.options.capture, running.recorder))
         trace = self._pubsub.router_trace
         trace.open_reader(recorder, IndirectReader(queue.options.capture, f"the queue {queue.name}", "capture"))
         tapping.callback(trace.close_reader, recorder)

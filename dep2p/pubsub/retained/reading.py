@@ -196,7 +196,7 @@ class RetainedSubscription(Subscription):
                 await self._read(peer, ReadValues(self._topic, copy.run, after), latest, is_streaming)
         if latest and self._is_caught_up:  # a stored value must not overtake, and so suppress, live ones
             await trio.sleep(_SETTLE_S)
-            await self._keepers.pubsub.wait_until_reading()
+            await self._keepers.pubsub.joined.holds.wait_until_reading()
         await self._deliver(latest)
         cursors.update({peer: (copy.run, copy.end) for peer, copy in copies.items()})
         if not self._is_caught_up:

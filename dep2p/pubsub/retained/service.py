@@ -247,7 +247,7 @@ class RetainedValues:
         owner: SubscriptionOwner | None = None
         async with AsyncExitStack() as stack:
             if is_live and has_wildcard(topic):
-                owner = PatternOwner(pubsub, topic)
+                owner = PatternOwner(pubsub.joined, topic)
             elif is_live:
                 await stack.enter_async_context(await pubsub.join(topic))
                 owner = pubsub.topics_by_name[topic]
