@@ -62,6 +62,8 @@ class BrokerSpace:
         """Called with a shared subscription and the time, when one of its workers may have room again."""
         self.backlog_bytes_max = backlog_bytes_max
         self.free_bytes: int = bytes_max
+        self.held_jobs: Counter[int] = Counter()
+        """The ids of the jobs in all backlogs."""
         self._tokens = MemberShares[str](bytes_max)
 
     def charge(self, size_bytes: int, token: str) -> None:
@@ -142,13 +144,18 @@ class MqttBacklog:
     def _keep(self, seq: int, entry: BacklogEntry, shared: SharedPayload | None) -> None:
         self.entries[seq], size = entry, entry.size_bytes
         self.size_bytes += size
+        if job_id := entry.message.job_id:
+            self._space.held_jobs[job_id] += 1
         if shared is not None:
             self.shared[seq], size = shared, size - len(shared.data)
             self._space.hold(shared, self._token, is_stored=bool(self.partition))
         self._space.charge(size, self._token)
 
     def _forget(self, seq: int) -> None:
-        size = self.entries.pop(seq).size_bytes
+        entry, held = self.entries.pop(seq), self._space.held_jobs
+        if (job_id := entry.message.job_id) and (left := held.pop(job_id) - 1):
+            held[job_id] = left
+        size = entry.size_bytes
         self.size_bytes -= size
         if self.shared and (shared := self.shared.pop(seq, None)) is not None:
             size -= len(shared.data)

@@ -206,6 +206,7 @@ class MqttBroker:
         """Publish the wills and end the sessions that are due."""
         for session in [session for session, at_s in self._due.items() if at_s <= now]:
             self._review(session, now)
+        self.federation.ask_about_jobs(now)
         self.dispatch.jobs.keep_only(self._table.groups, now)
 
     def _review(self, session: MqttSession, now: float) -> None:

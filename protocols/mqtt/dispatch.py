@@ -6,10 +6,11 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import SHARED_BYTES_MIN, BacklogEntry, BrokerSpace, SharedPayload
+from dep2p.protocols.mqtt.job_copies import JobCopies, JobCopy, JobState, job_id_of
 from dep2p.protocols.mqtt.local_values import LocalValues
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.routing import PatternIndex, RoutingTable, SharedGroup, TopicRoute
-from dep2p.protocols.mqtt.session import MqttSession
+from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.waiting_jobs import WaitingJobs
 from dep2p.protocols.rights.right_set import RightKind
@@ -83,6 +84,7 @@ class MqttDispatch:
         """Called when `SharedGroup.is_full` changes."""
         self.local_values: LocalValues = LocalValues(space)
         self.jobs: WaitingJobs = WaitingJobs(space)
+        self.copies: JobCopies = JobCopies(space, realm.own)
         space.on_room = self.hand_out
 
     def may_publish(self, route: TopicRoute) -> bool:
@@ -180,6 +182,8 @@ class MqttDispatch:
                 BacklogEntry(message, min(message.qos, options.qos), retain, options.identifiers, group.text), now
             )
         elif chosen is not None and (message.qos or chosen.is_up):
+            if message.qos and not message.job_id:
+                message = replace(message, job_id=chosen.own_run + chosen.backlog.last)
             chosen.deliver(BacklogEntry(message, message.qos, share=group.text))
             self.realm.wake(chosen)
         elif chosen is None:
@@ -191,22 +195,61 @@ class MqttDispatch:
         message: MqttMessage,
         message_id: bytes,
         now: float,
-        age_s: float = 0.0,
-        gets_it: Callable[[str], bool] | None = None,
+        is_late: bool = False,
+        gets_it: Callable[[str], bool] = lambda _peer: True,
     ) -> None:
-        """Deliver a message that every site has to the groups in which its id selects this site.
-
-        A site that has begun to work since the message was published may never get it, so it does not count.
-        Neither does one that its publisher has left out, by ``gets_it``.
-        """
-        own = self.realm.own
+        """For a message that other sites get too: deliver it where its id selects this site, or else keep a copy."""
         for group in route.groups:
-            sites = [each for each in group.sites if each in route.sites and each.is_up]
-            sites = [each for each in sites if not age_s or each.working_since_s.get(group.text, 0.0) <= now - age_s]
-            sites = [each for each in sites if gets_it is None or gets_it(each.peer)]
-            peers = [each.peer for each in group.active(sites)] + [own] * bool(group.connected())
-            if group.sessions and chosen_reader(peers or [own, *(each.peer for each in sites)], message_id) == own:
-                self.to_group(group, [], message, now)
+            job = replace(message, job_id=job_id_of(message_id, group.text))
+            sites = [each for each in group.sites if each in route.sites]
+            informed = [each for each in sites if gets_it(each.peer)]
+            if self.copies.is_known(group.text, job.job_id) or (not group.sessions and (informed or not sites)):
+                continue
+            peer = self._site_in_turn(group, sites if is_late or not group.sessions else informed, message_id, is_late)
+            copy, can_ask = JobCopy(peer, group.text, job, message_id), self.realm.has_lanes(peer)
+            if peer != self.realm.own and job.qos and can_ask and self.copies.has_room(message_bytes(job)):
+                self.copies.keep(copy, now)
+            elif peer == self.realm.own or not gets_it(peer) or (job.qos and (can_ask or is_late)):
+                self._take(copy, now)
+
+    def _site_in_turn(self, group: SharedGroup, sites: list[MqttSite], message_id: bytes, is_late: bool) -> PeerId:
+        """Another site may long have done a late job, so one of them is asked first."""
+        own, active = self.realm.own, [each.peer for each in group.active(sites)]
+        if is_late and sites:
+            peers = active or [each.peer for each in sites]
+        else:
+            peers = active + [own] * bool(group.connected()) or [own, *(each.peer for each in sites if each.is_up)]
+        return chosen_reader(peers, message_id) or own
+
+    def take_over(self, copy: JobCopy, now: float) -> None:
+        """Act on a job that its site will not do: ask the next site that may have it, or else take it."""
+        group, waived = self.table.groups.get(copy.share), (*copy.waived, copy.peer)
+        for site in group.sites if group is not None and copy.message_id else ():
+            if site.is_up and site.peer not in waived and self.realm.has_lanes(site.peer):
+                self.copies.keep(JobCopy(site.peer, copy.share, copy.message, copy.message_id, waived=waived), now)
+                return
+        self._take(copy, now)
+
+    def _take(self, copy: JobCopy, now: float) -> None:
+        self.copies.drop(copy.message.job_id)
+        self.copies.remember(copy.share, copy.message.job_id, JobState.DONE)
+        if (group := self.table.groups.get(copy.share)) is None:
+            self.jobs.add(copy.share, copy.message)
+        else:
+            self.to_group(group, [] if group.connected() else self.sites_of(group, copy.message), copy.message, now)
+
+    def take_over_from(self, lost: MqttSite, now: float, *, is_final: bool = False) -> None:
+        """Give a lost site's jobs to connected workers. It may have done some, so those of QoS 2 must wait for it."""
+        for share, copies in self.copies.of_site(lost.peer).items():
+            group = self.table.groups.get(share)
+            has_workers = group is not None and (group.connected() or group.active(group.sites))
+            for job_id, copy in list(copies.items()) if has_workers or is_final else ():
+                if copy.message.qos == 1 or not copy.is_taken:
+                    lost.questions.pop(job_id, None)
+                    self.take_over(copy, now)
+                elif is_final:
+                    self.copies.drop(job_id)
+                    self.space.counts["messages_dropped_site_gone"] += 1
 
     def reassign(self, session: MqttSession, now: float) -> None:
         """Give the shared messages of a disconnected session to others: to connected ones, or any if it has ended."""

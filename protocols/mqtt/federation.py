@@ -1,7 +1,8 @@
 """The links of one broker to all other sites."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from dep2p.protocols.mqtt.backlog import BacklogEntry
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
 from dep2p.protocols.mqtt.failover import Failover
 from dep2p.protocols.mqtt.fields import read_properties
+from dep2p.protocols.mqtt.job_copies import JobCopy, JobState
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import malformed
 from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteRecord, SiteUpdate
@@ -71,9 +73,10 @@ class Federation:
         for site in self.sites.values():
             site.number_afresh(random_id(self._rng))
 
-    def forget(self, site: MqttSite) -> None:
+    def forget(self, site: MqttSite, now: float) -> None:
         """Remove a site that is gone for good."""
         self._set_interest(site, SiteInterest())
+        self._dispatch.take_over_from(site, now, is_final=True)
         self.sites.pop(site.peer).discard()
         for lane in [lane for lane in self.cursors if lane.startswith(site.peer)]:
             del self.cursors[lane]
@@ -109,8 +112,22 @@ class Federation:
                 site.lacks_clients[client_id] = None
                 self._realm.wake(site)
 
-    def confirmed(self, site: MqttSite, update: SiteUpdate, now: float) -> None:
+    def ask_about_jobs(self, now: float) -> None:
+        """Ask the sites about the jobs whose copies are due."""
+        for copy in self._dispatch.copies.take_due(now):
+            (site := self.site(copy.peer)).questions[copy.message.job_id] = copy.share
+            self._realm.wake(site)
+
+    def confirmed(self, site: MqttSite, update: SiteUpdate, states: Sequence[JobState], now: float) -> None:
         """Act on the response to an update."""
+        copies, answers = self._dispatch.copies, iter(states)
+        for job_id in chain.from_iterable(update.jobs.values()):
+            site.questions.pop(job_id, None)
+            if (copy := copies.answered(site.peer, job_id, next(answers, JobState.WAIVED), now)) is not None:
+                self._dispatch.take_over(copy, now)
+        for seq, entry in update.entries if self._realm.has_lanes(site.peer) else ():
+            if entry.message.job_id and seq in site.backlog.entries and copies.has_room(entry.size_bytes):
+                copies.keep(JobCopy(site.peer, entry.share, entry.message, is_taken=True), now)
         site.confirmed(update)
         self._hand_out(site, now)
 
@@ -220,8 +237,6 @@ class Federation:
         """Take an update; answer after the journal's ticket. Raises MqttError, with nothing changed."""
         self._check(update)
         site = self.site(peer)
-        if site.run not in (0, update.run):
-            site.working_since_s = dict.fromkeys(site.record.interest.shares, now)
         self.note_run(site, update.run)
         if update.number <= site.number:
             return
@@ -231,10 +246,6 @@ class Federation:
         if update.interest is not None and update.interest != site.record.interest:
             # Its workers may have ended with a crash, or with a stop that it has not finished yet.
             self._dispatch.jobs.expect_workers(filter(self._dispatch.jobs.first, site.record.interest.shares), now)
-            before, since_s = site.record.interest.shares, site.working_since_s
-            site.working_since_s = {
-                text: since_s.get(text, 0.0) if before.get(text) else now for text in update.interest.shares
-            }
             self._set_interest(site, update.interest)
             site.save()
             for will_id in self._wills if site.is_leaf else ():
@@ -250,8 +261,16 @@ class Federation:
         if update.was_lost:
             self.start_over(site)
 
+    def job_states(self, peer: PeerId, update: SiteUpdate) -> list[JobState]:
+        """Answer the questions of an update that was received."""
+        states: list[JobState] = []
+        for share, ids in update.jobs.items():
+            may_take = self._realm.allows(peer, RightKind.SUBSCRIBE, parse_filter(share).names[0])
+            states += [self._dispatch.copies.answer(peer, share, each, may_take=may_take) for each in ids]
+        return states
+
     def _check(self, update: SiteUpdate) -> None:
-        for text in () if update.interest is None else update.interest.shares:
+        for text in chain(update.jobs, () if update.interest is None else update.interest.shares):
             if not parse_filter(text).is_shared:
                 raise malformed("a shared subscription has no name")
         for message in update.messages():
@@ -274,6 +293,7 @@ class Federation:
                 site.lacks_room = True
                 self._realm.wake(site)
             site.follows_room = True
+            self._dispatch.copies.drop(message.job_id)
             others = [] if group.connected() else self._dispatch.sites_of(group, message)
             self._dispatch.to_group(group, others, message, now)
         elif group is None and message.qos and self._dispatch.jobs.is_expected(entry.share, now):
@@ -288,7 +308,6 @@ class Federation:
         was_up = site.is_up
         site.record.down_at_s = None if is_up else counted_from(site.record.down_at_s, now)
         if is_up != was_up:
-            site.working_since_s = dict.fromkeys(site.record.interest.shares, now)
             site.save()
             self._rebalance(site, now)
 

@@ -42,6 +42,8 @@ class MqttMessage(Struct, array_like=True, gc=False):
     """Identifies a will, which a site may get both in advance and when it is due. 0 for other messages."""
     is_sealed: bool = False
     """Whether it came from a site that seals its topic."""
+    job_id: int = 0
+    """Identifies a message of a shared subscription of which another site may have a copy. Otherwise 0."""
 
 
 class Will(Struct, array_like=True, frozen=True):

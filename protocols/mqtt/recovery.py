@@ -8,6 +8,7 @@ from dep2p.protocols.mqtt.backlog import PAYLOAD_KEY, MqttBacklog, stored_payloa
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.federation import LANE_KEY
+from dep2p.protocols.mqtt.job_copies import COPY_KEY, JobCopy
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -51,12 +52,14 @@ def renewed_records(definitions: dict[str, bytes]) -> dict[str, bytes]:
     return {key: encode_record(record) for key, record in renewed.items()}
 
 
-def _restore_jobs(broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredLog]) -> None:
+def _restore_jobs(broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredLog], now: float) -> None:
     for key, value in definitions.items():
         if key.startswith(JOBS_KEY):
             backlog = MqttBacklog(broker.space, decode(value, type=_HasPartition).partition)
             backlog.restore(*logs[backlog.partition])
             broker.dispatch.jobs.backlogs[key.removeprefix(JOBS_KEY)] = backlog
+        elif key.startswith(COPY_KEY):
+            broker.dispatch.copies.keep(decode(value, type=JobCopy), now)
 
 
 def _restore_values(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
@@ -103,7 +106,7 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
     for partition in [each for each in partitions if each not in payloads or not payloads[each].holders]:
         broker.space.journal.put(f"{PAYLOAD_KEY}{partition}", None)
         broker.space.journal.remove(partition)
-    _restore_jobs(broker, definitions, logs)
+    _restore_jobs(broker, definitions, logs, now)
     _restore_values(broker, definitions)
     broker.dispatch.expect_workers(now)
     broker.federation.number_afresh()

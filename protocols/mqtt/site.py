@@ -5,6 +5,7 @@ stores the last number in the same commit as the messages, so each arrives once 
 """
 
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -17,6 +18,7 @@ SITE_KEY: Final = "site:"
 POSITION_KEY: Final = "position:"
 SHARES_MAX: Final = 256
 """The shared subscriptions of one daemon."""
+_QUESTIONS_MAX: Final = 4_096
 _RELEASED_MAX: Final = 65_536
 _Name = Annotated[str, Meta(min_length=1, max_length=1_024)]
 
@@ -53,6 +55,8 @@ class SiteUpdate(Struct, omit_defaults=True):
     """The shared subscriptions whose workers at the sender have no room."""
     clients: dict[str, tuple[str, Annotated[float, Meta(ge=0, le=1e12)]]] = {}
     """The login and the stamp of the latest connection, by client id."""
+    jobs: dict[_Name, Annotated[list[int], Meta(max_length=_QUESTIONS_MAX)]] = {}
+    """The jobs of which the sender has copies, by shared subscription. The response then has their states too."""
 
     def messages(self) -> list[MqttMessage]:
         """Return the messages of all entries and wills."""
@@ -102,8 +106,8 @@ class MqttSite:
         self.lacks_wills: dict[int, None] = {}
         self.given_wills: set[int] = set()
         """The wills of this site's clients that it has or is about to get."""
-        self.working_since_s: dict[str, float] = {}
-        """Since when it has been reachable with a worker, for each shared subscription."""
+        self.questions: dict[int, str] = {}
+        """The jobs to ask it about, each with its shared subscription."""
         self.is_leaf: bool = False
         self.lacks_clients: dict[str, None] = {}
         self.follows_room: bool = False
@@ -122,7 +126,7 @@ class MqttSite:
     def has_news(self) -> bool:
         """Whether an update is due."""
         lacks_state = self.lacks_interest or self.lacks_wills or self.lacks_clients or self.lacks_room
-        return bool(lacks_state or self.backlog.entries or self.record.was_lost)
+        return bool(lacks_state or self.questions or self.backlog.entries or self.record.was_lost)
 
     @property
     def has_unshared(self) -> bool:
@@ -183,6 +187,8 @@ class MqttSite:
             update.interest, self.lacks_interest = interest, False
             self.interests_sent += 1
             used = sum(len(each.encode()) + 8 for each in (*interest.names, *interest.shares, *(interest.others or ())))
+        for job_id, share in islice(self.questions.items(), min(_QUESTIONS_MAX, room_bytes // 64)):
+            update.jobs.setdefault(share, []).append(job_id)
         for seq, entry in self.backlog.entries.items():
             size = entry.size_bytes
             if seq >= epoch_end or (used and used + size > room_bytes):

@@ -3,10 +3,8 @@
 from fnmatch import fnmatchcase
 
 EXPECTED = (
-    ("false receipt: publish to shared", "", "Each site decides by itself whose turn it is."),
     ("check stays red: queue_twins", "capture", "Copies that are created at the same moment both claim their name."),
     ("check stays red: delays", "chain", "The keepers at the two ends of a chain try to compare their values."),
-    ("*loss: publish to shared", "", "Each site decides by itself whose turn it is."),
 )
 """A pattern for the kind of breach, the faults or options of which a plan needs one (if any), and the cause."""
 

@@ -130,7 +130,11 @@ class LaneReader:
         if message.retain:
             self._winners.note(route, message, arrival.author, stamp_of(arrival.message.headers))
         if not arrival.is_from_client:  # a client's own site chooses among those that share a subscription
-            self._dispatch.to_own_groups(route, message, arrival.message.id, now, arrival.age_s, arrival.may_reach)
+            counts = self._dispatch.space.counts
+            dropped = counts["messages_dropped_backlog_full"]
+            self._dispatch.to_own_groups(route, message, arrival.message.id, now, arrival.age_s > 0, arrival.may_reach)
+            if counts["messages_dropped_backlog_full"] > dropped:
+                arrival.refusal = "a shared subscription there is full: raise mqtt.backlog_bytes_max"
         self._traced.message_id = b""
 
     def _full_session(self, route: TopicRoute, message: MqttMessage) -> MqttSession | None:

@@ -14,6 +14,7 @@ from dep2p.errors import Dep2pError, HandlerError
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.mqtt.broker import MqttBroker
+from dep2p.protocols.mqtt.job_copies import JobState
 from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteUpdate
@@ -35,6 +36,9 @@ _WITHDRAWN_S: Final = 600.0
 
 _logger = logging.getLogger("dep2p.daemon.mqtt")
 _decode_update: Final = msgspec.msgpack.Decoder(SiteUpdate).decode
+_decode_answer: Final[Callable[[bytes], int | tuple[int, list[JobState]]]] = msgspec.msgpack.Decoder(
+    int | tuple[int, list[JobState]]
+).decode
 
 
 class SiteLinks:
@@ -110,6 +114,7 @@ class SiteLinks:
                 self._federation.start_over(site)
             elif not is_up and down_s >= site_timeout_s:
                 self._federation.release_wills(site, down_s, now)
+                self._broker.dispatch.take_over_from(site, now)
             if site.peer in self._announced or not is_up:
                 self._withdrawn_at_s[site] = now
             elif site.record.interest.others is not None and now - self._withdrawn_at_s.get(site, now) > _SILENT_S:
@@ -120,7 +125,7 @@ class SiteLinks:
                 or now - self._withdrawn_at_s.setdefault(site, now) > _WITHDRAWN_S
             ):
                 self._withdrawn_at_s.pop(site, None)
-                self._federation.forget(site)
+                self._federation.forget(site, now)
 
     def _retry_now(self, site: MqttSite) -> None:
         if site in self._pausing:
@@ -159,9 +164,10 @@ class SiteLinks:
             await self._store.wait(self._broker.space.journal.ticket)  # also on a full disk, which this relieves
         body = encode_record(update)
         answer = await self._messaging.request(site.peer, LINK_NAME, body, timeout_s=_TIMEOUT_S)
-        run = msgspec.msgpack.decode(answer, type=int)
+        decoded = _decode_answer(answer)
+        run, states = (decoded, ()) if isinstance(decoded, int) else decoded
         if self._federation.sites.get(site.peer) is site:
-            self._federation.confirmed(site, update, self._clock())
+            self._federation.confirmed(site, update, states, self._clock())
             self.interest.answered(site)
             self._withdrawn_at_s.pop(site, None)
             self._federation.note_run(site, run)
@@ -180,5 +186,6 @@ class SiteLinks:
             self._broker.restore_statuses(lambda name, _: realm.allows(request.peer, RightKind.SUBSCRIBE, name), now)
             self._broker.prompt_births(self._federation.site(request.peer), now)
         self._retry_now(site := self._federation.site(request.peer))
-        await self._store.wait(None if update.entries else self._broker.space.journal.ticket)
-        return encode_record(site.own_run)
+        states = self._federation.job_states(site.peer, update)
+        await self._store.wait(None if update.entries or states else self._broker.space.journal.ticket)
+        return encode_record((site.own_run, states) if states else site.own_run)

@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from tests.daemon.mqtt.test_sites import publish_all
+from dep2p.testing import MemoryNetwork
+from tests.daemon.mqtt.test_sites import isolate, publish_all
 from tests.daemon.mqtt.world import open_sites
 
 JOBS = [b"%d" % each for each in range(400)]
@@ -51,3 +52,44 @@ async def test_jobs_end_with_their_subscription_and_are_counted(autojump_clock):
         await worker.drop()
         assert await (await site.subscriber(SHARE)).payloads() == []
         assert site.server.counts["messages_dropped_session_expired"] == len(JOBS)
+
+
+async def publish_natively(node, jobs):
+    for each in jobs:
+        await node.publish_reliably("jobs", each)
+
+
+@pytest.mark.parametrize("is_native", [False, True])
+async def test_a_site_that_never_returns_takes_no_job_with_it(autojump_clock, is_native):
+    network = MemoryNetwork()
+    async with open_sites(2, network=network) as (here, there):
+        worker, done = await there.subscriber(SHARE), [b"done"] * 10
+        await publish_all(await here.connect(), "jobs", 1, done)
+        assert await worker.payloads(wait_s=5) == done
+        await here.subscriber(SHARE)
+        await (publish_natively(here.node, JOBS) if is_native else publish_all(await here.connect(), "jobs", 1, JOBS))
+        await trio.sleep(10)
+        isolate(network, there, [here])
+        await here.restart()
+        assert sorted(await (await here.subscriber(SHARE)).payloads(wait_s=60)) == sorted(JOBS)
+
+
+async def test_a_programs_jobs_come_once_while_the_sites_disagree_about_their_workers(autojump_clock):
+    async with open_sites(3, network=MemoryNetwork(latency_s=0.05)) as sites:
+        *staying, leaving = [await each.subscriber(SHARE) for each in sites]
+        await leaving.stream.aclose()
+        await publish_natively(sites[0].node, JOBS[:60])
+        assert sorted([job for each in staying for job in await each.payloads(wait_s=10)], key=int) == JOBS[:60]
+        await trio.sleep(40)
+        assert not any(each.server.site.broker.dispatch.copies.by_id for each in sites)
+
+
+async def test_a_site_that_was_cut_off_repeats_no_job_of_a_program(autojump_clock):
+    network = MemoryNetwork()
+    async with open_sites(2, network=network) as sites:
+        near, far = [await each.subscriber(SHARE) for each in sites]
+        isolate(network, sites[1], sites)
+        await publish_natively(sites[0].node, JOBS[:20])
+        assert sorted(await near.payloads(wait_s=30), key=int) == JOBS[:20]
+        network.heal()
+        assert await far.payloads(wait_s=100) == []
