@@ -55,11 +55,14 @@ class MqttConfig:
     """Seconds for which a persistent session, or the backlog of another site, is kept while it is away."""
     site_timeout_s: float = 10.0
     """Seconds for which another site must be unreachable before the wills of its clients are published."""
+    prefix: str = ""
+    """What the topics of this daemon's clients start with in the realm, such as "farm/". The clients do not see it,
+    and cannot reach other topics."""
     local_topics: tuple[str, ...] = ()
     """MQTT filters, such as "camera/#", whose messages and retained values stay among this daemon's clients."""
     failover_sites: tuple[str, ...] = ()
     """Peer ids of the sites that serve the same clients. A client that connects to one of them ends its session here,
-    if it has the same client id and login."""
+    if it has the same client id and login. If it is empty, only users of password files and certificates fail over."""
     bridge: str = ""
     """HOST:PORT of another broker to exchange messages with, such as "mqtt.example.com:8883"; "" disables it."""
     bridge_out: tuple[str, ...] = ()

@@ -37,6 +37,7 @@ class KnownReaders:
         self._interest = pubsub.interest
         self._membership = membership
         self._with_lanes: set[PeerId] = {membership.rights.own}
+        self._noted: set[PeerId] = set()
         self._stored: dict[PeerId, _StoredReader] = {}
         self._prefixes: dict[PeerId, frozenset[str]] = {}
         self._sites: set[PeerId] = set()
@@ -50,6 +51,7 @@ class KnownReaders:
 
     def note_lanes(self, peer: PeerId) -> None:
         """Note that a member has lanes, although this node may never have been connected to it."""
+        self._noted.add(peer)
         if peer not in self._with_lanes:
             self._with_lanes.add(peer)
             self._changed.set()
@@ -133,4 +135,4 @@ class KnownReaders:
         for peer in before:
             self._prefixes.pop(peer, None)
             self._context.note(_NOTE + peer, None)
-        self._with_lanes &= {membership.rights.own, *self._stored, *self._sites}
+        self._with_lanes &= {membership.rights.own, *self._stored, *self._sites, *self._noted}

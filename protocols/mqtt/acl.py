@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.topics import is_hidden, is_local, parse_filter
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind, RightSet, includes, overlap
@@ -40,6 +41,12 @@ class AclRights(RightSet):
         """Raises MqttError if a filter is not valid."""
         super().__init__()
         self._rules = [(rule.kinds, name) for rule in rules for name in parse_filter(rule.text).names]
+
+    def under(self, prefix: SitePrefix) -> "AclRights":
+        """Return the same rules for the topics of a site that has a prefix."""
+        moved = AclRights([])
+        moved._rules = [(kinds, prefix.name(name)) for kinds, name in self._rules]
+        return moved
 
     def allows(self, kind: RightKind, name: str = EVERY_NAME) -> bool:
         """Return whether the operation is allowed on a native name, or on all names of a pattern."""

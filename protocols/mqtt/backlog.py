@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from dep2p.protocols.fairness.shares import SHARE_OF_FREE, MemberShares
 from dep2p.protocols.mqtt.journal import BrokerJournal, encode_record
 from dep2p.protocols.mqtt.packets import MqttMessage
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.queues.records import MessageRow
 
 _ENTRY_BYTES: Final = 320
@@ -57,6 +58,7 @@ class BrokerSpace:
     def __init__(self, backlog_bytes_max: int, bytes_max: int, counts: Counter[str]) -> None:
         self.journal: BrokerJournal = BrokerJournal()
         self.counts = counts
+        self.prefix: SitePrefix = SitePrefix()
         self.on_dropped: Callable[[str, MqttMessage, str], None] = lambda _client_id, _message, _reason: None
         self.on_room: Callable[[str, float], None] = lambda _share, _now: None
         """Called with a shared subscription and the time, when one of its workers may have room again."""

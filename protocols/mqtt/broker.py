@@ -66,7 +66,7 @@ class MqttBroker:
         self.limits = limits
         self.space: BrokerSpace = dispatch.space
         self.sessions: dict[str, MqttSession] = {}
-        self.failover: Failover = Failover(self.sessions, self._end_moved)
+        self.failover: Failover = Failover(dispatch.realm, self.sessions, self._end_moved)
         self.federation: Federation = Federation(dispatch, self.failover, rng)
         self.needs_new_cover: bool = False
         """Whether the node may follow more names than the clients need."""
@@ -127,10 +127,16 @@ class MqttBroker:
 
     def add(self, client_id: str, record: SessionRecord, rights: RightSet) -> MqttSession:
         """Add a new or a stored session."""
-        session = self.sessions[client_id] = MqttSession(self.space, client_id, replace(record, filters={}), rights)
+        prefix = self.space.prefix
+        filters = {prefix.filter(text, record.prefix): options for text, options in record.filters.items()}
+        record = replace(record, filters={}, prefix=prefix.text)
+        session = self.sessions[client_id] = MqttSession(self.space, client_id, record, rights)
         self._by_token.setdefault(record.token, {})[session] = None
-        for text, options in record.filters.items():
-            self._add_filter(session, text, parse_filter(text), options)
+        for text, options in filters.items():
+            try:
+                self._add_filter(session, text, parse_filter(text), options)
+            except MqttError:  # a new prefix has made it too long
+                self.space.counts["subscriptions_refused"] += 1
         return session
 
     def refresh_rights(self) -> None:
@@ -158,14 +164,10 @@ class MqttBroker:
     def attach(self, session: MqttSession, outlet: Outlet, will: Will | None, connack: bytes, now: float) -> None:
         """Connect a client to its session. It is accepted once the session and the will are on disk."""
         self._due.pop(session, None)
-        self.take_will(session)
-        if will is not None:
-            will.message.will_id = random_id(self._rng)
-            delay_s = min(will.delay_s, session.record.expiry_s)
-            self.federation.lodge(will.message.will_id, replace(will, delay_s=delay_s))
-        session.record.will, session.record.left_at_s = will, None
+        self._set_will(session, will)
+        session.record.left_at_s = None
         self.failover.stamp(session, now)
-        self.federation.connected(session.client_id)
+        self.federation.connected(session)
         outlet.token = session.record.token
         outlet.put(connack, session.save())
         outlet.is_accepted = True
@@ -238,6 +240,22 @@ class MqttBroker:
 
     # Wills
 
+    def _set_will(self, session: MqttSession, will: Will | None) -> None:
+        self.take_will(session)
+        if will is not None:
+            will = session.record.will = replace(will, message=replace(will.message, will_id=random_id(self._rng)))
+            delay_s = min(will.delay_s, session.record.expiry_s)
+            self.federation.lodge(will.message.will_id, replace(will, delay_s=delay_s))
+
+    def renew_wills(self) -> None:
+        """Give new ids to wills that were published wrongly. Other leaves would take the true ones for repetitions."""
+        for session in self.sessions.values():
+            if session.outlet is not None and session.record.will is not None:
+                status = session.status
+                self._set_will(session, session.record.will)
+                session.status = status
+                session.save()
+
     def take_will(self, session: MqttSession) -> Will | None:
         """Remove a session's will, here and at the other sites."""
         will, session.record.will, session.status = session.record.will, None, None
@@ -273,7 +291,11 @@ class MqttBroker:
                 continue
             topic = will.message.topic
             would_lose = not record.expiry_s and any(each.qos for each in record.filters.values())
-            if site in self._table.route(topic).sites and (topic.startswith(_SPARKPLUG) or not would_lose):
+            is_read = any(
+                site.peer in (each.peer, each.is_indirect and each.record.interest.hub)
+                for each in self._table.route(topic).sites
+            )
+            if is_read and (_SPARKPLUG in topic or not would_lose):
                 self._dismiss(session, error, now)
 
     # Subscriptions

@@ -84,6 +84,7 @@ class MqttConversation:
         self._broker = broker
         self._dispatch = broker.dispatch
         self._counts = broker.space.counts
+        self._prefix = broker.space.prefix
         self._authenticate = authenticate
         self._aliases: dict[int, bytes] = {}
         self._allowed: TopicRoute | None = None
@@ -208,6 +209,7 @@ class MqttConversation:
             raise MqttError(ReasonCode.CLIENT_ID_INVALID, "a persistent session needs a client id")
         access = self._authenticate(client_id)
         if packet.will is not None:
+            self._prefix.add(packet.will.message)
             route = self._dispatch.table.route(packet.will.message.topic)
             try:
                 self._require_publish(access.rights, route)
@@ -228,6 +230,8 @@ class MqttConversation:
 
     def _publish(self, session: MqttSession, packet: PublishPacket, pending: Publications, now: float) -> None:
         message, journal = packet.message, self._broker.space.journal
+        if self._prefix.text:
+            self._prefix.add(message)
         if packet.properties.numbers:
             self._apply_properties(message, packet.properties.numbers, now)
         kind = packets.PUBACK if message.qos == 1 else packets.PUBREC
@@ -318,7 +322,7 @@ class MqttConversation:
             case packets.SubscribePacket():
                 self._subscribe(session, packet, now)
             case packets.UnsubscribePacket():
-                existed = [self._broker.unsubscribe(session, text) for text in packet.filters]
+                existed = [self._broker.unsubscribe(session, self._prefix.filter(text)) for text in packet.filters]
                 codes = [0 if each else ReasonCode.NO_SUBSCRIPTION_EXISTED for each in existed]
                 self._answer(session, packets.UNSUBACK, packet.packet_id, codes if self.outlet.is_v5 else [])
             case packets.DisconnectPacket():
@@ -335,7 +339,8 @@ class MqttConversation:
     def _subscribe(self, session: MqttSession, packet: packets.SubscribePacket, now: float) -> None:
         codes: list[int] = []
         granted: dict[str, tuple[str, ...]] = {}
-        for text, options in packet.filters:
+        for given, options in packet.filters:
+            text = self._prefix.filter(given)
             if options.no_local and text.startswith(SHARE_PREFIX):
                 raise violation("a shared subscription cannot have the option no local")
             try:

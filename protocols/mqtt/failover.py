@@ -1,18 +1,37 @@
 """Lets a client use any of several sites: its latest connection ends its sessions at the others."""
 
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
+from typing import Final
 
+from dep2p.protocols.mqtt.dispatch import BrokerRealm
+from dep2p.protocols.mqtt.passwords import USER_PREFIX
 from dep2p.protocols.mqtt.session import MqttSession
-from dep2p.protocols.mqtt.site import MqttSite, SiteUpdate
+from dep2p.protocols.mqtt.site import MqttSite, SiteUpdate, StampedLogin
+from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind
+
+_PLACES_MAX: Final = 131_072
+
+
+def _is_user(login: str) -> bool:
+    """Tokens of one name, and anonymous clients, may be different devices at different sites."""
+    return login.startswith(USER_PREFIX) and login != USER_PREFIX
 
 
 class Failover:
     """Stamps each connection. A stamp exceeds all that this site has seen, so clocks matter only in a partition."""
 
-    def __init__(self, sessions: Mapping[str, MqttSession], end: Callable[[MqttSession, float], None]) -> None:
+    def __init__(
+        self, realm: BrokerRealm, sessions: Mapping[str, MqttSession], end: Callable[[MqttSession, float], None]
+    ) -> None:
         self._sessions = sessions
         self._end = end
+        self._realm = realm
+        self._places: OrderedDict[int, tuple[float, MqttSite | None]] = OrderedDict()
+        """For a hub: when and where each user's client last connected, by a hash. None stands for this site."""
+        self.scope: str | None = None
+        """Users fail over between the sites with the same scope, which is their prefix. None turns that off."""
         self._latest_s = 0.0
         self.peers: Collection[str] = ()
         """The sites that have the same logins. At any other, the same name may be another device."""
@@ -21,23 +40,59 @@ class Failover:
         """Note a new connection."""
         before_s = max(self._latest_s, session.record.connected_at_s)
         self._latest_s = session.record.connected_at_s = max(now, math.nextafter(before_s, math.inf))
+        self._note_place(None, self.scope, session.client_id, (session.record.token, self._latest_s))
+
+    def must_tell(self, site: MqttSite, session: MqttSession) -> bool:
+        """Whether a site hears of a session's connections from this one. A leaf hears of users from its hub."""
+        is_of_user = self.scope is not None and _is_user(session.record.token)
+        return site.peer in self.peers or (is_of_user and not site.record.interest.hub)
 
     def start_over(self, site: MqttSite) -> None:
         """Tell a site about all sessions."""
-        if site.peer in self.peers:
-            site.lacks_clients = dict.fromkeys(self._sessions)
+        if self.peers or self.scope is not None:
+            site.lacks_clients = {key: None for key, each in self._sessions.items() if self.must_tell(site, each)}
 
     def fill(self, site: MqttSite, update: SiteUpdate, room_bytes: int) -> None:
         """Put the connections that a site has not heard of into an update."""
+        for client_id, stamped in site.lacks_moved.items():
+            if room_bytes <= 0:
+                return
+            update.moved[client_id] = stamped
+            room_bytes -= len((client_id + stamped[0]).encode()) + 16
         while site.lacks_clients and room_bytes > 0:
             if (session := self._sessions.get(site.lacks_clients.popitem()[0])) is not None:
                 update.clients[session.client_id] = session.record.token, session.record.connected_at_s
                 room_bytes -= len((session.client_id + session.record.token).encode()) + 16
 
     def receive(self, site: MqttSite, update: SiteUpdate, now: float) -> None:
-        """End the sessions whose clients have since connected to a site."""
-        for client_id, (login, at_s) in update.clients.items() if site.peer in self.peers else ():
-            self._latest_s = max(self._latest_s, at_s)
-            session = None if client_id.startswith("$") else self._sessions.get(client_id)  # each site has a $bridge
-            if session is not None and session.record.token == login and session.record.connected_at_s < at_s:
-                self._end(session, now)
+        """End the sessions whose clients have moved. Only a site with all topics speaks for users."""
+        kinds, scope = (RightKind.PUBLISH, RightKind.SUBSCRIBE), site.record.interest.scope
+        is_trusted = all(self._realm.allows(site.peer, kind, EVERY_NAME) for kind in kinds)
+        ends_users = is_trusted and self.scope is not None
+        for client_id, stamped in update.clients.items():
+            if is_trusted:
+                self._note_place(site, scope, client_id, stamped)
+            if site.peer in self.peers or (ends_users and scope == self.scope and _is_user(stamped[0])):
+                self._end_older(client_id, *stamped, now)
+        for client_id, stamped in update.moved.items():
+            if ends_users and _is_user(stamped[0]):
+                self._end_older(client_id, *stamped, now)
+
+    def _end_older(self, client_id: str, login: str, at_s: float, now: float) -> None:
+        self._latest_s = max(self._latest_s, at_s)
+        session = None if client_id.startswith("$") else self._sessions.get(client_id)  # each site has a $bridge
+        if session is not None and session.record.token == login and session.record.connected_at_s < at_s:
+            self._end(session, now)
+
+    def _note_place(self, site: MqttSite | None, scope: str | None, client_id: str, stamped: StampedLogin) -> None:
+        """Tell only the leaf that has the older session, so that the others stay idle."""
+        if scope is None or not _is_user(stamped[0]):
+            return
+        key, place = hash((scope, stamped[0], client_id)), (stamped[1], site)
+        (_, left), latest = sorted((self._places.pop(key, place), place), key=lambda each: each[0])
+        self._places[key] = latest
+        if len(self._places) > _PLACES_MAX:
+            self._places.popitem(last=False)
+        if left is not None and left is not latest[1] and left.record.interest.hub == self._realm.own:
+            left.lacks_moved[client_id] = stamped[0], latest[0]
+            self._realm.wake(left)

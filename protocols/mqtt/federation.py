@@ -8,12 +8,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import BacklogEntry
+from dep2p.protocols.mqtt.directory import SiteDirectory
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
 from dep2p.protocols.mqtt.failover import Failover
 from dep2p.protocols.mqtt.fields import read_properties
 from dep2p.protocols.mqtt.job_copies import JobCopy, JobState
+from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import malformed
+from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteRecord, SiteUpdate
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.right_set import RightKind
@@ -47,6 +50,7 @@ class Federation:
         self._number = 0
         self._wills: dict[int, Will] = {}
         self.sites: dict[PeerId, MqttSite] = {}
+        self.directory: SiteDirectory = SiteDirectory(self._realm, self.sites)
         self.cursors: dict[str, tuple[bytes, int]] = {}
         """The epoch and the number of the last message of a client that each lane has brought."""
         self.on_released: Callable[[PeerId, MqttMessage], None] = lambda _peer, _will: None
@@ -78,6 +82,7 @@ class Federation:
         self._set_interest(site, SiteInterest())
         self._dispatch.take_over_from(site, now, is_final=True)
         self.sites.pop(site.peer).discard()
+        self.directory.review(site.peer)
         for lane in [lane for lane in self.cursors if lane.startswith(site.peer)]:
             del self.cursors[lane]
             self._space.journal.put(LANE_KEY + lane, None)
@@ -87,6 +92,8 @@ class Federation:
         for text in site.record.interest.shares:
             self._table.leave_group(text, site)
         site.record.interest = interest
+        site.is_leaf |= bool(interest.hub)
+        site.is_indirect = bool(interest.hub) and self._realm.is_leaf(self._realm.own)
         self._table.add(interest.names, site)
         for text, connected in interest.shares.items():
             self._table.group(text).sites[site] = connected
@@ -99,17 +106,25 @@ class Federation:
             site.lacks_interest = True
             self._realm.wake(site)
 
+    def use_hub(self, hub: PeerId) -> None:
+        """Set `SiteDirectory.hub`. A new run makes the hub repeat the list, which this leaf has ignored so far."""
+        if hub != self.directory.hub:
+            self.directory.hub, self.directory.listed = hub, {}
+            if hub:
+                self.site(hub).own_run = random_id(self._rng)
+            self.interest_changed()
+
     def _room_changed(self) -> None:
         for site in self.sites.values():
             if site.follows_room:
                 site.lacks_room = True
                 self._realm.wake(site)
 
-    def connected(self, client_id: str) -> None:
+    def connected(self, session: MqttSession) -> None:
         """Tell the sites between which clients fail over about a connection."""
         for site in self.sites.values():
-            if site.peer in self._failover.peers:
-                site.lacks_clients[client_id] = None
+            if self._failover.must_tell(site, session):
+                site.lacks_clients[session.client_id] = None
                 self._realm.wake(site)
 
     def ask_about_jobs(self, now: float) -> None:
@@ -154,6 +169,8 @@ class Federation:
     def _needs_will(self, site: MqttSite, will: Will) -> bool:
         """A leaf needs only the wills that it subscribes to, if another site can publish them in the realm."""
         route = self._table.route(will.message.topic)
+        if site.is_indirect and self._may_publish_will(PeerId(site.record.interest.hub), route.name):
+            return False
         if not site.is_leaf or site in route.sites:
             return True
         deputies = (each.peer for each in self.sites.values() if each.is_up and not each.is_leaf and each.run)
@@ -171,6 +188,7 @@ class Federation:
         """Send a site everything that it keeps in memory, since it may have missed some."""
         site.start_over(will_id for will_id, will in self._wills.items() if self._needs_will(site, will))
         self._failover.start_over(site)
+        self.directory.start_over(site)
         self._realm.wake(site)
 
     def note_run(self, site: MqttSite, run: int) -> None:
@@ -185,10 +203,12 @@ class Federation:
         self._number += 1
         update = SiteUpdate(site.own_run, self._number, site.record.epoch, now)
         shares = {text: len(group.connected()) for text, group in self._table.groups.items() if group.sessions}
-        site.fill(update, replace(wanted, shares=shares), self._wills, room_bytes)
+        interest = replace(wanted, shares=shares, hub=self.directory.hub, scope=self._failover.scope)
+        site.fill(update, interest, self._wills, room_bytes)
         update.full_shares, site.lacks_room = [text for text in shares if self._table.groups[text].is_full], False
         site.follows_room |= bool(update.full_shares)
         self._failover.fill(site, update, room_bytes // 4)
+        self.directory.fill(site, update, room_bytes - len(encode_record(update)) // 2 if site.lacks_sites else 0)
         self._withdraw_denied_wills(site, RightKind.SUBSCRIBE, update)
         # The site may have lost a right while its messages waited.
         by_topic = {message.topic: message for message in update.messages()}
@@ -229,6 +249,13 @@ class Federation:
         """Whether this site has published a will already, while its own site was lost."""
         return bool(will_id) and peer in self.sites and will_id in self.sites[peer].record.released
 
+    def holders_of(self, will: MqttMessage) -> list[PeerId]:
+        """Return the subscribed sites that deliver a lost site's will by themselves."""
+        lost = self.lost_site_of(will.will_id)
+        is_of_leaf = lost is not None and self.sites[lost].is_leaf and self._realm.has_lanes(lost)
+        sites = self._table.route(will.topic).sites
+        return [each.peer for each in sites if each.peer == lost or not (is_of_leaf and each.record.interest.hub)]
+
     def lost_site_of(self, will_id: int) -> PeerId | None:
         """Return the site in whose place this one has published a will."""
         return next((peer for peer in self.sites if self.has_released(peer, will_id)), None)
@@ -241,16 +268,11 @@ class Federation:
         if update.number <= site.number:
             return
         site.number, site.full_shares = update.number, frozenset(update.full_shares)
-        self._failover.receive(site, update, now)
         self.set_reachable(site, True, now)
-        if update.interest is not None and update.interest != site.record.interest:
-            # Its workers may have ended with a crash, or with a stop that it has not finished yet.
-            self._dispatch.jobs.expect_workers(filter(self._dispatch.jobs.first, site.record.interest.shares), now)
-            self._set_interest(site, update.interest)
-            site.save()
-            for will_id in self._wills if site.is_leaf else ():
-                self._review_will(site, will_id)
-            self._rebalance(site, now)
+        self._take_interest(site, update.interest, now)
+        self._failover.receive(site, update, now)
+        if peer == self.directory.hub:
+            self._take_directory(update, now)
         for entry in site.new_entries(update):
             if entry.message.expires_at_s is not None:  # the two clocks need not agree
                 entry.message.expires_at_s += now - update.sent_at_s
@@ -261,6 +283,32 @@ class Federation:
         if update.was_lost:
             self.start_over(site)
 
+    def _take_interest(self, site: MqttSite, interest: SiteInterest | None, now: float) -> None:
+        if interest is None or interest == (before := site.record.interest):
+            return
+        # Its workers may have ended with a crash, or with a stop that it has not finished yet.
+        self._dispatch.jobs.expect_workers(filter(self._dispatch.jobs.first, before.shares), now)
+        self._set_interest(site, interest)
+        site.save()
+        if interest.hub != before.hub:
+            if site.is_indirect and site.run:  # it has wills from the time when the two were linked
+                site.lacks_room |= bool(site.given_wills)
+            self.start_over(site)
+        for will_id in self._wills if site.is_leaf else ():
+            self._review_will(site, will_id)
+        self._rebalance(site, now)
+
+    def _take_directory(self, update: SiteUpdate, now: float) -> None:
+        self.directory.receive(update)
+        for peer, entry in update.sites.items():
+            if peer in (self._realm.own, self.directory.hub):
+                continue
+            if entry is not None:
+                self._take_interest(site := self.site(peer), entry.interest, now)
+                self.set_reachable(site, entry.is_up or site.is_up, now)
+            elif peer in self.sites and self.sites[peer].is_indirect:
+                self.forget(self.sites[peer], now)
+
     def job_states(self, peer: PeerId, update: SiteUpdate) -> list[JobState]:
         """Answer the questions of an update that was received."""
         states: list[JobState] = []
@@ -270,7 +318,8 @@ class Federation:
         return states
 
     def _check(self, update: SiteUpdate) -> None:
-        for text in chain(update.jobs, () if update.interest is None else update.interest.shares):
+        interests = [update.interest, *(each.interest for each in update.sites.values() if each is not None)]
+        for text in chain(update.jobs, *(each.shares for each in interests if each is not None)):
             if not parse_filter(text).is_shared:
                 raise malformed("a shared subscription has no name")
         for message in update.messages():
@@ -327,7 +376,8 @@ class Federation:
             route = self._table.route(message.topic)
             self._space.counts["wills_published_for_sites"] += 1
             self._dispatch.to_sessions(route, message, None, now)
-            self._dispatch.to_own_groups(route, message, b"%d" % message.will_id, now)
+            holders = self.holders_of(message)
+            self._dispatch.to_own_groups(route, message, b"%d" % message.will_id, now, False, holders.__contains__)
             self.on_released(site.peer, message)
             able = (peer for peer in peers if self._may_publish_will(peer, route.name))
             if next(able, None) != self._realm.own:

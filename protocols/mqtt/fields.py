@@ -68,6 +68,8 @@ class Properties(Struct):
     user: list[tuple[str, str]] = []
     forwarded: bytes = b""
     """Those of `FORWARDED`, encoded as they came."""
+    response_topic_at: int = 0
+    """The offset of that property."""
 
 
 NO_PROPERTIES: Final = Properties()
@@ -158,6 +160,8 @@ def read_properties(data: bytes, allowed: Collection[int] = FORWARDED) -> Proper
             text = found.strings[key] = reader.text()
             if key == Property.RESPONSE_TOPIC and (not text or "+" in text or "#" in text):
                 raise violation("the response topic is empty or contains a wildcard")
+            if key == Property.RESPONSE_TOPIC:
+                found.response_topic_at = start
         if key in FORWARDED:
             found.forwarded += data[start : reader.position]
     return found

@@ -66,6 +66,8 @@ class Outlet:
 
     def offer(self, message: MqttMessage, retain: bool, identifiers: Sequence[int], now: float) -> str:
         """Queue a message at QoS 0; return why it is dropped, or ""."""
+        if self._space.prefix.text:
+            message = self._space.prefix.removed(message)
         data = encode_publish(self.is_v5, message, retain, 0, identifiers, now)
         if len(data) > self.packet_bytes_max:
             self._space.counts["messages_dropped_too_large"] += 1

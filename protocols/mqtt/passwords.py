@@ -11,6 +11,8 @@ from msgspec import Struct
 _HASH: Final = re.compile(
     r"\$(?:6|7\$([1-9][0-9]{0,6}))\$((?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?)\$([A-Za-z0-9+/]{86}==)"
 )
+USER_PREFIX: Final = "user:"
+"""Marks a user's name where a token's could stand. No token has a colon in its name."""
 
 
 class PasswordHash(Struct, frozen=True):

@@ -58,6 +58,8 @@ class SessionRecord(Struct):
     packet ids and repeats any later subscriptions."""
     connected_at_s: float = 0.0
     """Orders the client's connections to several sites; see `Failover`."""
+    prefix: str = ""
+    """The site's prefix, which the filters include."""
 
 
 class SessionProgress(Struct):
@@ -123,7 +125,7 @@ class MqttSession:
 
     def may_read(self, name: str) -> bool:
         """Whether the client's token allows it to get the messages of a native name."""
-        return self.rights.allows(RightKind.SUBSCRIBE, name)
+        return self.rights.allows(RightKind.SUBSCRIBE, name) and not self._space.prefix.hides(name)
 
     def save(self) -> int:
         """Store the record if the session or its will must survive a crash, or else remove it. Returns the ticket."""
@@ -207,7 +209,8 @@ class MqttSession:
             data = encode_acknowledgement(PUBREL, packet_id)
         else:
             flags = entry.qos << 1 | entry.retain | (0 if is_new else DUP)
-            data = encode_publish(outlet.is_v5, message, flags, packet_id, entry.identifiers, now)
+            shown = self._space.prefix.removed(message) if self._space.prefix.text else message
+            data = encode_publish(outlet.is_v5, shown, flags, packet_id, entry.identifiers, now)
         is_expired = is_new and message.expires_at_s is not None and message.expires_at_s < now
         if is_expired or len(data) > outlet.packet_bytes_max:
             self._space.counts["messages_expired" if is_expired else "messages_dropped_too_large"] += 1

@@ -21,9 +21,10 @@ SHARES_MAX: Final = 256
 _QUESTIONS_MAX: Final = 4_096
 _RELEASED_MAX: Final = 65_536
 _Name = Annotated[str, Meta(min_length=1, max_length=1_024)]
+StampedLogin = tuple[str, Annotated[float, Meta(ge=0, le=1e12)]]
 
 
-class SiteInterest(Struct, frozen=True):
+class SiteInterest(Struct, frozen=True, omit_defaults=True):
     """What the clients of a site subscribe to."""
 
     names: Annotated[list[_Name], Meta(max_length=1_024)] = []
@@ -32,6 +33,24 @@ class SiteInterest(Struct, frozen=True):
     """The shared subscriptions, with the number of connected clients in each."""
     others: Annotated[list[_Name], Meta(max_length=1_024)] | None = None
     """If its subscriptions in pub/sub are wider than ``names``: what its programs and captures subscribe to."""
+    hub: Annotated[str, Meta(max_length=128)] = ""
+    """For a leaf: the site that tells it about the others."""
+    scope: Annotated[str, Meta(max_length=128)] | None = None
+    """See `Failover.scope`."""
+
+    @property
+    def size_bytes(self) -> int:
+        """About its size in an update."""
+        return sum(len(each.encode()) + 8 for each in (*self.names, *self.shares, *(self.others or ()), self.hub))
+
+
+class ListedSite(Struct, frozen=True, array_like=True):
+    """A site, as a hub describes it to its leaves."""
+
+    is_up: bool
+    has_lanes: bool
+    interest: SiteInterest | None
+    """None unless it is a leaf."""
 
 
 class SiteUpdate(Struct, omit_defaults=True):
@@ -53,8 +72,14 @@ class SiteUpdate(Struct, omit_defaults=True):
     entries: list[tuple[int, BacklogEntry]] = []
     full_shares: Annotated[list[_Name], Meta(max_length=SHARES_MAX)] = []
     """The shared subscriptions whose workers at the sender have no room."""
-    clients: dict[str, tuple[str, Annotated[float, Meta(ge=0, le=1e12)]]] = {}
+    clients: dict[str, StampedLogin] = {}
     """The login and the stamp of the latest connection, by client id."""
+    moved: dict[str, StampedLogin] = {}
+    """From a hub: the same for the receiver's clients that have connected elsewhere."""
+    sites: dict[PeerId, ListedSite | None] = {}
+    """From a hub: the sites that have changed; None for one that is gone."""
+    ends_sites: bool = False
+    """Whether the hub has listed all sites since it last set ``resets_wills``."""
     jobs: dict[_Name, Annotated[list[int], Meta(max_length=_QUESTIONS_MAX)]] = {}
     """The jobs of which the sender has copies, by shared subscription. The response then has their states too."""
 
@@ -110,6 +135,10 @@ class MqttSite:
         """The jobs to ask it about, each with its shared subscription."""
         self.is_leaf: bool = False
         self.lacks_clients: dict[str, None] = {}
+        self.lacks_moved: dict[str, StampedLogin] = {}
+        self.lacks_sites: dict[PeerId, None] = {}
+        self.is_indirect: bool = False
+        """Whether both are leaves, and its hub tells it about this one."""
         self.follows_room: bool = False
         """Whether it has sent jobs, or was told that there is no room for them. Other sites need not be dialed."""
         self.lacks_room: bool = False
@@ -123,10 +152,16 @@ class MqttSite:
         return self.record.down_at_s is None
 
     @property
+    def awaits_interest(self) -> bool:
+        """Whether it has yet to hear from this site itself what the clients here subscribe to."""
+        return self.lacks_interest and (self.follows_room or not self.is_indirect)
+
+    @property
     def has_news(self) -> bool:
         """Whether an update is due."""
-        lacks_state = self.lacks_interest or self.lacks_wills or self.lacks_clients or self.lacks_room
-        return bool(lacks_state or self.questions or self.backlog.entries or self.record.was_lost)
+        lacks_state = self.awaits_interest or self.lacks_wills or self.lacks_sites or self.lacks_room
+        lacks_clients = self.lacks_clients or self.lacks_moved
+        return bool(lacks_state or lacks_clients or self.questions or self.backlog.entries or self.record.was_lost)
 
     @property
     def has_unshared(self) -> bool:
@@ -183,10 +218,10 @@ class MqttSite:
         update.was_lost = self.record.was_lost
         used, epoch_end = 0, self._advance_epoch()
         update.epoch = self.record.epoch
-        if self.lacks_interest:
+        self.interests_sent += bool(self.awaits_interest or self.lacks_sites)
+        if self.awaits_interest:
             update.interest, self.lacks_interest = interest, False
-            self.interests_sent += 1
-            used = sum(len(each.encode()) + 8 for each in (*interest.names, *interest.shares, *(interest.others or ())))
+            used = interest.size_bytes
         for job_id, share in islice(self.questions.items(), min(_QUESTIONS_MAX, room_bytes // 64)):
             update.jobs.setdefault(share, []).append(job_id)
         for seq, entry in self.backlog.entries.items():
@@ -205,8 +240,8 @@ class MqttSite:
 
     def confirmed(self, update: SiteUpdate) -> None:
         """Forget what the site has stored."""
-        if update.interest is not None:
-            self.interests_confirmed = self.interests_sent
+        self.interests_confirmed = self.interests_sent
+        self.lacks_moved = {key: each for key, each in self.lacks_moved.items() if update.moved.get(key) != each}
         for seq, _ in update.entries:
             if seq in self.backlog.entries:  # else it went to another client of its shared subscription
                 self.backlog.finish(seq)
@@ -241,12 +276,16 @@ class MqttSite:
             self._wills_bytes += more
             self._space.free_bytes -= more
 
+    def note_released(self, will_ids: Iterable[int]) -> None:
+        """Remember that the local clients have got these wills."""
+        self.record.released = dict.fromkeys([*self.record.released, *will_ids][-_RELEASED_MAX:])
+        self.save()
+
     def release_wills(self, down_s: float) -> list[Will]:
         """Take the wills whose delay has passed."""
         due = {will_id: will for will_id, will in self.wills.items() if will.delay_s <= down_s}
         if due:
             self.lodge(dict.fromkeys(due))
-            self.record.released = dict.fromkeys([*self.record.released, *due][-_RELEASED_MAX:])
             self.record.was_lost = True
-            self.save()
+            self.note_released(due)
         return list(due.values())

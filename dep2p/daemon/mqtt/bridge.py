@@ -25,6 +25,7 @@ from dep2p.protocols.mqtt.bridge import BRIDGE_CLIENT_ID, BRIDGE_LOGIN, BridgeTe
 from dep2p.protocols.mqtt.broker import ClientAccess
 from dep2p.protocols.mqtt.encoder import encode_packet
 from dep2p.protocols.mqtt.packets import PINGREQ, FilterOptions
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.right_set import RightKind, overlap
@@ -81,7 +82,9 @@ def bridge_rights(config: MqttConfig) -> AclRights | None:
     except OSError as error:
         raise ConfigError(f"[mqtt] bridge: {error}.") from None
     rules = [AclRule((RightKind.SUBSCRIBE,), each) for each in config.bridge_out]
-    return AclRights(rules + [AclRule((RightKind.PUBLISH,), each) for each in config.bridge_in])
+    return AclRights(rules + [AclRule((RightKind.PUBLISH,), each) for each in config.bridge_in]).under(
+        SitePrefix(config.prefix)
+    )
 
 
 class _BridgeStream:
@@ -133,6 +136,7 @@ class MqttBridge:
         self._site = site
         self._parts = parts
         self._failure = ""
+        self._filters = [site.broker.space.prefix.filter(each) for each in config.bridge_out]
 
     async def run(self) -> None:
         """Serve until cancelled. If the bridge is off, only delete the session of an earlier one."""
@@ -162,9 +166,9 @@ class MqttBridge:
         """Make the session match the settings, so that it collects messages even before the first connection."""
         broker, now = self._site.broker, self._site.clock()
         session, _ = broker.open(BRIDGE_CLIENT_ID, access, False, broker.limits.session_expiry_max_s, now)
-        for text in [each for each in session.record.filters if each not in self._config.bridge_out]:
+        for text in [each for each in session.record.filters if each not in self._filters]:
             broker.unsubscribe(session, text)
-        for text in self._config.bridge_out:
+        for text in self._filters:
             broker.catch_up(session, text, broker.subscribe(session, text, _OPTIONS), now)
         session.save()
 
@@ -211,7 +215,7 @@ class MqttBridge:
         """Send the retained messages of QoS 0, which a session does not keep while it is away."""
         broker = self._site.broker
         session = broker.sessions[BRIDGE_CLIENT_ID]
-        patterns = [name for text in self._config.bridge_out for name in parse_filter(text).names]
+        patterns = [name for text in self._filters for name in parse_filter(text).names]
         for name, message in dict(each for pattern in patterns for each in self._site.retained(pattern)).items():
             # Where messages go both ways, the other broker may have the later value.
             if not message.qos and session.may_read(name) and not session.rights.allows(RightKind.PUBLISH, name):

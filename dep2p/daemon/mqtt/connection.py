@@ -9,7 +9,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.concurrency.wait_queue import Sleeper
-from dep2p.daemon.mqtt.logins import USER_PREFIX, MqttLogins
+from dep2p.daemon.mqtt.logins import MqttLogins
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.daemon.mqtt.transport import ClientBytes, acknowledge_segments
 from dep2p.daemon.shared_pool import SharedPool
@@ -19,7 +19,7 @@ from dep2p.protocols.mqtt.conversation import MqttConversation
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import ConnectPacket
-from dep2p.protocols.mqtt.passwords import PasswordHash
+from dep2p.protocols.mqtt.passwords import USER_PREFIX, PasswordHash
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 
 READ_BYTES: Final = 65_536

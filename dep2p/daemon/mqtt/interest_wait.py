@@ -32,7 +32,9 @@ class InterestWait:
 
     async def wait(self) -> None:
         """Return when the sites have the subscriptions of this moment."""
-        needed = {each: each.interests_sent + each.lacks_interest for each in self._sites.values()}
+        needed = {
+            each: each.interests_sent + bool(each.awaits_interest or each.lacks_sites) for each in self._sites.values()
+        }
 
         def lagging() -> list[MqttSite]:
             behind = (each for each, count in needed.items() if each.interests_confirmed < count)

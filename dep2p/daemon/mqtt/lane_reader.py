@@ -7,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from dep2p.daemon.mqtt.headers import comes_by_link, is_in_update, leaves_out, mqtt_message, will_id_of
+from dep2p.daemon.mqtt.headers import comes_by_link, is_in_place_of, is_in_update, leaves_out, mqtt_message, will_id_of
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.winning_values import WinningValues
@@ -121,9 +121,8 @@ class LaneReader:
         return True
 
     def _deliver(self, arrival: Arrival, route: TopicRoute, message: MqttMessage, now: float) -> None:
-        if arrival.is_from_client and self._federation.has_released(
-            arrival.author, will_id_of(arrival.message.headers)
-        ):
+        will_id = will_id_of(arrival.message.headers)
+        if will_id and arrival.is_from_client and not self._is_new_will(arrival, will_id):
             return
         self._traced.message_id = arrival.message.id
         self._dispatch.to_sessions(route, message, None, now)
@@ -136,6 +135,15 @@ class LaneReader:
             if counts["messages_dropped_backlog_full"] > dropped:
                 arrival.refusal = "a shared subscription there is full: raise mqtt.backlog_bytes_max"
         self._traced.message_id = b""
+
+    def _is_new_will(self, arrival: Arrival, will_id: int) -> bool:
+        """A will may come both from its own site, and from a hub that had lost that site."""
+        for site in self._federation.sites.values():
+            if is_in_place_of(arrival.message.headers, site.peer):
+                if will_id in site.wills or will_id in site.record.released:
+                    return False
+                site.note_released([will_id])
+        return not self._federation.has_released(arrival.author, will_id)
 
     def _full_session(self, route: TopicRoute, message: MqttMessage) -> MqttSession | None:
         """Return a connected session that has no room now, and is making some."""

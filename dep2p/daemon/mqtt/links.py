@@ -19,9 +19,11 @@ from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteUpdate
 from dep2p.protocols.realm.hub_messages import MemberQuery
+from dep2p.protocols.realm.lookups import ANSWER_MAX
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
+from dep2p.types import PeerId, parse_peer_id
 
 LINK_NAME: Final = SITE_KIND
 """The name of the request, and the kind of announcement by which sites find each other."""
@@ -31,6 +33,10 @@ _RETRY_UP_S: Final = 2.0
 _TIMEOUT_S: Final = 30.0
 _SILENT_S: Final = 5.0
 """After this long without a listener, a member no longer reports what its programs subscribe to."""
+_GATHER_S: Final = 0.1
+"""A hub collects the changes of sites for this long, since each goes to all leaves."""
+_HUB_S: Final = 3.0
+"""How long a leaf waits for its hub to announce a listener, before it looks for the other sites itself."""
 _WITHDRAWN_S: Final = 600.0
 """A member that runs this long without announcing a listener has turned it off."""
 
@@ -55,6 +61,11 @@ class SiteLinks:
         self._membership = joined.membership
         self._messaging = joined.messaging
         self._broker = broker
+        self._readers = joined.services.reliable_topics.known
+        self._directory = broker.federation.directory
+        self._ask_at_s = trio.current_time() + _HUB_S
+        self._has_asked = False
+        self._choice_left_s = _TIMEOUT_S / 3 if joined.membership.topology.is_leaf else 0.0
         self._federation = broker.federation
         self._store = store
         self._wanted = wanted
@@ -65,7 +76,7 @@ class SiteLinks:
         """Cancelling a scope ends the pause after a failure."""
         self._pausing: set[MqttSite] = set()
         self._withdrawn_at_s: dict[MqttSite, float] = {}
-        self._announced: set[str] = set()
+        self._announced: dict[PeerId, None] = {}
         self._version = -1
         self.interest: InterestWait = InterestWait(broker.federation.sites)
 
@@ -73,13 +84,14 @@ class SiteLinks:
         """Serve until cancelled."""
         end = self._messaging.on_request(LINK_NAME, self._answer)
         self._membership.announce(LINK_NAME, [_ANNOUNCED])
-        self._membership.topology.watch(MemberQuery("group", "", LINK_NAME))
         end_events = self._membership.subscribe(lambda _event: self._discover())
         async with trio.open_nursery() as self._nursery:
             try:
                 self._discover()
                 for site in self._federation.sites.values():
+                    self._note_lanes(site)
                     self.wake(site)
+                    self._directory.review(site.peer)
                 task_status.started()
                 await trio.sleep_forever()
             finally:
@@ -93,19 +105,57 @@ class SiteLinks:
         return any(site.is_up and site not in self._pausing for site in self._sending)
 
     def _discover(self) -> None:
-        if self._version != self._membership.offers.version:
-            self._version = self._membership.offers.version
-            peers = self._membership.announced(LINK_NAME).get(_ANNOUNCED, ())
-            self._announced = set(peers)
-            for peer in peers:
+        membership = self._membership
+        if has_changed := self._version != membership.offers.version:
+            self._version = membership.offers.version
+            self._announced = dict.fromkeys(membership.announced(LINK_NAME).get(_ANNOUNCED, ()))
+        if membership.topology.is_leaf:
+            self._choose_hub()
+        elif has_changed:
+            for peer in self._announced:
                 self._federation.site(peer)
+
+    def _choose_hub(self) -> None:
+        """Have this leaf's hub list the sites. If that is no site, link to each of those that it names."""
+        hub, now = next(iter(self._membership.topology.hubs()), None), trio.current_time()
+        if hub is None:
+            self._ask_at_s = now + _HUB_S
+            return
+        if (hub in self._announced or hub in self._federation.sites) and self._readers.has_lanes(hub):
+            self._ask_at_s = now + _HUB_S
+            self._federation.use_hub(hub)
+        elif now >= self._ask_at_s:
+            self._federation.use_hub(PeerId(""))
+            self._link_to_all()
+
+    async def _wait_for_choice(self) -> None:
+        """An update that names no hub would make all other leaves dial this one."""
+        while not (self._directory.hub or self._has_asked) and self._choice_left_s > 0:
+            await trio.sleep(_GATHER_S)
+            self._choice_left_s -= _GATHER_S
+            self._discover()
+
+    def _link_to_all(self) -> None:
+        if not self._has_asked:
+            self._has_asked = True
+            self._membership.topology.watch(MemberQuery("group", "", LINK_NAME))
+        for peer in self._announced:
+            self._federation.site(peer)
+        self._broker.space.counts["site_lookups_full"] += len(self._announced) >= ANSWER_MAX - 1
+
+    def _note_lanes(self, site: MqttSite) -> None:
+        listed = self._directory.listed.get(site.peer) if self._directory.hub else None
+        if site.record.interest.hub or (listed is not None and listed.has_lanes):
+            self._readers.note_lanes(site.peer)
 
     def review(self, site_timeout_s: float) -> None:
         """Act on sites that came, went down, or are gone for good."""
         self._discover()
-        now = self._clock()
+        now, hub, is_reachable = self._clock(), self._directory.hub, self._membership.topology.is_reachable
+        listed = self._directory.listed if hub and is_reachable(hub) else {}
         for site in list(self._federation.sites.values()):
-            was_up, is_up = site.is_up, self._membership.topology.is_reachable(site.peer)
+            entry = listed.get(site.peer)
+            was_up, is_up = site.is_up, (entry is not None and entry.is_up) or is_reachable(site.peer)
             self._federation.set_reachable(site, is_up, now)
             down_s = 0.0 if site.record.down_at_s is None else now - site.record.down_at_s
             if is_up and not was_up:
@@ -115,7 +165,7 @@ class SiteLinks:
             elif not is_up and down_s >= site_timeout_s:
                 self._federation.release_wills(site, down_s, now)
                 self._broker.dispatch.take_over_from(site, now)
-            if site.peer in self._announced or not is_up:
+            if entry is not None or site.peer in self._announced or not is_up:
                 self._withdrawn_at_s[site] = now
             elif site.record.interest.others is not None and now - self._withdrawn_at_s.get(site, now) > _SILENT_S:
                 site.record.interest = msgspec.structs.replace(site.record.interest, others=None)
@@ -126,6 +176,7 @@ class SiteLinks:
             ):
                 self._withdrawn_at_s.pop(site, None)
                 self._federation.forget(site, now)
+            self._directory.review(site.peer)
 
     def _retry_now(self, site: MqttSite) -> None:
         if site in self._pausing:
@@ -133,7 +184,7 @@ class SiteLinks:
 
     def wake(self, site: MqttSite) -> None:
         """Send a site its news."""
-        if site not in self._sending and self._nursery is not None:
+        if site not in self._sending and self._nursery is not None and site.has_news:
             self._sending[site] = trio.CancelScope()
             self._nursery.start_soon(self._send_all, site)
 
@@ -158,6 +209,9 @@ class SiteLinks:
     async def _send(self, site: MqttSite, failures: int) -> None:
         if self._membership.verified_connection(site.peer) is None:  # a leaf learns the site's rights this way
             await self._membership.connect(site.peer, timeout_s=_TIMEOUT_S / 3)
+        await self._wait_for_choice()
+        if site.lacks_sites:
+            await trio.sleep(_GATHER_S)
         room_bytes = self._room_bytes >> min(failures, 4)  # the link may be too slow for a full update
         update = self._federation.update_for(site, self._wanted(), room_bytes, self._clock())
         if update.entries:
@@ -178,14 +232,21 @@ class SiteLinks:
         now = self._clock()
         try:
             update = _decode_update(request.body)
+            update.sites = {parse_peer_id(peer): each for peer, each in update.sites.items()}
             self._federation.receive(request.peer, update, now)
-        except (msgspec.DecodeError, MqttError, RecursionError, UnicodeDecodeError) as error:
+        except (msgspec.DecodeError, MqttError, RecursionError, ValueError) as error:
             raise HandlerError(f"not an update of an MQTT site: {error}") from None
         if update.was_lost:
             realm = self._broker.dispatch.realm
             self._broker.restore_statuses(lambda name, _: realm.allows(request.peer, RightKind.SUBSCRIBE, name), now)
             self._broker.prompt_births(self._federation.site(request.peer), now)
+            if self._membership.topology.is_leaf:
+                self._broker.renew_wills()
+        for each in filter(None, map(self._federation.sites.get, (request.peer, *update.sites))):
+            self._note_lanes(each)
         self._retry_now(site := self._federation.site(request.peer))
         states = self._federation.job_states(site.peer, update)
+        if self._directory.review(site.peer) and site.is_leaf:  # its SUBACK waits for the other leaves too
+            await self.interest.wait()
         await self._store.wait(None if update.entries or states else self._broker.space.journal.ticket)
         return encode_record((site.own_run, states) if states else site.own_run)

@@ -1,11 +1,13 @@
 """The rules for the listeners of [mqtt]."""
 
+import re
 from pathlib import Path
 
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.client_listeners import hosts_of, is_loopback
 from dep2p.errors import ConfigError
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.topics import parse_filter
 
@@ -20,12 +22,17 @@ def confined_names(config: MqttConfig) -> list[str]:
             raise ConfigError(f'[mqtt] local_topics: {text!r}: {error}. Write it like "camera/#".') from None
         if parsed.is_shared:
             raise ConfigError(f"[mqtt] local_topics: {text!r} is a shared subscription. Give only its filter.")
-        names += parsed.names
+        names += map(SitePrefix(config.prefix).name, parsed.names)
     return names
 
 
 def mqtt_certificate(config: MqttConfig, data_dir: Path) -> ListenerCertificate | None:
     """Check the listeners' settings, and return their certificate if they need one. Raises ConfigError."""
+    if not re.fullmatch(r"([^$+#\0][^+#\0]{0,126}/)?", config.prefix):
+        raise ConfigError(
+            "[mqtt] prefix must end with /, have at most 128 characters, no wildcard and no leading $. "
+            'Write it like "farm/".'
+        )
     confined_names(config)
     certificate = ListenerCertificate("mqtt", config.tls_cert_file, config.tls_key_file, data_dir)
     if config.allow_anonymous and config.auth == "always":

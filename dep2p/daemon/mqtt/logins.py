@@ -15,11 +15,10 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.errors import ConfigError
 from dep2p.protocols.mqtt.acl import AclFile
 from dep2p.protocols.mqtt.passwords import PasswordHash, parse_passwords
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
 
 T = TypeVar("T")
-USER_PREFIX: Final = "user:"
-"""Marks a user's name where a token's could stand. No token has a colon in its name."""
 
 _logger = logging.getLogger("dep2p.daemon.mqtt")
 _FILE_BYTES_MAX: Final = 16_777_216
@@ -96,7 +95,7 @@ class MqttLogins:
             exists = config.allow_anonymous or (self.is_used and not config.password_file)
         if not exists:
             return None
-        return ALL_RIGHTS if self._acl is None else self._acl.rights(user, client_id)
+        return ALL_RIGHTS if self._acl is None else self._acl.rights(user, client_id).under(SitePrefix(config.prefix))
 
     async def user_of(self, name: str, password: bytes | None, host: str, *, needs_login: bool) -> str | None:
         """Return the user that a CONNECT proves, "" for an anonymous client, or None to refuse it."""

@@ -50,7 +50,7 @@ class RealmPublisher:
         self.plain: PlainPublishes = PlainPublishes(joined.pubsub, self, self._counts)
         self.ids: LoggedIds = LoggedIds(self._log.context)
         self._own = joined.membership.rights.own
-        self._is_reachable = joined.membership.topology.is_reachable
+        self._topology = joined.membership.topology
         self._order = ClientOrder(self._own, self._is_reachable)
         self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._clock = clock
@@ -61,6 +61,10 @@ class RealmPublisher:
         self._queued_done = trio.Event()
         self.is_busy: bool = False
         """Whether `publish_soon` has work left."""
+
+    def _is_reachable(self, peer: PeerId) -> bool:
+        site = self._sites.get(peer)
+        return site.is_up if site is not None and site.is_indirect else self._topology.is_reachable(peer)
 
     def retained(self, pattern: str) -> list[tuple[str, MqttMessage]]:
         """Return the retained messages that match, with their native names."""
@@ -175,7 +179,8 @@ class RealmPublisher:
     def _headers_with_sites(self, message: MqttMessage, client: str, updated: list[PeerId] | None) -> MessageHeaders:
         sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
         tags = site_tags(self._own, sites) if message.retain and updated is not None else b""
-        headers = native_headers(message, client, self._clock(), tags, sites if updated is None else updated)
+        served = self._federation.holders_of(message) if updated is None else updated
+        headers = native_headers(message, client, self._clock(), tags, served)
         lost = self._federation.lost_site_of(message.will_id) if updated is None else None
         return headers if lost is None else in_place_of(headers, lost)
 

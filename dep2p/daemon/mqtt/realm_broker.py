@@ -30,6 +30,7 @@ from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.protocols.mqtt.broker import MqttBroker, MqttLimits
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.packets import MqttMessage
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession
@@ -73,6 +74,7 @@ class RealmBroker:
             session_expiry_max_s=round(min(config.session_expiry_max_s, 0xFFFF_FFFF)),
         )
         space = BrokerSpace(config.backlog_bytes_max, config.memory_bytes_max, counts)
+        space.prefix = SitePrefix(config.prefix)
         self.broker: MqttBroker = MqttBroker(MqttDispatch(space, self, PatternSet[str]()), limits, entropy.rng())
         self._local = confined_names(config)
         self.broker.dispatch.table.is_confined = self._is_confined
@@ -93,6 +95,8 @@ class RealmBroker:
         self.broker.federation.on_released = self._on_released
         self.broker.dispatch.on_retained = self._on_retained
         self.broker.failover.peers = frozenset(map(parse_peer_id, config.failover_sites))
+        if (config.password_file or config.tls_client_is_user) and not config.failover_sites:
+            self.broker.failover.scope = config.prefix
         self._links = SiteLinks(joined, self.broker, self.store, self._feed.interest, self.clock)
         self.interest: InterestWait = self._links.interest
 

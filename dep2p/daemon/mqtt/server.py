@@ -18,7 +18,7 @@ from dep2p.daemon.http.client_listeners import ClientListener, hosts_of, open_cl
 from dep2p.daemon.mqtt.bridge import MqttBridge, bridge_rights
 from dep2p.daemon.mqtt.connection import BROKEN, READ_BYTES, ListenerParts, MqttConnection
 from dep2p.daemon.mqtt.listeners import mqtt_certificate
-from dep2p.daemon.mqtt.logins import USER_PREFIX, MqttLogins
+from dep2p.daemon.mqtt.logins import MqttLogins
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.daemon.mqtt.session_file import SessionFile
 from dep2p.daemon.mqtt.summaries import client_summary, site_summary
@@ -35,6 +35,7 @@ from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_connack
 from dep2p.protocols.mqtt.fields import Property, encode_property
+from dep2p.protocols.mqtt.passwords import USER_PREFIX
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
 from dep2p.storage.kinds import MQTT_STORE

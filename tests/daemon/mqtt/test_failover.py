@@ -8,8 +8,11 @@ import trio
 from dep2p.daemon.tokens import TokenTable
 from dep2p.protocols.rights.right_set import ALL_RIGHTS
 from dep2p.testing import MemoryNetwork, open_nodes
+from tests.daemon.mqtt.test_leaves import hub_and_leaves, updated_sites
+from tests.daemon.mqtt.test_logins import HA, PLUG, password_line
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import PERSISTENT, Site
+from tests.rights.certificates import certify
 
 
 @asynccontextmanager
@@ -58,3 +61,35 @@ async def test_only_the_same_login_at_a_named_site_ends_a_connection(
         await other.connect("door", password=secrets[login])
         assert bool(await first.read(14, wait_s=5)) == is_ended
         assert await watcher.payloads() == []
+
+
+@pytest.fixture
+def users(tmp_path):
+    (tmp_path / "passwords").write_text(password_line("ha") + password_line("plug"))
+    return {"password_file": str(tmp_path / "passwords"), "allow_anonymous": True}
+
+
+@pytest.mark.parametrize("difference", [None, "user", "anonymous", "prefix", "rights"])
+async def test_the_same_user_needs_no_setting(autojump_clock, users, difference):
+    async with (
+        open_nodes(2) as nodes,
+        Site(nodes[0], **users).running() as one,
+        Site(nodes[1], prefix="barn/" * (difference == "prefix"), **users).running() as other,
+    ):
+        if difference == "rights":
+            certify(nodes[1], "subscribe:barn.>", at=nodes)
+        logins = {"user": (HA, PLUG), "anonymous": ({}, {})}.get(difference, (HA, HA))
+        first = await one.connect("door", **logins[0])
+        await trio.sleep(5)
+        await other.connect("door", **logins[1])
+        assert bool(await first.read(14, wait_s=5)) == (difference is None)
+
+
+async def test_a_user_moves_between_leaves_through_their_hub(autojump_clock, users):
+    async with hub_and_leaves(2, MemoryNetwork(), **users) as (hub, one, other):
+        client = await one.connect("door", **HA, **PERSISTENT)
+        for site in (other, hub, one, other):
+            await trio.sleep(1)
+            before, client = client, await site.connect("door", **HA, **PERSISTENT)
+            assert (client.has_session, await before.end_reason()) == (0, 0x8E)
+        assert updated_sites(one) == [hub.node.peer_id]

@@ -2,42 +2,78 @@
 
 from contextlib import AsyncExitStack, asynccontextmanager
 
+import pytest
 import trio
 
 from dep2p import Identity, InviteTerms, Limits, Node, Realm
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.test_sites import NUMBERS, isolate, publish_all
 from tests.daemon.mqtt.world import Site
 
 
 @asynccontextmanager
-async def hub_and_leaves(count, network):
+async def hub_and_leaves(count, network, *, has_listener=True, **settings):
     async with AsyncExitStack() as stack:
 
         async def start(realm, host):
             node = await stack.enter_async_context(
                 Node.open(realm, identity=host.identity, host=host, limits=Limits(link_idle_timeout_s=5))
             )
-            return await stack.enter_async_context(Site(node).running())
+            site = Site(node, **settings)
+            return await stack.enter_async_context(site.running()) if has_listener or host is not first else site
 
-        host = network.host()
+        first = host = network.host()
         hub = await start(Realm.governed("farm", admin=host.peer_id, authority=Identity.generate()), host)
         realm = Realm.from_invite(await hub.node.governance().invite(InviteTerms(uses=count, is_leaf=True))).realm
         leaves = [await start(realm, network.host()) for _ in range(count)]
-        await trio.sleep(90)
+        await trio.sleep(20)
         yield [hub, *leaves]
 
 
-async def test_leaves_dial_each_other_only_for_wills_that_they_subscribe_to(autojump_clock):
-    network = MemoryNetwork()
-    async with hub_and_leaves(3, network) as sites:
-        hub, lost, watching, _ = sites
-        device = await lost.connect(will=("status", b"offline"), will_flags=0x28)
-        await device.publish("status", b"online", 1, retain=True)
+def updated_sites(leaf):
+    return [peer for peer, each in leaf.server.site.broker.federation.sites.items() if each.run]
+
+
+@pytest.mark.long_except("3")
+@pytest.mark.parametrize("count", [3, 40])
+async def test_filters_values_and_qos_0_pass_through_the_hub(autojump_clock, count):
+    async with hub_and_leaves(count, MemoryNetwork(latency_s=0.02)) as (hub, *leaves):
+        await leaves[0].restart()
+        readers = [await each.subscriber("#", will=("will", b"")) for each in leaves]
+        await readers[-1].publish("a", b"live")
+        await readers[-1].publish("b", b"value", retain=True)
         await trio.sleep(5)
-        assert [each.peer for each in lost.node.host.connections()] == [hub.node.peer_id]
-        watcher = await watching.subscriber("status")
+        for leaf, reader in zip(leaves, readers, strict=True):
+            assert await reader.payloads(wait_s=0.01) == [b"live", b"value"]
+            assert [each.reachable for each in leaf.server.sites()] == [True] * count
+            assert [each.peer for each in leaf.node.host.connections()] == updated_sites(leaf) == [hub.node.peer_id]
+
+
+@pytest.mark.parametrize("has_listener", [True, False])
+@pytest.mark.parametrize("text", ["a", "$share/g/a"])
+async def test_a_leaf_gets_what_another_publishes_after_suback(autojump_clock, has_listener, text):
+    async with hub_and_leaves(2, MemoryNetwork(), has_listener=has_listener) as (_, one, other):
+        reader = await other.subscriber(text)
+        await publish_all(await one.connect(), "a", 2)
+        assert await reader.payloads(wait_s=5) == NUMBERS
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_the_hub_publishes_a_lost_leafs_will_once(autojump_clock, has_crashed):
+    network = MemoryNetwork()
+    async with hub_and_leaves(2, network) as sites:
+        hub, lost, watching = sites
+        watcher, worker = await watching.subscriber("status"), await watching.subscriber("$share/g/other")
+        device = await lost.connect(will=("status", b"offline"), will_flags=0x28)
+        await lost.connect(will=("other", b"job"), will_flags=0x08)
+        await device.publish("status", b"online", 1, retain=True)
+        assert await watcher.payloads(wait_s=5) == [b"online"]
+        assert updated_sites(lost) == [hub.node.peer_id]
         isolate(network, lost, sites)
-        assert await watcher.payloads(wait_s=60) == [b"online", b"offline"]
-        for each in (hub, *sites[2:]):
-            assert await (await each.subscriber("status")).payloads() == [b"offline"]
+        assert (await watcher.payloads(wait_s=60), await worker.payloads()) == ([b"offline"], [b"job"])
+        if has_crashed:
+            await lost.restart()
+        network.heal()
+        assert set(await watcher.payloads(wait_s=90)) == (set() if has_crashed else {b"online"})
+        await device.drop()
+        assert (await watcher.payloads(wait_s=1), await worker.payloads()) == ([] if has_crashed else [b"offline"], [])

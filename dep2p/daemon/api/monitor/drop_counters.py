@@ -494,6 +494,11 @@ SHOWN: Final = (
         "The log names each client and the cause, such as a missing right or mqtt.packet_bytes_max.",
     ),
     ShownCounters(
+        "mqtt_site_lookups_full", "refusals", "log",
+        "This leaf may not know all MQTT sites, because a hub without a listener names only 32",
+        "Start its hub with --mqtt.",
+    ),
+    ShownCounters(
         "mqtt_login_reloads_failed", "refusals", "log",
         "The MQTT password file or ACL file cannot be used, so its changes do not apply",
         "The log names the file and the line.",
