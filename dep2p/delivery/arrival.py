@@ -1,5 +1,6 @@
 """A published message that a lane has brought to this node."""
 
+from collections.abc import Callable
 from hashlib import sha256
 from typing import Final, Literal, Protocol
 
@@ -26,6 +27,9 @@ class LaneSource(Protocol):
 
     peer: PeerId
     key: str
+    lane: int
+    settled: int
+    """As the last HELLO has said."""
     window: ReceiveWindow | None
 
     @property
@@ -35,6 +39,12 @@ class LaneSource(Protocol):
 
     def settle(self, arrival: "Arrival", verdict: TopicVerdict, reason: str = "") -> None:
         """Report what has become of a message. It works after the end of the link, too."""
+
+    def send(self, frame: bytes) -> None:
+        """Write a frame to the sender, unless the link has ended."""
+
+    def restart(self, reason: str) -> None:
+        """End the link."""
 
 
 class Arrival(Struct, eq=False):
@@ -58,6 +68,10 @@ class Arrival(Struct, eq=False):
     """Why one of its readers here will never get it."""
     payload: bytes | None = None
     """Its data without a seal; None if this node cannot open it."""
+    place: tuple[str, bytes, int] | None = None
+    """If a hub may forward it: the key of its author's lane, its run, and its number there."""
+    on_outcome: "Callable[[Arrival, str], None] | None" = None
+    """Takes the final verdict of such a message: "", or the reason of its rejection."""
 
     @property
     def is_from_client(self) -> bool:
@@ -91,9 +105,8 @@ class ArrivalReader(Protocol):
     async def receive(self, arrivals: list[Arrival]) -> None:
         """Take the next messages of one link. Raises ProtocolError."""
 
-    def report_gaps(self, sender: PeerId, gaps: dict[str, int]) -> bool:
-        """Pass `RecordBatch.gaps` on, and return whether a program has got them."""
-        ...
+    def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> None:
+        """Pass on the `RecordBatch.gaps` of an author's lane."""
 
 
 def message_of_record(author: bytes, record: TopicRecord) -> RpcMessage:

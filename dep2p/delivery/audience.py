@@ -65,7 +65,10 @@ class ReaderLanes:
         readers: Collection[PeerId] = set(audience.readers)
         if len(readers) > MARKS_MAX and not audience.named:
             return False
-        return not all(peer in readers and self._known.has_lanes(peer) for peer in audience.present)
+        return not all(peer in readers and self._is_served(peer) for peer in audience.present)
+
+    def _is_served(self, peer: PeerId) -> bool:
+        return self._known.has_lanes(peer) or (self._log.uploads is not None and self._log.uploads.reaches(peer))
 
     def ignoring_gossip(self, audience: Audience, lanes: Sequence[PeerSender]) -> list[PeerId]:
         """Return the readers that must wait for the log. One that is up and cannot be dialed has only gossip."""

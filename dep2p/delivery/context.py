@@ -98,6 +98,11 @@ class DeliveryContext:
         """The id of the realm's delivery protocol."""
         return delivery_protocol(self.realm_id)
 
+    @property
+    def upload_protocol(self) -> str:
+        """The id of the protocol by which a leaf gives its hub parcels."""
+        return f"/dep2p/app/{self.realm_id}/parcels/1.0.0"
+
     def start(self, task: Callable[[], Awaitable[None]]) -> bool:
         """Run a task of a part until the service ends; False if it has ended."""
         if self.nursery is None:

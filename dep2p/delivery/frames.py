@@ -6,8 +6,9 @@ from typing import Final
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.signatures import sign_records
+from dep2p.delivery.signatures import SignedRecords, sign_records
 from dep2p.host.interface import Connection
+from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.records import RECORDS_MAX, RecordBatch, decode_topic_record, encode_records
 from dep2p.protocols.delivery.wire import encode_batch, fits_batch
 from dep2p.protocols.wire.compression import Compression
@@ -77,12 +78,15 @@ class FrameWriter:
 
     def _records(self, messages: list[Receipt], now: float) -> list[bytes]:
         records, numbers = [decode_topic_record(each.body) for each in messages], [each.number for each in messages]
-        signed = sign_records(self._author, records, self._sign)
+        if messages[0].lane in PARCEL_LANES:  # they have their authors' signatures
+            signed = SignedRecords(self._author, records, bytes(64))
+        else:
+            signed = sign_records(self._author, records, self._sign)
         if self._takes_records:
             ages_s = [int(now - each.created_s) for each in messages]
             gaps = (
                 self._gaps.to_send_with(messages)
-                if len(messages[0].body) <= self._roomy_bytes
+                if len(messages[0].body) <= self._roomy_bytes and messages[0].lane not in PARCEL_LANES
                 else (dict[str, int](), 0)
             )
             return encode_records(numbers, RecordBatch(signed.signature, records, [], ages_s, *gaps), self._compression)

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Final
+from zlib import crc32
 
 from msgspec import msgpack
 
@@ -36,20 +37,28 @@ class GapReports:
             topic = next(reversed(counts))
         self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + 1}))
 
+    def has(self, peer: PeerId) -> bool:
+        """Whether a member has yet to be told of a loss."""
+        return _NOTE + peer in self._notes
+
+    def remove(self, peer: PeerId, counts: Mapping[str, int]) -> None:
+        """Undo `add` for so many messages of each topic."""
+        left = dict(Counter(self._counts(peer)) - Counter(counts))
+        self._note(_NOTE + peer, msgpack.encode(left) if left else None)
+
     def to_send_with(self, messages: Sequence[Receipt]) -> tuple[dict[str, int], int]:
         """Return the counts by topic that belong into the frame of these messages, and their id."""
         self.review(peer := messages[0].peer)
-        if _NOTE + peer not in self._notes:
+        if not self.has(peer):
             return {}, 0
         if peer not in self._carried:
             self._carried[peer] = messages[0], dict(islice(self._counts(peer).items(), GAPS_MAX))
         carrier, counts = self._carried[peer]
-        return (counts, carrier.number) if carrier in messages else ({}, 0)
+        return (counts, crc32(carrier.body) or 1) if carrier in messages else ({}, 0)
 
     def review(self, peer: PeerId) -> None:
         """Forget what the member has been told. If the carrier has failed, another message takes its place."""
         if peer in self._carried and self._carried[peer][0].has_ended:
             carrier, counts = self._carried.pop(peer)
             if carrier.state is DeliveryState.ACKNOWLEDGED:
-                left = dict(Counter(self._counts(peer)) - Counter(counts))
-                self._note(_NOTE + peer, msgpack.encode(left) if left else None)
+                self.remove(peer, counts)

@@ -6,7 +6,7 @@ Design: docs/design/log.md.
 
 import logging
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -21,13 +21,21 @@ from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.receipts import EXPENDABLE, UNSTORED, Receipt, Statuses
-from dep2p.delivery.sender import PeerSender, window_items
+from dep2p.delivery.sender import HeldParcels, LaneUploads, PeerSender, window_items
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
 from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeError, StreamClosedError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Host
-from dep2p.protocols.delivery.lanes import LANE_SPAN, MAIN_LANE, UNASKED_LANE, choose_lane, lane_key, split_key
+from dep2p.protocols.delivery.lanes import (
+    LANE_SPAN,
+    MAIN_LANE,
+    PARCEL_LANES,
+    UNASKED_LANE,
+    choose_lane,
+    lane_key,
+    split_key,
+)
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus
@@ -50,11 +58,15 @@ _RECHECK_S: Final = 0.25
 """Space on disk comes free with a later commit, which may be that of another realm."""
 _LAGGING_BYTES: Final = 8 << 20
 """A lane with a larger backlog takes no expendable message."""
+_NOT_PUBLISHED: Final = (MAIN_LANE, UNASKED_LANE, *PARCEL_LANES)
 _PREFIX_NOTE: Final = "prefix "
 
 
 class MessageLog:
     """The lanes of one realm, and their bounds."""
+
+    uploads: LaneUploads | None = None
+    parcels: Callable[[], HeldParcels]
 
     def __init__(self, context: DeliveryContext, host: Host) -> None:
         limits, usual = context.limits, Limits()
@@ -130,7 +142,7 @@ class MessageLog:
 
     def is_caught_up(self, peer: PeerId) -> bool:
         """Whether no published message waits for a member."""
-        return not any(each.backlog for each in self.lanes_of(peer) if each.lane not in (MAIN_LANE, UNASKED_LANE))
+        return not any(each.backlog for each in self.lanes_of(peer) if each.lane not in _NOT_PUBLISHED)
 
     def lane_of_topic(self, peer: PeerId, topic: str, lanes: range, subscribed: frozenset[str]) -> PeerSender:
         """Return the one of a member's ``lanes`` that keeps a topic in order; see `choose_lane`."""
@@ -338,11 +350,9 @@ class MessageLog:
         """Act on a message's new state, other than acknowledged."""
         state, number = receipt.state, receipt.number
         if state in ENDS:
-            harmless = (
-                "messages_dropped_lagging"
-                if receipt.flags & EXPENDABLE
-                else receipt.is_spare and "messages_left_to_repair"
-            )
+            harmless = _harmless_end(receipt)
+            if lane.lane in PARCEL_LANES and state is DeliveryState.FAILED:
+                self.parcels().on_failure(lane.peer)
             self._counts[harmless or _COUNTED[state]] += 1
             lost = None if receipt.reason == DROPPED or harmless else self._lose(receipt)
             if self._is_durable:
@@ -392,10 +402,17 @@ class MessageLog:
             )
         return lost
 
+    def take_back_loss(self, message: LostMessage) -> None:
+        """Forget a lost message whose acknowledgement has come after all."""
+        self.lost.take(message.id)
+        self._journal.forget_lost(self.context.realm_id, [message])
+        self.context.gaps.remove(PeerId(message.peer), {message.topic: 1})
+        self._counts["messages_acknowledged_late"] += 1
+
     def notify_watchers(self, message: Receipt, state: DeliveryState) -> None:
         """Report a change to those that follow all of them."""
         status: DeliveryStatus | None = None
-        for watcher in self.watchers:
+        for watcher in () if message.lane in PARCEL_LANES else self.watchers:
             if type(watcher) is TracedStatuses:
                 watcher.record(message, state, self.context.realm_id)
                 continue
@@ -410,6 +427,15 @@ class MessageLog:
                 message.may_have_been_taken,
             )
             watcher.put(status)
+
+
+def _harmless_end(message: Receipt) -> str:
+    """Return the counter for a message whose failure is no loss that this node reports; otherwise nothing."""
+    if message.lane in PARCEL_LANES:
+        return "parcels_left_to_author"
+    if message.flags & EXPENDABLE:
+        return "messages_dropped_lagging"
+    return "messages_left_to_repair" if message.is_spare else ""
 
 
 def _restore_lane(lane: PeerSender, head: list[Receipt], epoch_end: int, count: int, last: int) -> None:

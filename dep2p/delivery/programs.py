@@ -179,7 +179,9 @@ class ProgramFeed:
         headers = arrival.message.headers
         if arrival.record is None:
             return True
-        is_gossiped = OwnHeader.LOGGED_FOR in headers.own and arrival.source.peer != self._own
+        is_gossiped = OwnHeader.LOGGED_FOR in headers.own and not (
+            arrival.author == self._own or arrival.is_for_programs
+        )
         return is_gossiped and not self._logged.is_brought(headers)
 
     def has_come(self, arrival: Arrival) -> bool:

@@ -21,7 +21,7 @@ from dep2p.gossipsub.patterns import matches
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.messaging.worker_pool import restore_context
-from dep2p.protocols.delivery.lanes import lane_key
+from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX, decode_records
 from dep2p.protocols.delivery.wire import Ack, Hello, decode_batch, decode_hello, encode_ack, split_ack
@@ -86,6 +86,13 @@ def _has_records(what: Frame | HeaderMap) -> TypeGuard[Frame]:
     return isinstance(what, Frame) and what.type == _ACK_REQUESTS
 
 
+def _key_of(author: PeerId) -> bytes:
+    try:
+        return peer_id_bytes(author)
+    except ValueError:
+        raise ProtocolError("the author of a record is no peer id") from None
+
+
 class ReceiveLink:
     """One inbound link. Its messages are handled one after the other, in the order they came."""
 
@@ -107,6 +114,8 @@ class ReceiveLink:
         self.peer: PeerId = self.link.peer
         self.key: str = ""
         """The `lane_key`, once HELLO has come."""
+        self.lane: int = 0
+        self.settled: int = 0
         self._earlier: list[ReceiveLink] = []
         self._has_stopped = trio.Event()
         self._waiting_for_turn = trio.CancelScope()
@@ -182,10 +191,11 @@ class ReceiveLink:
                 self.link.end(StreamClosedError("the lane has too many links"), abort=True)
                 return False
             self._earlier = self._windows.links_of(self.peer, window)
-            self.window, self.key = window, lane_key(self.peer, hello.lane)
+            self.window, self.key, self.lane = window, lane_key(self.peer, hello.lane), hello.lane
             for each in self._earlier:
                 each.link.end(StreamClosedError("the sender has opened another link"), abort=True)
         self.window.on_hello(hello)
+        self.settled = hello.settled
         return True
 
     def _on_end(self, _link: SessionLink, _error: Dep2pError) -> None:
@@ -390,15 +400,15 @@ class ReceiveLink:
         for index, record in enumerate(batch.records):
             author, key = self.peer, signed.author
             if record.author or record.served is not None:
-                if author != self._context.gate.rights.own:
+                if author != self._context.gate.rights.own and self.lane not in PARCEL_LANES:
                     raise ProtocolError("a record has a field that a node may send only to itself")
-                key = peer_id_bytes(author := PeerId(record.author or author))
+                key = _key_of(author := PeerId(record.author or author))
             message, number = message_of_record(key, record), numbers[index]
             size += len(record.data) + len(record.headers) + len(record.topic)
             if self._begin(window, number, len(record.data), frame):
                 arrivals.append(Arrival(self, number, author, message, record, signed, index, batch.ages_s[index]))
-        if batch.gaps_id not in (0, window.gaps_id) and self._windows.topics.report_gaps(self.peer, batch.gaps):
-            window.gaps_id = batch.gaps_id
+        if batch.gaps_id:
+            self._windows.topics.report_gaps(self.key, batch.gaps, batch.gaps_id)
         return size
 
     def settle(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:
@@ -411,14 +421,27 @@ class ReceiveLink:
             window.abandon(number)  # after the ack timeout the sender sends it again, with its data
         elif verdict == "unsubscribed":
             (self._live_link() or self).wait_for(number, ("topic", message.topic))
+        elif arrival.on_outcome is not None:
+            arrival.on_outcome(arrival, (reason or "the handler failed") if verdict == "rejected" else "")
         elif verdict == "kept" and not self.is_over and self._context.trace_log is None:
             window.finish(number)
             self._kept.append(number)
+            if self._is_idle:
+                self._sleeper.wake()
         else:
             self._settle(
                 number, reason if verdict == "rejected" else None, len(message.data), {HeaderKey.TOPIC: message.topic}
             )
             self._sleeper.wake()  # it reports all results of this step together
+
+    def send(self, frame: bytes) -> None:
+        """See `LaneSource`."""
+        with contextlib.suppress(StreamClosedError):  # the link ends, and the sender asks again
+            self.link.out.put_urgent(frame)
+
+    def restart(self, reason: str) -> None:
+        """See `LaneSource`."""
+        self.link.end(StreamClosedError(f"{reason}: send again what waits for it"))
 
     def _live_link(self) -> "ReceiveLink | None":
         """Return this link, or the one on which the sender is back."""
@@ -486,7 +509,7 @@ class ReceiveLink:
 
     def _trace(self, state: str, number: int, size: int, what: Frame | HeaderMap) -> None:
         log = self._context.trace_log
-        if log is None or self.window is None:
+        if log is None or self.window is None or self.lane in PARCEL_LANES:
             return
         if log.is_sampled(msg := delivery_message_id(self.window.epoch, number)):
             t = log.t_us()
@@ -573,7 +596,7 @@ class ReceiveLink:
         )
         if is_match or wanted in self._wanted or len(self._wanted) >= _WANTED_MAX:
             self._counters["links_ended_app_came"] += 1
-            self.link.end(StreamClosedError(f"an app for {wanted[1]!r} has come: send again what waits for it"))
+            self.restart(f"an app for {wanted[1]!r} has come")
 
     # Reporting
 
@@ -652,8 +675,7 @@ class ReceiveLink:
                 if is_idle
                 else split_ack(self._received, handled, rejected)
             ):
-                with contextlib.suppress(StreamClosedError):  # the link ends, and the sender asks again
-                    self.link.out.put_urgent(frame)
+                self.send(frame)
 
     def _may_report_idle(self) -> bool:
         """Whether every message without a reported result waits for an app, and the sender reads such a report."""

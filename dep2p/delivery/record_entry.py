@@ -7,7 +7,7 @@ import trio
 
 from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sender import LaneUploads, PeerSender
 from dep2p.protocols.delivery.records import TopicRecord, encode_topic_record
 from dep2p.pubsub.logged import mark_of
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
@@ -32,12 +32,19 @@ def record_receipts(record: TopicRecord, ttl_s: float, lanes: Sequence[PeerSende
 class RecordEntry(LogEntry):
     """It waits only for readers that are present."""
 
-    def __init__(self, record: TopicRecord, ttl_s: float, lanes_of: Callable[[str], list[PeerSender]]) -> None:
+    def __init__(
+        self,
+        record: TopicRecord,
+        ttl_s: float,
+        lanes_of: Callable[[str], list[PeerSender]],
+        uploads: LaneUploads | None = None,
+    ) -> None:
         self.name, self.ttl_s = record.topic, ttl_s
         self.size_bytes = len(record.data) + len(record.headers) + OVERHEAD_BYTES
         self._record = record
         self.is_long_lived = True
         self._lanes_of = lanes_of
+        self._uploads = uploads
 
     def lanes(self) -> list[PeerSender]:
         return self._lanes_of(self.name)
@@ -46,4 +53,5 @@ class RecordEntry(LogEntry):
         return bool(lane.backlog) and lane.is_gone(self.name, is_known_down=False)
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        self._record.run = b"" if self._uploads is None else self._uploads.run_for(lanes)
         return record_receipts(self._record, self.ttl_s, lanes)

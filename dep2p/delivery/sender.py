@@ -2,9 +2,11 @@
 
 import logging
 from collections import Counter
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 import trio
+from msgspec import structs
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.base.loading.loggers import RenamedLogger
@@ -13,11 +15,11 @@ from dep2p.delivery.frames import FrameWriter
 from dep2p.delivery.receipts import UNSTORED, Receipt
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, UNASKED_LANE, lane_key
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, UNASKED_LANE, lane_key
 from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
-from dep2p.protocols.delivery.wire import Hello, decode_ack, encode_hello
+from dep2p.protocols.delivery.wire import NUMBER_MAX, Hello, decode_ack, encode_hello
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
@@ -49,10 +51,55 @@ def window_items(context: DeliveryContext) -> int:
     return max(2 * PAGE_ITEMS, min(REACH // 2, context.limits.delivery_queue_items_max))
 
 
+class LaneUploads(Protocol):
+    """A leaf's way to its readers through its hub."""
+
+    def run_for(self, lanes: "Sequence[PeerSender]") -> bytes:
+        """Return the `TopicRecord.run` of the message that enters these lanes now."""
+        ...
+
+    def reaches(self, peer: PeerId) -> bool:
+        """Whether the hub is expected to serve a member of which this leaf knows nothing else."""
+        ...
+
+    def added(self, lane: "PeerSender") -> None:
+        """Upload a lane's new messages. This ends its own link, if it no longer needs one."""
+
+    def paged_in(self, lane: "PeerSender") -> None:
+        """End the messages that were confirmed while they were only on disk."""
+
+    def is_held(self, lane: "PeerSender") -> bool:
+        """Whether the hub has a whole lane, and no result is expected within moments."""
+        ...
+
+    def is_uploading(self, lane: "PeerSender") -> bool:
+        """Whether messages of a lane are on their way to the hub."""
+        ...
+
+    async def until_direct(self, lane: "PeerSender") -> None:
+        """Return when a lane is empty, or should try a link of its own."""
+
+
+class HeldParcels(Protocol):
+    """A hub's store for its leaves."""
+
+    def topics_of(self, body: bytes) -> set[str]:
+        """Return the topics in one message of the `PARCEL_LANES`."""
+        ...
+
+    def on_cursor(self, reader: PeerId, frame: Frame) -> None:
+        """Keep a reader's cursor for its leaf. Raises ProtocolError."""
+
+    def on_failure(self, reader: PeerId) -> None:
+        """Give a reader's parcels back to the leaves: one has failed, and the others would overtake it."""
+
+
 class LaneOwner(Protocol):
     """The log, which reports what becomes of messages."""
 
     policy: DeliveryPolicy
+    uploads: LaneUploads | None
+    parcels: Callable[[], HeldParcels]
 
     def created(self, receipt: Receipt) -> None: ...
     def changed(self, lane: "PeerSender", receipt: Receipt) -> None: ...
@@ -71,7 +118,7 @@ class PeerSender:
         self.key: str = lane_key(peer, lane)
         self.core: SendWindow[Receipt] = SendWindow(
             numbering.epoch,
-            owner.policy,
+            structs.replace(owner.policy, retries_max=NUMBER_MAX) if lane in PARCEL_LANES else owner.policy,
             self._changed,
             next_number=numbering.next_number,
             on_acknowledged=self._acknowledged,
@@ -83,6 +130,9 @@ class PeerSender:
         self.last_topic_number: int = 0
         """No published message in the lane has a higher number."""
         self._owner = owner
+        self._uploads = None if peer == context.gate.rights.own else owner.uploads
+        self.is_forwarded: bool = False
+        """Whether this leaf's hub serves the reader now."""
         self._window_items = window_items(context)
         self._is_durable = context.journal.is_durable
         self._is_paging = False
@@ -155,6 +205,8 @@ class PeerSender:
         else:
             self.count(-1, -receipt.size_bytes)
             self.tail.add(receipt)
+            if self._uploads is not None:
+                self._uploads.added(self)
             self._page_if_needed()
             if self.tail.expiry_s < self.armed_at:
                 self._context.due.schedule(self)
@@ -167,12 +219,15 @@ class PeerSender:
         self._go_on()
         return was_there
 
-    def finish(self, receipt: Receipt) -> None:
-        """Acknowledge a message of the lane without a link, unless it has ended."""
-        if self.core.unsettled.pop(receipt.number, None) is not None:
-            receipt.state = DeliveryState.ACKNOWLEDGED
-            self._acknowledged([receipt])
-            self._go_on()
+    def finish(self, receipts: list[Receipt]) -> None:
+        """Acknowledge messages without a link, unless they have ended."""
+        receipts = [each for each in receipts if self.core.unsettled.pop(each.number, None) is not None]
+        for each in receipts:
+            each.state = DeliveryState.ACKNOWLEDGED
+        if self.link is None:
+            self.core.unsent.clear()  # a link begins with all that is unsettled
+        self._acknowledged(receipts)
+        self._go_on()
 
     def drop_all(self, reason: str) -> int:
         """Fail all messages; return how many."""
@@ -233,7 +288,7 @@ class PeerSender:
                 return False
         if len(unsettled) + items > self._window_items + self.waiting_for_programs:
             return False
-        has_own = not unsettled or (self.link is not None and self.size_bytes < _WINDOW_BYTES)
+        has_own = not unsettled or ((self.link is not None or self.is_forwarded) and self.size_bytes < _WINDOW_BYTES)
         return has_own or context.resident_bytes <= context.limits.delivery_queue_bytes_max
 
     def _page_if_needed(self) -> None:
@@ -258,6 +313,8 @@ class PeerSender:
             self.count(len(page), sum(each.size_bytes for each in page))
             for receipt in page:
                 self.core.add_stored(receipt)
+            if self._uploads is not None:
+                self._uploads.paged_in(self)
             self.core.on_deadline(trio.current_time())  # an expired message must not be sent
             self.added()
         self._is_paging = False
@@ -274,6 +331,8 @@ class PeerSender:
 
     def added(self) -> None:
         """Act on a new message in the core."""
+        if self._uploads is not None:
+            self._uploads.added(self)
         link = self.link
         if link is not None:
             if not self._held_until:
@@ -304,6 +363,8 @@ class PeerSender:
             self._context.due.schedule(self)
         elif self.core.unsettled and not self._is_kept:
             self._is_kept = True
+            if self._uploads is not None:
+                self._uploads.added(self)
             self._context.start(self._keep_linked)
             self._context.due.schedule(self)
 
@@ -334,7 +395,7 @@ class PeerSender:
 
     def is_present(self, name: str) -> bool:
         """Whether the receiver answers, and takes messages of this name or topic."""
-        return self._has_answered and name not in self._unserved
+        return (self._has_answered or self.is_forwarded) and name not in self._unserved
 
     @property
     def is_unreachable(self) -> bool:
@@ -346,6 +407,8 @@ class PeerSender:
 
         ``is_known_down``: the host knows that a dial in progress is likely to fail.
         """
+        if self.is_forwarded:
+            return False
         if not self._has_answered:
             return self._is_unreachable or (is_known_down and trio.current_time() >= self._expected_until_s)
         return trio.current_time() >= self._unserved.get(handler, _NEVER)
@@ -398,6 +461,10 @@ class PeerSender:
                 if self.fail_if_removed():
                     await trio.lowlevel.checkpoint()
                     continue  # senders that waited for room have added more
+                if self._uploads is not None:
+                    await self._uploads.until_direct(self)
+                    if not self.core.unsettled:
+                        return
                 if self.core.is_epoch_over:
                     await self._begin_epoch()
                 self._link_needed = trio.Event()
@@ -427,6 +494,8 @@ class PeerSender:
         limits = context.limits
         connection = await context.gate.connect(self.peer, timeout_s=limits.dial_timeout_s)
         if self.lane and not context.has_lanes(connection):
+            if self.lane in PARCEL_LANES:
+                self._owner.parcels().on_failure(self.peer)
             raise ProtocolError(
                 f"{self.peer} has gone back to an earlier release: its messages wait until it is upgraded"
             )
@@ -475,8 +544,14 @@ class PeerSender:
     def _readable(self, messages: list[Receipt]) -> list[Receipt]:
         """Fail the messages to whose topics the receiver has lost its right while they waited; return the others."""
         lacks, topics = self._context.gate.rights.lacks, {each.topic for each in messages} - {""}
+        if is_held := self.lane in PARCEL_LANES:
+            topics = {topic for each in messages for topic in self._owner.parcels().topics_of(each.body)}
         if not (denied := {topic for topic in topics if lacks(self.peer, RightKind.SUBSCRIBE, topic)}):
             return messages
+        if is_held:
+            self.core.unsent.clear()
+            self._owner.parcels().on_failure(self.peer)
+            return []
         for each in messages:
             if each.topic in denied:
                 self.core.drop(each.number, denial_text(self.peer, RightKind.SUBSCRIBE, each.topic), is_refused=True)
@@ -491,6 +566,9 @@ class PeerSender:
         if not self._has_answered:
             self._set_answered(has_answered=True)
         for frame in frames:
+            if self.lane in PARCEL_LANES and frame[0] == FrameType.NOTIFY:
+                self._owner.parcels().on_cursor(self.peer, frame)
+                continue
             if frame[0] != _ACK:
                 raise ProtocolError(f"unexpected frame type 0x{frame[0]:02x} from a receiver")
             core.on_ack(ack := decode_ack(frame), now)

@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Final, Protocol
 
 import trio
+from msgspec import structs
 
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import as_bytes, check_number, check_text
@@ -24,8 +25,9 @@ from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
 from dep2p.identity import Identity
 from dep2p.messaging.service import Messaging
-from dep2p.protocols.delivery.lanes import LANE_SPAN
+from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES
 from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
@@ -51,6 +53,17 @@ def checked_ttl_s(ttl_s: float) -> float:
     if not 0.001 <= ttl_s <= TTL_MAX_S:
         raise ValueError(f"ttl_s is {ttl_s}: it must be from 0.001 to {TTL_MAX_S:.0f} seconds (30 days)")
     return ttl_s
+
+
+def _payload_bytes(message: Receipt | LostMessage) -> int:
+    return len(message.body if message.head else decode_topic_record(message.body).data)
+
+
+def _body_to_replay(message: LostMessage) -> bytes:
+    """A record loses its run, in which its new number may have been used."""
+    if message.head:
+        return message.body
+    return encode_topic_record(structs.replace(decode_topic_record(message.body), run=b""))
 
 
 class DeliveryOfTopics(Protocol):
@@ -124,7 +137,7 @@ class ReliableDelivery:
         self._items_max, self._bytes_max = limits.delivery_queue_items_max, limits.delivery_queue_bytes_max
         self.topics: DeliveryOfTopics | None = None
         """Reliable publishes; None in a realm without pub/sub."""
-        self._host = host
+        self.host: Host = host
         self.counts: Counter[str] = context.counts
         self._encoder = HeaderEncoder(limits)
         self._heads: dict[str, bytes] = {}
@@ -154,7 +167,7 @@ class ReliableDelivery:
                 self.context.nursery = nursery
                 self._takes_now = not self._is_durable
                 try:
-                    self._host.set_stream_handler(self.context.protocol, self.inbound.accept)
+                    self.host.set_stream_handler(self.context.protocol, self.inbound.accept)
                     for sending in self._sending.values():
                         sending.resume()
                     task_status.started()
@@ -164,7 +177,7 @@ class ReliableDelivery:
                     self.context.nursery = None
                     self._takes_now = False
         finally:
-            self._host.remove_stream_handler(self.context.protocol)
+            self.host.remove_stream_handler(self.context.protocol)
             for each in unsubscribe:
                 each()
             self._log.stop()
@@ -196,7 +209,7 @@ class ReliableDelivery:
     @property
     def own_peer(self) -> PeerId:
         """This node, which may send to itself: one program of it to another."""
-        return self._host.peer_id
+        return self.host.peer_id
 
     @property
     def log(self) -> MessageLog:
@@ -331,7 +344,8 @@ class ReliableDelivery:
     async def flush(self) -> None:
         """Wait until every message that was accepted before has ended, one way or the other."""
         for sending in list(self._sending.values()):
-            await sending.flush()
+            if sending.lane not in PARCEL_LANES:
+                await sending.flush()
         await trio.lowlevel.checkpoint()
 
     def drop(self, message_id: str | None = None, *, peer: PeerId | None = None) -> int:
@@ -354,7 +368,7 @@ class ReliableDelivery:
                 name=message.name,
                 topic=message.topic,
                 state=DeliveryState(message.state),
-                size_bytes=len(message.body),
+                size_bytes=_payload_bytes(message),
                 tries=0,
                 age_s=max(0.0, (now_us - message.created_us) / 1e6),
                 last_error=message.reason,
@@ -374,7 +388,7 @@ class ReliableDelivery:
         replayed = 0
         for message in self._chosen_lost(message_id, peer):
             receipt = Receipt(
-                *(message.head, message.flags, message.body, trio.current_time()),
+                *(message.head, message.flags, _body_to_replay(message), trio.current_time()),
                 peer=PeerId(message.peer),
                 name=message.name,
                 topic=message.topic,
@@ -444,7 +458,7 @@ class ReliableDelivery:
                 name=message.name,
                 topic=message.topic,
                 state=message.state,
-                size_bytes=len(message.body),
+                size_bytes=_payload_bytes(message),
                 tries=message.tries,
                 age_s=now - message.created_s,
                 last_error="" if lane.link is not None else lane.last_error,

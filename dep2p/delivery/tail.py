@@ -95,6 +95,17 @@ class DiskTail:
             self._end_all("the outbox was damaged: see `dep2p losses`")
         return page
 
+    async def peek(self, first: int, items_max: int, bytes_max: int) -> list[Receipt]:
+        """Return the messages from a number on, and keep them. Raises StoreError."""
+        context, page = self._context, list[Receipt]()
+        numbers = range(max(first, self._core.paged_from), self._last + 1)
+        while numbers and not page:
+            rows = await context.journal.read(context.realm_id, self._key, numbers, items_max, bytes_max)
+            found = stored_receipts(context, self._key, (each for each in rows if each.number not in self._gone))
+            page = [self.held.get(each.number) or self._core.unsettled.get(each.number) or each for each in found]
+            numbers = range(rows[-1].number + 1 if rows else numbers.stop, numbers.stop)
+        return page
+
     def _took(self, items: int, size_bytes: int) -> None:
         """Until `read` has seen the end, the tail does not count as empty: damage can make a count wrong."""
         self.items, self.size_bytes = max(1, self.items - items), max(0, self.size_bytes - size_bytes)

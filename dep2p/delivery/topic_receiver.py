@@ -5,7 +5,8 @@ A message is confirmed only when all of them have it. Until then its sender keep
 
 import math
 from collections.abc import Sequence
-from typing import Final, Protocol
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 from msgspec import msgpack, structs
@@ -31,14 +32,17 @@ from dep2p.errors import (
 )
 from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.gossipsub.patterns import matches
-from dep2p.protocols.delivery.lanes import PROGRAM_LANES
+from dep2p.protocols.delivery.lanes import PARCEL_LANES, PROGRAM_LANES, split_key
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import is_brought_to
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
-from dep2p.types import PeerId
+from dep2p.realm.membership import Membership
+
+if TYPE_CHECKING:
+    from dep2p.delivery.forwarding.reader import LeafMessages
 
 _BROKER_NOTE: Final = "broker"
 
@@ -57,11 +61,16 @@ class BrokerReader(Protocol):
 class TopicReceiver:
     """The receiving end of reliable publishes in one realm."""
 
-    def __init__(self, log: MessageLog, pubsub: PubSub, captures: Captures, programs: ProgramFeed) -> None:
+    def __init__(
+        self, log: MessageLog, pubsub: PubSub, membership: Membership, captures: Captures, programs: ProgramFeed
+    ) -> None:
         self.broker: BrokerReader | None = None
         self._log = log
         self._context = log.context
         self._pubsub = pubsub
+        self._membership = membership
+        self._told_gaps: dict[str, int] = {}
+        """The last report of each lane that a program has got."""
         self._router_trace = pubsub.router_trace
         self._captures = captures
         self._programs = programs
@@ -91,6 +100,21 @@ class TopicReceiver:
         source = arrivals[0].source
         if not self.started.is_set():
             await self.started.wait()
+        if source.lane in PARCEL_LANES or (
+            source.peer != self._rights.own and any([each.record.run for each in arrivals if each.record is not None])
+        ):
+            await self._of_leaves.receive(arrivals)
+        else:
+            await self._deliver(arrivals)
+
+    @cached_property
+    def _of_leaves(self) -> "LeafMessages":
+        from dep2p.delivery.forwarding.reader import LeafMessages
+
+        return LeafMessages(self._context, self._pubsub, self._membership, self, self._deliver)
+
+    async def _deliver(self, arrivals: list[Arrival]) -> None:
+        source = arrivals[0].source
         arrivals = [each for each in arrivals if await self._admit(each)]
         new = [each for each in arrivals if not each.is_for_programs]
         while not (source.is_over or await self._keep(new)):  # noqa: ASYNC110  (a retry)
@@ -106,13 +130,16 @@ class TopicReceiver:
         while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
 
-    def report_gaps(self, sender: PeerId, gaps: dict[str, int]) -> bool:
-        """Tell subscriptions how many messages of each topic a sender has given up; return whether there was one."""
+    def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> None:
+        """Tell subscriptions, once, how many messages of each topic a sender has given up."""
+        if self._told_gaps.get(key) == gaps_id:
+            return
+        sender, _lane = split_key(key)
         allowed = [topic for topic in gaps if not self._rights.lacks(sender, RightKind.PUBLISH, topic)]
         told = [(one, gaps[topic]) for topic in allowed for one in self._pubsub.logged.programs(topic)]
         for subscription, count in told:
             subscription.put_missed(count)
-        return bool(told)
+            self._told_gaps[key] = gaps_id
 
     # Checks
 
@@ -124,8 +151,9 @@ class TopicReceiver:
             return False
         if arrival.is_question:
             return True
-        is_new = arrival.source.peer != self._rights.own and not self._programs.has_come(arrival)
-        is_judged = message.topic in validators.by_topic and arrival.source.peer != self._rights.own
+        is_foreign = arrival.author != self._rights.own and not arrival.is_for_programs
+        is_new = is_foreign and not self._programs.has_come(arrival)
+        is_judged = message.topic in validators.by_topic and is_foreign
         arrival.payload = message.data
         if is_judged or is_sealed(message.data):
             # The author may lose its right during either wait.

@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
-from typing import Final
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import Struct, structs
@@ -29,6 +29,7 @@ from dep2p.errors import AccessDeniedError, MessageTooLargeError, NoPeersSubscri
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.gossipsub.topic_types import Acknowledgement, PublishResult
+from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.lanes import CLIENT_LANE
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.protocols.rights.right_set import RightKind, denial_text
@@ -40,6 +41,9 @@ from dep2p.realm.interface import MemberEvent
 from dep2p.realm.membership import Membership
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.delivery.forwarding.hub import ParcelKeeper
 
 _SIGNED_OVERHEAD_BYTES: Final = 512
 """Bytes that the signature, its proof and a seal add to a message in a capture."""
@@ -105,6 +109,8 @@ class TopicEntry(LogEntry):
         record = TopicRecord(
             topic, message.seqno, headers.encoded, self._data, audience.is_from_client, sent_to=sent_to
         )
+        if parts.log.uploads is not None:
+            record.run = parts.log.uploads.run_for(lanes)
         receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
         if audience.served is not None:
             receipts += record_receipts(structs.replace(record, served=audience.served), self.ttl_s, lanes[-1:])
@@ -151,7 +157,7 @@ class DeliveryTopics:
         self._programs = ProgramFeed(log.context, pubsub, lambda name: delivery.inbound.app_came(("topic", name)))
         self.program_filters: ProgramFilters = self._programs.filters
         self.known: KnownReaders = KnownReaders(log.context, pubsub, membership)
-        self.receiver: TopicReceiver = TopicReceiver(log, pubsub, captures, self._programs)
+        self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs)
         self._lanes = ReaderLanes(log, self.known, membership)
         self._unasked = UnaskedPublishes(log, pubsub, self._lanes, self._other_readers)
         self._parts = _Parts(self._rights.own, log, pubsub, captures, self._lanes, self._unasked, self._programs)
@@ -160,6 +166,24 @@ class DeliveryTopics:
         """The publishes that are looking for their readers. They append in the order of their starts."""
         pubsub.reliable = delivery.topics = self
         delivery.inbound.topics = self.receiver
+        self._host = delivery.host
+        self._tasks = [self._unasked.run]
+        log.parcels = lambda: self._parcels
+        if pubsub.hubs.is_leaf and log.context.journal.is_durable:
+            from dep2p.delivery.forwarding.leaf import LeafUploads
+
+            log.uploads = uploads = LeafUploads(log, self.known)
+            self._tasks.append(uploads.run)
+
+    @cached_property
+    def _parcels(self) -> "ParcelKeeper":
+        from dep2p.delivery.forwarding.hub import ParcelKeeper
+
+        return ParcelKeeper(self._log, self._membership)
+
+    async def _accept_uploads(self, stream: ByteStream) -> None:
+        if not self._log.context.start(partial(self._parcels.serve, stream)):
+            stream.reset()
 
     # Life
 
@@ -171,9 +195,13 @@ class DeliveryTopics:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.known.run)
                 self.receiver.started.set()
+                if not self._pubsub.hubs.is_leaf:
+                    self._host.set_stream_handler(self._log.context.upload_protocol, self._accept_uploads)
+                for task in self._tasks:
+                    nursery.start_soon(task)
                 task_status.started()
-                await self._unasked.run()
         finally:
+            self._host.remove_stream_handler(self._log.context.upload_protocol)
             end()
 
     async def drain(self) -> None:
@@ -189,6 +217,8 @@ class DeliveryTopics:
         await trio.lowlevel.checkpoint()
 
     def _is_sending(self, lane: PeerSender) -> bool:
+        if (uploads := self._log.uploads) is not None and (uploads.is_uploading(lane) or uploads.is_held(lane)):
+            return uploads.is_uploading(lane)
         has_work = lane.backlog > lane.waiting_for_programs and not lane.is_unreachable
         return has_work and self._membership.topology.may_answer(lane.peer)
 

@@ -135,7 +135,9 @@ class UnaskedPublishes:
                 peers = [] if each.has_ended else [one for one in found[each.topic, each.ttl_s] if one not in served]
                 record.sent_to = sent_to_marks([*served, *peers])
                 left_s = max(0.001, each.created_s + (each.ttl_s or usual_s) - trio.current_time())
-                entry = RecordEntry(record, left_s, partial(self._lanes_of, peers, record.is_from_client))
+                entry = RecordEntry(
+                    record, left_s, partial(self._lanes_of, peers, record.is_from_client), self._log.uploads
+                )
                 await self._log.append(entry)
                 appended.append((each, entry, bool(served or peers)))
         finally:
@@ -155,4 +157,4 @@ class UnaskedPublishes:
                 receipt.follow(further)
             elif not has_readers:
                 receipt.end(DeliveryState.FAILED, "no member subscribes to its topic")
-        self.lane.finish(waiting)
+        self.lane.finish([waiting])

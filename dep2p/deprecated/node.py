@@ -99,7 +99,7 @@ def keep_connected(host: "MemoryHost", peer: "PeerId", by: None = None) -> None:
 
 def is_connected(delivery: "ReliableDelivery", peer: "PeerId") -> bool:
     """Whether the peer is this node, or has a connection to it."""
-    return peer == delivery.own_peer or bool(delivery._host.connections(peer))
+    return peer == delivery.own_peer or bool(delivery.host.connections(peer))
 
 
 def want_confirmation(pubsub: "PubSub", topic: str, message_id: bytes) -> None:

@@ -20,7 +20,9 @@ TOPIC_LANES: Final = range(3, 19)
 """What programs have published, by the member's subscriptions."""
 PROGRAM_LANES: Final = range(19, 35)
 """From a node to itself: received messages that wait for its programs, by their subscriptions."""
-LANES_MAX: Final = PROGRAM_LANES.stop
+PARCEL_LANES: Final = range(35, 37)
+"""From a hub: what the programs of leaves have published, and what their MQTT clients have."""
+LANES_MAX: Final = PARCEL_LANES.stop
 LANE_SPAN: Final = 10**10
 """The number in a message's id is its lane times this, plus its number in the lane."""
 

@@ -38,8 +38,6 @@ class ReceiveWindow:
         self._rejected: dict[int, str] = {}
         for low, high in rejected:
             self._rejected.update(dict.fromkeys(range(low, high + 1), REASON_UNKNOWN))
-        self.gaps_id: int = 0
-        """The sender's last report of gaps that a program has got."""
         self.repeated: int = 0
         """Messages that had come before."""
 

@@ -19,8 +19,8 @@ from dep2p.protocols.wire.payload import compressed_body
 RECORDS_MAX: Final = 256
 """Records in one frame: as many as share a signature."""
 GAPS_MAX: Final = 16
-RECORD_OVERHEAD_BYTES: Final = 2_048
-"""More than a frame adds to the data and headers of its only record."""
+RECORD_OVERHEAD_BYTES: Final = 16_384
+"""More than a frame and a parcel add to the data and headers of their only record."""
 
 _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
@@ -38,11 +38,13 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     is_from_client: bool = False
     """Whether an MQTT client published it. Nobody holds a receipt then."""
     author: str = ""
-    """Set when a node keeps a received message for its own programs."""
+    """Set when a node keeps a received message for its own programs, and when the data is a leaf's parcel."""
     served: tuple[str, ...] | None = None
     """Set while a leaf has yet to ask who reads the message: the readers that it knew."""
     sent_to: bytes | None = None
     """The marks of the members that get it, among which a group chooses. Empty for a single one; None if not known."""
+    run: Annotated[bytes, Meta(max_length=8)] = b""
+    """Set if a hub may forward the message: see `RunOutcomes`."""
 
 
 class RecordBatch(Struct, array_like=True, omit_defaults=True):

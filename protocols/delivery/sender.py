@@ -23,7 +23,7 @@ SETTLED_STEP: Final = 1_024
 """Newly settled numbers after which HELLO is sent again."""
 PRESUMED_IDLE_S: Final = 30.0
 """Seconds without a result after which a receiver that cannot report `Ack.is_idle` counts as idle."""
-_SLOWEST_BYTES_PER_S: Final = 2_048
+SLOWEST_BYTES_PER_S: Final = 2_048
 """Bytes that have left the node may still be in the kernel or a relay. A receiver gets this long to receive those of
 published or long-lived messages."""
 _IN_TRANSIT_BYTES_MAX: Final = 1 << 20
@@ -482,7 +482,7 @@ class SendWindow(Generic[M]):
             return message.sent_s + self._policy.ack_timeout_s * 2.0 ** self._passed.get(message.number, 0)
         timeout_s = max(self._heard_s, message.sent_s) + self._policy.ack_timeout_s
         if not message.head or message.ttl_s > self._age_max_s:
-            timeout_s += min(self._in_transit_bytes, _IN_TRANSIT_BYTES_MAX) // _SLOWEST_BYTES_PER_S
+            timeout_s += min(self._in_transit_bytes, _IN_TRANSIT_BYTES_MAX) // SLOWEST_BYTES_PER_S
         is_last = message.tries - self._passed.get(message.number, 0) > self._policy.retries_max
         return timeout_s + self._policy.dead_link_s if is_last else timeout_s
 

@@ -12,6 +12,8 @@ from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.delivery.arrival import Arrival
+from dep2p.protocols.delivery.lanes import PARCEL_LANES
+from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
@@ -110,9 +112,16 @@ class LaneReader:
         source, message_id = arrival.source, arrival.message.id
         if arrival.is_from_client:
             assert source.window is not None
-            return self._federation.advance(
-                source.key, source.window.epoch, arrival.number, is_stored=bool(message.qos and route.targets)
-            )
+            key, number, is_stored = source.key, arrival.number, bool(message.qos and route.targets)
+            if arrival.place is not None:
+                if source.lane in PARCEL_LANES:
+                    key, number = f"{arrival.place[0]}/{source.peer}", number * RECORDS_MAX + arrival.index
+                # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
+                lane, run, own_number = arrival.place
+                return self._federation.advance(
+                    key, source.window.epoch, number, is_stored=is_stored
+                ) and self._federation.advance(f"{lane}/run", run, own_number, is_stored=is_stored)
+            return self._federation.advance(key, source.window.epoch, number, is_stored=is_stored)
         if message_id in self._recent:
             return False
         self._recent[message_id] = None

@@ -362,14 +362,15 @@ class Captures:
         return bool(self._capturing(topic))
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
-        """Commit one author's messages to each queue that captures them; return the first error of each by its id."""
+        """Commit messages to each queue that captures them; return the first error of each by its id."""
         errors: dict[bytes, Dep2pError] = {}
         topics = {message.topic for message in messages}
         for queue, each in list(self._running.items()):
             if wanted := {topic for topic in topics if matches(queue.options.capture, topic)}:
                 its = [message for message in messages if message.topic in wanted]
                 try:
-                    await each.repair.before_storing(its[0])
+                    for first in {message.author: message for message in reversed(its)}.values():
+                        await each.repair.before_storing(first)
                     errors = await each.recorder.store(its) | errors
                 except Dep2pError as error:
                     errors = {message.id: error for message in its} | errors

@@ -1,0 +1,42 @@
+"""Notes of the log about another member's lanes. They go when they are older than any message can be."""
+
+from typing import Final
+
+import trio
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.service import TTL_MAX_S
+from dep2p.protocols.timing.steady_clock import EARLIEST_S
+
+_DAY_S: Final = 86_400
+_DATE_BYTES: Final = 4
+
+
+class DatedNotes:
+    """The notes whose keys begin with one prefix."""
+
+    def __init__(self, context: DeliveryContext, prefix: str) -> None:
+        self._context = context
+        self._prefix = prefix
+        self._reviewed = 0
+
+    def get(self, key: str) -> bytes:
+        """Return a value, or nothing."""
+        return self._context.notes.get(self._prefix + key, b"")[_DATE_BYTES:]
+
+    def set(self, key: str, value: bytes) -> None:
+        """Store a value with the next commit."""
+        context = self._context
+        today = max(0, context.clock.unix_us(trio.current_time())) // (_DAY_S * 1_000_000)
+        context.note(self._prefix + key, today.to_bytes(_DATE_BYTES) + value)
+        if today != self._reviewed:
+            self._reviewed = today
+            for name in [name for name in context.notes if name.startswith(self._prefix)]:
+                written_s = int.from_bytes(context.notes[name][:_DATE_BYTES]) * _DAY_S
+                if EARLIEST_S <= written_s < today * _DAY_S - 2 * TTL_MAX_S:
+                    context.note(name, None)
+
+    def remove_all(self, start: str) -> None:
+        """Remove the values whose keys begin like this."""
+        for name in [name for name in self._context.notes if name.startswith(self._prefix + start)]:
+            self._context.note(name, None)

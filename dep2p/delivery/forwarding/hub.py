@@ -1,0 +1,231 @@
+"""The hub's part: keeps the parcels of leaves in its own log, and passes the readers' cursors back."""
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+from msgspec import msgpack
+
+from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.delivery.forwarding.dated_notes import DatedNotes
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.record_entry import RecordEntry
+from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.service import TTL_MAX_S
+from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
+from dep2p.host.interface import ByteStream
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES
+from dep2p.protocols.delivery.parcels import (
+    SIGNATURE_BYTES,
+    LaneReport,
+    Parcel,
+    decode_upload,
+    decoded,
+    forwarding_frame,
+)
+from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.pubsub.access import author_id
+from dep2p.realm.links.pull_link import LinkCalls, SessionLink
+from dep2p.realm.membership import Membership
+from dep2p.types import PeerId, peer_id_bytes
+
+_LINKS_MAX: Final = 16
+_SHARE_OF_LOG: Final = 1 / 4
+"""Parcels are refused from this part of the log's size on, long before this node's own messages meet a bound."""
+_CURSOR_S: Final = 0.1
+"""How long the answer to a single message waits for its cursors, which saves the leaf two packets."""
+_SMALL_CURSOR_BYTES: Final = 512
+
+_Lane = tuple[PeerId, int]
+"""A reader, and the number of the leaf's lane to it."""
+
+
+class _LeafLink:
+    """One stream of a leaf, which sends an upload only after the answer to the last one."""
+
+    def __init__(self, log: MessageLog, stream: ByteStream) -> None:
+        self.uploads: deque[Frame] = deque()
+        self.sleeper = Sleeper()
+        self.answering: dict[_Lane, LaneReport] = {}
+        self.due: dict[_Lane, LaneReport] = {}
+        """Only the latest report of a lane waits for a slow leaf."""
+        calls = LinkCalls(self._collect, self._on_frames, lambda _link, _error: self.sleeper.wake())
+        self.link: SessionLink = log.context.make_link(stream, calls)
+
+    def _on_frames(self, _link: SessionLink, frames: list[Frame]) -> None:
+        self.uploads += frames
+        if len(self.uploads) > 1:
+            raise ProtocolError("an upload came before the answer to the last one")
+        self.sleeper.wake()
+
+    def _collect(self, _bytes_max: int) -> list[bytes]:
+        due, self.due = self.due, {}
+        return [forwarding_frame(FrameType.NOTIFY, [each]) for each in due.values()]
+
+    def answer(self) -> None:
+        reports, self.answering = list(self.answering.values()), {}
+        with suppress(StreamClosedError):
+            for each in reports:
+                if len(each.cursor) > _SMALL_CURSOR_BYTES:  # together they could exceed a frame
+                    self.link.out.put_urgent(forwarding_frame(FrameType.NOTIFY, [each]))
+                    each.cursor = b""
+            self.link.out.put_urgent(forwarding_frame(FrameType.RESPONSE, reports))
+
+
+class ParcelKeeper:
+    """A `HeldParcels`. What it holds of a lane has no hole, so a reader gets it in order."""
+
+    def __init__(self, log: MessageLog, membership: Membership) -> None:
+        self._log = log
+        self._context = log.context
+        self._membership = membership
+        self._rights = membership.rights
+        self._held = DatedNotes(log.context, "held ")
+        self._cursors = DatedNotes(log.context, "cursor ")
+        self._links: dict[PeerId, list[_LeafLink]] = {}
+        self._failing: set[PeerId] = set()
+
+    # Leaves
+
+    async def serve(self, stream: ByteStream) -> None:
+        """Serve a leaf's stream until it ends."""
+        links = self._links.setdefault(author := stream.connection.peer, [])
+        if len(links) >= _LINKS_MAX:
+            stream.reset()
+            return
+        links.append(leaf := _LeafLink(self._log, stream))
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._answer_all, leaf)
+                (leaf.link.start if self._membership.is_verified(stream.connection) else leaf.link.lose_membership)()
+                await leaf.link.run()
+        finally:
+            links.remove(leaf)
+            if not links:
+                del self._links[author]
+
+    async def _answer_all(self, leaf: _LeafLink) -> None:
+        try:
+            while leaf.link.error is None:
+                await (self._answer(leaf, leaf.uploads.popleft()) if leaf.uploads else leaf.sleeper.wait())
+        except ProtocolError as error:
+            leaf.link.violate(error)
+
+    async def _answer(self, leaf: _LeafLink, frame: Frame) -> None:
+        author, reports = leaf.link.peer, leaf.answering
+        upload, parcels = decode_upload(frame, self._context.zstd_for(leaf.link.connection))
+        for reader, lane in [*upload.asked, *((one.reader, one.lane) for each in parcels for one in each.addresses)]:
+            peer = author_id(reader)
+            is_absent = not self._membership.topology.is_reachable(peer)
+            reports[peer, lane] = LaneReport(reader, lane, is_absent=is_absent, is_refused=not self._serves(peer))
+        for reader, lane in upload.asked:
+            report, key = reports[author_id(reader), lane], _key(author_id(reader), author, lane)
+            report.cursor = self._cursors.get(key)
+            report.held = msgpack.decode(self._held.get(key) or b"\x92\xc4\x00\x00", type=tuple[bytes, int])
+        try:
+            entries = await self._store(author, reports, upload.parcels, parcels)
+        except Dep2pError:
+            entries = []
+            for report in reports.values():
+                report.is_refused = True
+        if len(entries) == len(parcels) == 1 == len(parcels[0].records):
+            with trio.move_on_after(_CURSOR_S):
+                for held, receipt in entries[0].kept:
+                    if held.backlog == 1 and self._log.is_connected(held.peer):
+                        await receipt.until_ended()
+        self._context.counts["parcels_refused"] += any(each.is_refused for each in reports.values())
+        leaf.answer()
+
+    def _serves(self, reader: PeerId) -> bool:
+        context, connection = self._context, self._membership.verified_connection(reader)
+        return (
+            context.journal.is_durable
+            and context.journal.store.used_bytes < _SHARE_OF_LOG * context.limits.delivery_disk_bytes_max
+            and (reader == self._rights.own or self._membership.member(reader) is not None)
+            and (connection is None or context.has_lanes(connection))
+            and reader not in self._failing
+        )
+
+    async def _store(
+        self, author: PeerId, reports: dict[_Lane, LaneReport], encoded: list[bytes], parcels: list[Parcel]
+    ) -> list[RecordEntry]:
+        """Append parcels in one step, so that they share a commit. Raises as `MessageLog.append`, and StoreError."""
+        entries, last, allows = list[RecordEntry](), dict[_Lane, tuple[bytes, int]](), self._rights.allows
+        for data, parcel in zip(encoded, parcels, strict=True):
+            topics, lanes = {each.topic for each in parcel.records}, list[PeerSender]()
+            may_publish = all(allows(author, RightKind.PUBLISH, topic) for topic in topics)
+            for address in parcel.addresses:
+                report = reports[lane := (reader := author_id(address.reader), address.lane)]
+                report.is_refused |= not (
+                    may_publish and all(allows(reader, RightKind.SUBSCRIBE, one) for one in topics)
+                )
+                if not report.is_refused:
+                    lanes.append(self._log.lane(reader, PARCEL_LANES[address.lane == CLIENT_LANE]))
+                    last[lane] = parcel.records[-1].run, address.first + len(parcel.records) - 1
+            record = TopicRecord(parcel.records[0].topic, parcel.records[0].seqno, b"", data, author=author)
+            entries.append(_ParcelEntry(record, min(TTL_MAX_S, max(1, *parcel.left_s)), partial(_same, lanes)))
+            await self._log.append(entries[-1], wait=False)
+        for each in entries:
+            await each.stored()
+        for (reader, number), place in last.items():
+            if not reports[reader, number].is_refused:
+                self._held.set(_key(reader, author, number), msgpack.encode(place))
+        self._context.counts["parcels_stored"] += len(entries)
+        return entries
+
+    # Readers
+
+    def topics_of(self, body: bytes) -> set[str]:
+        """See `HeldParcels`."""
+        return {each.topic for each in decoded(decode_topic_record(body).data[SIGNATURE_BYTES:], Parcel).records}
+
+    def on_cursor(self, reader: PeerId, frame: Frame) -> None:
+        """See `HeldParcels`."""
+        for each in decoded(frame.payload, list[LaneReport]):
+            author, lane = author_id(each.member), (reader, each.lane)
+            links, key = self._links.get(author, []), _key(reader, author, each.lane)
+            if not (links or self._held.get(key) or self._membership.member(author)):
+                continue
+            self._cursors.set(key, each.cursor)
+            if answering := [one.answering[lane] for one in links if lane in one.answering]:
+                answering[-1].cursor = each.cursor
+            elif links:
+                links[-1].due[lane] = LaneReport(peer_id_bytes(reader), each.lane, each.cursor)
+                links[-1].link.wake()
+
+    def on_failure(self, reader: PeerId) -> None:
+        """See `HeldParcels`."""
+        if reader not in self._failing and self._context.start(partial(self._start_over, reader)):
+            self._failing.add(reader)
+
+    async def _start_over(self, reader: PeerId) -> None:
+        for lane in self._log.lanes_of(reader):
+            if lane.lane in PARCEL_LANES:
+                await self._context.journal.flush()
+                lane.drop_all("an earlier parcel has failed")
+        for author, links in list(self._links.items()):
+            for each in links if self._has_parcels(reader, author) else ():
+                each.link.end(StreamClosedError("the hub has given up parcels"))  # so the leaf asks what is held
+        self._held.remove_all(reader)
+        self._failing.remove(reader)
+
+    def _has_parcels(self, reader: PeerId, author: PeerId) -> bool:
+        return any(self._held.get(_key(reader, author, lane)) for lane in range(PARCEL_LANES.start))
+
+
+class _ParcelEntry(RecordEntry):
+    def may_skip(self, lane: PeerSender) -> bool:
+        return False
+
+
+def _same(lanes: Sequence[PeerSender], _topic: str) -> list[PeerSender]:
+    return list(dict.fromkeys(lanes))
+
+
+def _key(reader: PeerId, author: PeerId, lane: int) -> str:
+    return f"{reader} {author} {lane}"

@@ -1,0 +1,64 @@
+"""A stream on which a leaf uploads to its hub, one request at a time."""
+
+from collections.abc import Callable
+
+import trio
+
+from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.delivery.context import DeliveryContext
+from dep2p.errors import Dep2pError, ProtocolError, RequestTimeoutError, StreamClosedError
+from dep2p.host.interface import ByteStream
+from dep2p.protocols.delivery.parcels import LaneReport, ParcelUpload, decoded, forwarding_frame
+from dep2p.protocols.delivery.sender import SLOWEST_BYTES_PER_S
+from dep2p.protocols.wire.compression import Compression
+from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.realm.links.pull_link import LinkCalls, SessionLink
+
+
+class UploadLink:
+    """``on_report`` gets each report, whether it is part of an answer or comes later."""
+
+    def __init__(
+        self,
+        context: DeliveryContext,
+        stream: ByteStream,
+        on_report: Callable[[LaneReport], None],
+        on_end: Callable[["UploadLink"], None],
+    ) -> None:
+        zstd = context.zstd_for(stream.connection)
+        self._compression = None if zstd is None else Compression(zstd, context.limits.compress_bytes_min)
+        self._context = context
+        self._on_report = on_report
+        self._on_end = on_end
+        self._sleeper = Sleeper()
+        self._answer: list[LaneReport] | None = None
+        self.link: SessionLink = context.make_link(stream, LinkCalls(lambda _size: [], self._on_frames, self._ended))
+
+    def _on_frames(self, _link: SessionLink, frames: list[Frame]) -> None:
+        for frame in frames:
+            if frame.flags or frame.type not in (FrameType.NOTIFY, FrameType.RESPONSE):
+                raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} from a hub")
+            for each in (reports := decoded(frame.payload, list[LaneReport])):
+                self._on_report(each)
+            if frame.type == FrameType.RESPONSE:
+                self._answer = reports
+                self._sleeper.wake()
+
+    def _ended(self, _link: SessionLink, _error: Dep2pError) -> None:
+        self._sleeper.wake()
+        self._on_end(self)
+
+    async def request(self, upload: ParcelUpload) -> list[LaneReport]:
+        """Return the hub's answer. Raises StreamClosedError, also when the transfer has made no progress."""
+        context, link, frame = self._context, self.link, forwarding_frame(FrameType.REQUEST, upload, self._compression)
+        timeout_s = context.gate.topology.timeout_s(2 * context.limits.delivery_ack_timeout_s, 4)
+        link.out.put_urgent(frame)
+        while self._answer is None and link.error is None:
+            with trio.move_on_after(timeout_s + len(frame) / SLOWEST_BYTES_PER_S) as waiting:
+                await self._sleeper.wait()
+            if waiting.cancelled_caught and not link.flows():
+                link.end(RequestTimeoutError("the hub has not answered an upload"), abort=True)
+        answer, self._answer = self._answer, None
+        if answer is None or link.error is not None:
+            raise StreamClosedError(str(link.error))
+        return answer

@@ -1,0 +1,92 @@
+"""One of a leaf's lanes as its hub sees it: how much the hub holds, and what the reader has confirmed."""
+
+import math
+from itertools import takewhile
+from typing import Final
+
+import trio
+
+from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.tail import PAGE_ITEMS
+from dep2p.errors import ProtocolError
+from dep2p.identity import verify
+from dep2p.protocols.delivery.lanes import LANE_SPAN
+from dep2p.protocols.delivery.outcomes import RunOutcomes
+from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, cursor_text, decoded
+from dep2p.protocols.delivery.records import decode_topic_record
+
+UPLOAD_BYTES: Final = 131_072
+
+
+def run_of(head: bytes, body: bytes) -> bytes:
+    """Return the run of a message; nothing for one that no hub forwards."""
+    return b"" if head else decode_topic_record(body).run
+
+
+class UploadedLane:
+    """The leaf's own record of a lane stays in ``lane``."""
+
+    def __init__(self, log: MessageLog, lane: PeerSender) -> None:
+        self.lane = lane
+        self.held: int | None = None
+        """The hub has all unsettled messages up to this number. None: the leaf has yet to ask."""
+        self.direct_until_s: float = -math.inf
+        """Until then the hub refuses the lane."""
+        self.stalled_s: float = -math.inf
+        self.progress_s: float = -math.inf
+        self.is_absent: bool = False
+        """Whether the hub has said that the reader is down."""
+        self.sleeper: Sleeper = Sleeper()
+        self._log = log
+        self._outcomes = RunOutcomes()
+
+    @property
+    def first(self) -> Receipt | None:
+        """The oldest message."""
+        return next(iter(self.lane.core.unsettled.values()), None)
+
+    async def read(self, after: int, items_max: int = PAGE_ITEMS) -> list[Receipt]:
+        """Return the next messages, also of those that are only on disk. Raises StoreError."""
+        unsettled, size = self.lane.core.unsettled, 0
+        page = [*takewhile(lambda each: each.number > after, reversed(unsettled.values()))][: -items_max - 1 : -1]
+        for at, each in enumerate(page):
+            if (size := size + len(each.body)) > UPLOAD_BYTES:
+                return page[: at or 1]
+        return page or await self.lane.tail.peek(after + 1, items_max, UPLOAD_BYTES)
+
+    async def checked(self, run: bytes, number: int) -> int:
+        """Return how much a hub holds that names its last message. A restored leaf has another with that number."""
+        found = await self.read(number - 1, 1)
+        return number if found and (run_of(found[0].head, found[0].body), found[0].number) == (run, number) else 0
+
+    def take_cursor(self, signed: bytes) -> None:
+        """Act on a reader's cursor. Raises ProtocolError."""
+        log, lane, context = self._log, self.lane, self._log.context
+        signature, cursor = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
+        if not verify(lane.peer, cursor_text(context.realm_id, context.gate.rights.own, lane.lane, cursor), signature):
+            raise ProtocolError("a cursor does not have its reader's signature")
+        self._outcomes = decoded(cursor, RunOutcomes)
+        self.confirm()
+        for each in log.lost.all() if context.gaps.has(lane.peer) else ():
+            if (each.peer, each.number // LANE_SPAN) == (lane.peer, lane.lane):
+                if self._outcomes.of(run_of(each.head, each.body), each.number % LANE_SPAN) == "":
+                    log.take_back_loss(each)  # it arrived in time, while this leaf slept
+
+    def confirm(self) -> None:
+        """End the messages in memory that the last cursor covers."""
+        outcomes, lane, handled, rejected = self._outcomes, self.lane, list[Receipt](), list[tuple[int, str]]()
+        highest = max((spans[-1][1] for spans in outcomes.spans.values() if spans), default=0)
+        for each in takewhile(lambda each: each.number <= highest, lane.core.unsettled.values()):
+            if reason := outcomes.of(run_of(each.head, each.body), each.number):
+                rejected.append((each.number, reason))
+            elif reason is not None:
+                handled.append(each)
+        if handled or rejected:
+            self.progress_s, lane.is_forwarded = trio.current_time(), True
+            for number, reason in rejected:
+                lane.core.drop(number, f"rejected: {reason}", is_refused=True)
+            lane.finish(handled)
+            self.sleeper.wake()

@@ -1,0 +1,144 @@
+"""What a leaf gives its hub to store and forward, and what comes back (docs/spec/delivery.md §7). Pure."""
+
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Final, TypeVar
+
+from msgspec import DecodeError, Meta, Struct, msgpack
+
+from dep2p.errors import ProtocolError
+from dep2p.protocols.delivery.lanes import PROGRAM_LANES
+from dep2p.protocols.delivery.records import GAPS_MAX, RECORDS_MAX, TopicRecord
+from dep2p.protocols.delivery.wire import NUMBER_MAX
+from dep2p.protocols.wire.compression import Compression, Zstd
+from dep2p.protocols.wire.frame import COMPRESSED, HEADER, VERSION, Frame, FrameType
+from dep2p.protocols.wire.payload import compressed_body
+
+SIGNATURE_BYTES: Final = 64
+ADDRESSES_MAX: Final = 64
+"""The lanes of one parcel, and of one upload."""
+CURSOR_BYTES_MAX: Final = 49_152
+PARCEL_RECORDS_MAX: Final = RECORDS_MAX - 1
+"""The parcel itself takes the last place under the signature."""
+_PARCEL_BYTES: Final = 32_768
+
+_Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+_Member = Annotated[bytes, Meta(min_length=38, max_length=38)]
+_Lane = Annotated[int, Meta(ge=0, lt=PROGRAM_LANES.start)]
+_Cursor = Annotated[bytes, Meta(max_length=CURSOR_BYTES_MAX)]
+K = TypeVar("K")
+T = TypeVar("T")
+
+
+class ParcelAddress(Struct, array_like=True, frozen=True):
+    """The place of a parcel's records in one of their author's lanes."""
+
+    reader: _Member
+    lane: _Lane
+    first: _Count
+    """The number of the first record. The others follow without gaps."""
+    settled: _Count
+    """As in HELLO."""
+
+
+class Parcel(Struct, array_like=True, omit_defaults=True):
+    """Consecutive records for the same readers. On the wire it follows its author's signature."""
+
+    addresses: Annotated[list[ParcelAddress], Meta(min_length=1, max_length=ADDRESSES_MAX)]
+    records: Annotated[list[TopicRecord], Meta(min_length=1, max_length=PARCEL_RECORDS_MAX)]
+    ages_s: list[_Count]
+    left_s: list[_Count]
+    """The rest of each record's time to live."""
+    gaps: Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)] = {}
+    """As in `RecordBatch`. Such a parcel has one address."""
+    gaps_id: _Count = 0
+
+    def __post_init__(self) -> None:
+        count = len(self.records)
+        if not len(self.ages_s) == len(self.left_s) == count:
+            raise ValueError("its times do not match its records")
+        if any(each.first + count - 1 > NUMBER_MAX for each in self.addresses):
+            raise ValueError("its numbers are too high")
+        if any(each.author or each.served is not None or not each.run for each in self.records):
+            raise ValueError("a record lacks its run, or has a field that a node may send only to itself")
+
+
+class ParcelUpload(Struct, array_like=True, omit_defaults=True):
+    """A leaf's request. The answer has a report for each lane that it names."""
+
+    parcels: list[bytes]
+    asked: Annotated[list[tuple[_Member, _Lane]], Meta(max_length=ADDRESSES_MAX)] = []
+
+
+class LaneReport(Struct, array_like=True, omit_defaults=True):
+    """What a hub knows about one lane of a leaf. From a reader it has only the cursor, and ``member`` is the leaf."""
+
+    member: _Member
+    lane: _Lane
+    cursor: _Cursor = b""
+    """The reader's signature, and its `RunOutcomes.cursor`."""
+    held: tuple[bytes, _Count] | None = None
+    """If the leaf has asked: the run and the number of the last record that the hub has stored."""
+    is_absent: bool = False
+    is_refused: bool = False
+    """Whether the leaf must serve this lane itself for now."""
+
+
+def decoded(data: bytes, kind: type[T]) -> T:
+    """Decode one of these structures. Raises :class:`ProtocolError`."""
+    try:
+        return msgpack.decode(data, type=kind)
+    except (DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolError(f"a message of store and forward is malformed: {error}") from None
+
+
+def forwarding_frame(kind: FrameType, content: object, compression: Compression | None = None) -> bytes:
+    """Encode an upload or a list of reports."""
+    flags, body = compressed_body(compression, msgpack.encode(content))
+    return HEADER.pack(VERSION, kind, flags, 0, len(body)) + body
+
+
+def decode_upload(frame: Frame, zstd: Zstd | None) -> tuple[ParcelUpload, list[Parcel]]:
+    """Decode an upload and its parcels. Raises :class:`ProtocolError`."""
+    if frame.type != FrameType.REQUEST or frame.flags & ~(0 if zstd is None else COMPRESSED):
+        raise ProtocolError(f"a frame of type 0x{frame.type:02x} with the flags 0x{frame.flags:04x} is no upload")
+    upload = decoded(
+        zstd.decompress(frame.payload) if zstd is not None and frame.flags else frame.payload, ParcelUpload
+    )
+    parcels = [decoded(each[SIGNATURE_BYTES:], Parcel) for each in upload.parcels]
+    if len({(one.reader, one.lane) for each in parcels for one in each.addresses}) > ADDRESSES_MAX:
+        raise ProtocolError(f"an upload has more than {ADDRESSES_MAX} lanes")
+    return upload, parcels
+
+
+def signed_with(records: Sequence[TopicRecord], realm_id: str, encoded: bytes) -> list[TopicRecord]:
+    """Return what the signature of a parcel covers: each record, which a capture keeps on its own, and the whole."""
+    return [*records, TopicRecord("", bytes(8), b"", realm_id.encode() + encoded)]
+
+
+def cursor_text(realm_id: str, author: str, lane: int, cursor: bytes) -> bytes:
+    """Return what a reader signs."""
+    return f"dep2p cursor {realm_id} {author} {lane} ".encode() + cursor
+
+
+def shared_runs(pages: Mapping[K, Sequence[tuple[int, bytes, int]]]) -> Iterator[tuple[dict[K, int], int]]:
+    """Divide the next messages of several lanes into parcels, so that each message is in one, and no lane is reordered.
+
+    A message is its number in the lane, its seqno and its size. Yields the index of a parcel's first message in each of
+    its lanes, and their count.
+
+    >>> list(shared_runs({"all": [(1, b"a", 9), (2, b"b", 9), (3, b"c", 9)], "some": [(7, b"b", 9), (8, b"c", 9)]}))
+    [({'all': 0}, 1), ({'all': 1, 'some': 0}, 2)]
+    """
+    rest = {lane: deque(page) for lane, page in pages.items()}
+    starts, expected, count, size = dict[K, int](), dict[K, int](), 0, 0
+    while heads := {lane: page[0] for lane, page in rest.items() if page}:
+        seqno, more = min(each[1:] for each in heads.values())
+        numbers = {lane: head[0] for lane, head in heads.items() if head[1] == seqno}
+        if numbers != expected or count >= PARCEL_RECORDS_MAX or size + more > _PARCEL_BYTES:
+            if count:
+                yield starts, count
+            starts, count, size = {lane: len(pages[lane]) - len(rest[lane]) for lane in numbers}, 0, 0
+        expected, count, size = {lane: rest[lane].popleft()[0] + 1 for lane in numbers}, count + 1, size + more
+    if count:
+        yield starts, count

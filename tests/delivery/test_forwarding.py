@@ -1,0 +1,127 @@
+"""A leaf gives each message once to its hub, which keeps it for readers that are never up at the same time."""
+
+import random
+import shutil
+from contextlib import AsyncExitStack
+
+import pytest
+import trio
+
+from dep2p import Lagged
+from dep2p.errors import DeliveryFailedError
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+
+async def wake_and_publish(fleet, *bodies, ttl_s=WEEK_S):
+    async with fleet.running("device", is_leaf=True) as device:
+        for body in bodies:
+            await device.publish_reliably("a", body, ttl_s=ttl_s)
+
+
+async def wake_and_read(fleet):
+    async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
+        return await read(messages, 10)
+
+
+async def left_at_device(fleet):
+    async with fleet.running("device") as device:
+        return device.delivery().outbox() + device.delivery().lost()
+
+
+@in_a_fleet
+async def test_a_sleeping_leaf_reaches_a_reader_that_it_never_meets(fleet):
+    sent = numbers(1_500)
+    await fleet.leave_subscribed("reader", "a")
+    for part in (sent[:1], sent[1:-1], sent[-1:]):
+        await wake_and_publish(fleet, *part)
+    assert await wake_and_read(fleet) == sent
+    assert not await left_at_device(fleet)
+    assert not fleet.hub.delivery().outbox()
+    assert await wake_and_read(fleet) == []
+
+
+@in_a_fleet
+async def test_a_body_crosses_the_uplink_once_and_the_leaf_dials_nobody(fleet):
+    bodies, found = [random.Random(each).randbytes(100_000) for each in range(3)], []
+
+    async def collect(messages):
+        found.append(await read(messages, 30))
+
+    async with AsyncExitStack() as stack:
+        others = [await stack.enter_async_context(fleet.running(name, is_leaf=True)) for name in "xyz"]
+        subscribed = [await stack.enter_async_context(each.subscribe("a")) for each in (fleet.hub, *others)]
+        async with fleet.running("device", is_leaf=True) as device, trio.open_nursery() as nursery:
+            for each in subscribed:
+                nursery.start_soon(collect, each)
+            for body in bodies:
+                published = await device.publish_reliably("a", body)
+                await published.wait()
+                assert len(published.receipts) == 4
+            assert [each.peer for each in device.delivery().host.connections()] == [fleet.hub.peer_id]
+            assert not device.delivery().counters().get("links_opened")
+    assert found == [bodies] * 4
+    assert fleet.hub.delivery().counters()["parcels_stored"] == len(bodies)
+
+
+@in_a_fleet
+async def test_a_leaf_uploads_again_what_its_hub_has_lost(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    await wake_and_publish(fleet, b"0")
+    await wake_and_publish(fleet, b"1")
+    assert fleet.hub.delivery().drop(fleet.hub.delivery().outbox()[0].id) == 1
+    await wake_and_publish(fleet, b"2")
+    assert await wake_and_read(fleet) == numbers(3)
+    assert not fleet.hub.delivery().lost()
+
+
+@in_a_fleet
+async def test_a_message_that_came_through_the_hub_is_not_repeated_by_the_leaf(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    await wake_and_publish(fleet, b"0")
+    assert await wake_and_read(fleet) == [b"0"]
+    notes = fleet.hub.delivery().context.notes
+    for key in [key for key in notes if key.startswith("cursor ")]:
+        notes[key] = notes[key][:-1] + b"\xa1x"  # a forged rejection
+    async with fleet.running("reader") as reader, reader.subscribe("a") as messages, fleet.running("device") as device:
+        assert device.delivery().counters()["cursors_malformed"]
+        assert len(device.delivery().outbox()) == 1
+        assert await read(messages) == []
+        assert not device.delivery().outbox() + device.delivery().lost()
+
+
+@in_a_fleet
+async def test_only_what_has_really_expired_counts_as_lost(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    await wake_and_publish(fleet, b"in time", ttl_s=100)
+    assert await wake_and_read(fleet) == [b"in time"]
+    await trio.sleep(200)
+    assert not await left_at_device(fleet)
+    await wake_and_publish(fleet, b"too late", ttl_s=100)
+    await trio.sleep(200)
+    await wake_and_publish(fleet, b"next")
+    assert await wake_and_read(fleet) == [Lagged(1), b"next"]
+    assert [each.size_bytes for each in await left_at_device(fleet)] == [len(b"too late")]
+
+
+@in_a_fleet
+async def test_a_leaf_from_a_snapshot_reuses_numbers_and_loses_nothing(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    await wake_and_publish(fleet, b"0")
+    shutil.copytree(fleet.folder / "device", fleet.folder / "snapshot")
+    await wake_and_publish(fleet, b"1", b"2")
+    shutil.rmtree(fleet.folder / "device")
+    (fleet.folder / "snapshot").rename(fleet.folder / "device")
+    await wake_and_publish(fleet, b"3", b"4", b"5")
+    assert await wake_and_read(fleet) == numbers(6)
+
+
+@in_a_fleet
+async def test_a_rejection_comes_back_through_the_hub(fleet):
+    async def refuse(_message):
+        return False
+
+    async with fleet.running("reader") as reader, reader.subscribe("a"), fleet.running("d", is_leaf=True) as device:
+        (await reader.pubsub().join("a")).add_validator(refuse)
+        with pytest.raises(DeliveryFailedError, match="validator"):
+            await (await device.publish_reliably("a", b"")).wait()
+        assert not device.delivery().counters().get("links_opened")
