@@ -1,4 +1,4 @@
-"""Runs whole daemons from a seed, and checks the delivery contract. Exits with 1 on an unexpected breach."""
+"""Runs whole daemons from a seed, and checks the delivery contract. Exits with 1 on a breach."""
 
 import argparse
 import gc
@@ -16,7 +16,6 @@ import trio
 from dep2p.base.seams import time as node_time
 from dep2p.testing.virtual_time import machine
 from tests.simulation.contract import Breach, breaches_of
-from tests.simulation.expected import is_expected
 from tests.simulation.plan import plans_having
 from tests.simulation.real import real_plan_of, run_on_daemons
 from tests.simulation.shrink import shrink
@@ -30,7 +29,6 @@ def main(arguments):
     parser.add_argument(
         "--having", nargs="+", default=(), metavar="WORD", help="skip seeds that lack these, such as: nat kill,stop"
     )
-    parser.add_argument("--strict", action="store_true", help="fail on the known breaches of expected.py too")
     parser.add_argument("--kind", default="", metavar="TEXT", help="report only the breaches whose kind has this text")
     parser.add_argument("--shrink", type=int, default=60, metavar="RUNS", help="the runs to spend on shrinking (60)")
     parser.add_argument("--verbose", action="store_true", help="print the events and logs, after shrinking")
@@ -45,17 +43,14 @@ def main(arguments):
 
 
 def _judged(history, options):
-    """Return each breach, and whether it fails the run."""
-    found = (each for each in breaches_of(history) if options.kind in each.kind)
-    return {each: options.strict or not is_expected(each, history.plan) for each in found}
+    return [each for each in breaches_of(history) if options.kind in each.kind]
 
 
 def _report(history, options):
     print(history.plan)
-    judged = _judged(history, options)
-    for breach, fails in judged.items():
-        print(f"{'BREACH' if fails else 'expected'} {breach.kind}: {breach.text}", flush=True)
-    return [each.kind for each, fails in judged.items() if fails]
+    for breach in (judged := _judged(history, options)):
+        print(f"BREACH {breach.kind}: {breach.text}", flush=True)
+    return [each.kind for each in judged]
 
 
 def _run_one(plan, options):
@@ -90,16 +85,15 @@ def _run_many(plans, options):
             digest, judged = history.digest(), _judged(history, options)
         except Exception as error:  # the other seeds still run
             traceback.print_exc()
-            digest, judged = "crashed", {Breach("crash of the simulation", repr(error)): True}
+            digest, judged = "crashed", [Breach("crash of the simulation", repr(error))]
         total.update(digest.encode())
-        failed += any(judged.values())
+        failed += bool(judged)
         print(f"seed {plan.seed}: {digest}", flush=True)
-        for breach, fails in judged.items():
-            seeds_of["BREACH" if fails else "expected", breach.kind].append(plan.seed)
-            if fails:
-                print(f"  {breach.kind}: {breach.text}")
-    for (verdict, kind), seeds in sorted(seeds_of.items()):
-        print(f"{verdict:8} {len(seeds):4} x {kind}; seeds {' '.join(map(str, seeds[:8]))}")
+        for breach in judged:
+            seeds_of[breach.kind].append(plan.seed)
+            print(f"  {breach.kind}: {breach.text}", flush=True)
+    for kind, seeds in sorted(seeds_of.items()):
+        print(f"BREACH {len(seeds):4} x {kind}; seeds {' '.join(map(str, seeds[:8]))}")
     print(f"{failed} of {len(plans)} seeds failed; {time.process_time() / len(plans):.1f} CPU seconds a seed")
     print(total.hexdigest()[:32])
     return 1 if failed else 0

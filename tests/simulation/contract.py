@@ -10,19 +10,24 @@ A message is accepted when a reliable call returns, or an MQTT client has its PU
 5. A slow, stuck or absent reader delays no other reader and no sender.
 6. Within a minute of healing, plus the transfer, all agree on copies, retained values and who is online.
 7. Nobody gets what it may not read.
+
+A realm also behaves as one broker. Every site knows whether a device is online, a client that moves between two sites
+gets nothing twice, and the workers of a shared subscription take jobs as they have room.
 """
 
 import math
 from collections import defaultdict
+from itertools import pairwise, product
 from typing import NamedTuple
 
 from tests.simulation.excuses import Excuses
+from tests.simulation.loss_reports import LossReports, cause_in
+from tests.simulation.paths import HEALING_S
+from tests.simulation.plan import COMPETING
 
-HEALING_S = 60.0
 PROMPT_S = 10.0
-_LOSS_FINDINGS = ("failed", "data_loss", "drops", "dead_letters")
-_COMPETING = ("worker", "shared")
-_WITH_GAPS = ("program", "durable")
+_WORKER_JOBS, _SITE_JOBS = 32, 500
+"""What a worker of a shared subscription may hold, and what its site may hold for it."""
 
 
 class Breach(NamedTuple):
@@ -61,13 +66,15 @@ class _Judge:
             for each in self._events["receipt"]
             if each.detail[1] == "acknowledged"
         }
+        self._receipts = {(each.message, each.detail[0]): each.detail[1:] for each in self._events["receipt"]}
+        self._reports = LossReports(self._events["losses"])
         self._deadline_s = min((each.at_s for each in self._events["deadline"]), default=math.inf)
         self._excuses = Excuses(history, self._events, self._tried, self._accepted)
         groups = defaultdict(list)
         for each in self._plan.readers:
             if not each.is_retained and not each.kind.endswith("spy"):
-                groups[each.channel if each.kind in _COMPETING else each.name].append(each)
-        self.groups = list(groups.values())
+                groups[each.channel if each.kind in COMPETING else each.name].append(each)
+        self.groups = list(map(tuple, groups.values()))
         """Readers that compete for messages count as one."""
 
     def all_breaches(self):
@@ -75,12 +82,14 @@ class _Judge:
             yield Breach(f"error: {each.detail.partition('(')[0]}", str(each))
         yield from self._rights()
         for group in self.groups:
-            for rule in (self._losses, self._order, self._repeats, self._early_receipts, self._delays):
+            for rule in (self._losses, self._order, self._repeats, self._early_receipts, self._delays, self._hoards):
                 for name, message, text in rule(group):
                     kind = f"{name}: {self._actors[message[0]].kind} to {group[0].kind}"
                     sent = "{}#{}, sent at {:.3f} s".format(*message, self._tried[message].at_s)
                     yield Breach(kind, f"{sent}, to {group[0].name}: {text}")
         yield from self.agreement(self._deadline_s)
+        yield from self._status_order()
+        yield from self._last_values()
         yield from self._recovery()
 
     def _got(self, group):
@@ -102,31 +111,32 @@ class _Judge:
         arrivals = self._arrivals(group)
         return (each for each in self._accepted if each not in arrivals and self._is_owed(each, group))
 
-    def _reports_loss(self, check):
-        return any(kind in _LOSS_FINDINGS for each in self._events[check] for kind, _ in each.detail)
-
     def _reports_success(self, message, reader):
         if (machines := self._promised.get(message)) is None:
             return False
-        if reader.machine in machines and reader.kind not in (*_COMPETING, "durable"):
+        if reader.machine in machines and reader.kind not in (*COMPETING, "durable"):
             machines = [reader.machine]
         return all((message, each) in self._acknowledged for each in machines)
 
     def _losses(self, group):
-        reader = group[0]
-        for message in self.missing(group):
-            cause = self._excuses.cause_of_loss(message, group)
-            gaps = [each for each in self._events[reader.name, "gap"] if each.at_s >= self._tried[message].at_s]
+        reader, receivers = group[0], self._excuses.receivers(group)
+        lost = {each: self._excuses.causes_of_loss(each, group) for each in self.missing(group)}
+        for message in sorted(lost, key=lambda each: len(lost[each])):
+            ends = [self._receipts.get((message, n)) for n in self._promised.get(message, ()) if n in receivers]
+            told = [cause_in(*each) for each in ends if each and each[0] in ("failed", "expired")]
+            causes = [each for each in lost[message] if each in told or not told]
             if self._reports_success(message, reader):
-                yield "false receipt", message, "it never arrived"
-            elif not (self._reports_loss("check") or self._reports_loss("later check")):
-                yield "silent loss", message, f"no `check` reports it; permitted cause: {cause}"
-            elif cause is None:
-                yield "needless loss", message, "it neither expired nor met a bound"
-            elif reader.kind in _WITH_GAPS and not gaps:
-                yield "loss without a gap", message, cause
-            elif self._events["later check"] and not self._reports_loss("later check"):
-                yield "forgotten loss", message, "`check` stopped reporting it before anyone accepted it"
+                yield "false receipt", message, f"it never arrived; permitted causes: {lost[message]}"
+            elif not causes:
+                yield "needless loss", message, f"its receipt says {told}; permitted causes: {lost[message]}"
+            elif not self._reports.take(self._actors[message[0]], group, receivers, causes):
+                yield "silent loss", message, f"`check` keeps no report that fits; permitted causes: {causes}"
+        if reader.kind in ("program", "durable"):
+            gaps = self._events[reader.name, "gap"]
+            for count, message in enumerate(sorted(lost, key=lambda each: -self._tried[each].at_s), 1):
+                told = sum(each.detail.count for each in gaps if each.at_s >= self._tried[message].at_s)
+                if told < (count if reader.kind == "program" else 1):  # a `HistoryGap` gives a lower bound
+                    yield "loss without a gap", message, f"{count} were lost from then on, and gaps count {told}"
 
     def _order(self, group):
         if group[0].kind == "shared":  # MQTT gives a shared subscription no order
@@ -163,8 +173,48 @@ class _Judge:
             if self._tried[message].at_s < self._deadline_s < at_s and self._is_owed(message, group):
                 yield "late", message, f"it arrived at {at_s:.1f} s, over a minute after healing"
             elif at_s - since_s > PROMPT_S and group[0].kind != "capture":
-                if not self._excuses.may_wait(message, group, since_s - HEALING_S, since_s + PROMPT_S):
-                    yield "delay", message, f"it took until {at_s:.1f} s, although no fault was on its path"
+                if at_s > (due_s := self._excuses.due_s(message, group, since_s, PROMPT_S)):
+                    yield "delay", message, f"it took until {at_s:.1f} s; the faults on its path allow {due_s:.1f} s"
+
+    def _hoards(self, group):
+        """At the end of each fault, count the jobs that are still waiting although a worker is idle."""
+        if group[0].kind != "shared":
+            return
+        excuses, arrivals = self._excuses, self._arrivals(group)
+        for fault, idle in product(excuses.paths.during(0), group):
+            at_s, waiting = fault.ended_s, []
+            if any(at_s - PROMPT_S < each.at_s < at_s for each in self._events[idle.name, "got"]):
+                continue
+            for message, got_s in arrivals.items():
+                sender, since_s = self._actors[message[0]], self._accepted.get(message, math.inf)
+                if got_s >= at_s and excuses.due_s(message, (idle,), since_s, PROMPT_S) < at_s:
+                    if not excuses.paths.is_broken(excuses.machines(sender, group), since_s, at_s) or (
+                        sender.kind == "mqtt1" and excuses.due_s(message, (idle,), since_s, 2 * HEALING_S) < at_s
+                    ):
+                        waiting.append(message)
+            room = sum(_WORKER_JOBS if each.machine == idle.machine else _SITE_JOBS for each in group if each != idle)
+            if len(waiting) > room:
+                yield "hoarding", waiting[-1], f"{len(waiting)} jobs waited at {at_s:.1f} s while {idle.name} was idle"
+
+    def _status_order(self):
+        """A device's status never goes back, whatever its QoS. One that moves has no order between its sites."""
+        for device, reader in product(self._plan.senders, self._plan.readers):
+            if device.kind == "mqtt-device" and reader.channel == device.channel and not device.is_roaming:
+                breaks = [each.at_s for each in self._events[reader.name, "interrupted"]]
+                for one, other in pairwise(self._got([reader])):
+                    if other.message < one.message and not any(one.at_s <= each <= other.at_s for each in breaks):
+                        if not self._excuses.was_restored_since(other):
+                            yield Breach(f"disorder: status to {reader.kind}", f"{other}, after #{one.message[1]}")
+
+    def _last_values(self):
+        for event in self._events["last values"]:
+            stored = dict(
+                sorted(each.message for each in self._got([self._actors[event.who]]) if each.at_s <= event.at_s)
+            )
+            if any(
+                event.detail.get(each[0]) != each[1] for each in stored.items() if not self._excuses.is_disowned(each)
+            ):
+                yield Breach("outdated last value", f"{event}, but its copy has {stored}")
 
     def _rights(self):
         for event in self._events["got"]:
@@ -208,8 +258,10 @@ class _Judge:
             if reader.channel == channel and "watcher" in reader.kind and reader.machine not in self._excuses.removed:
                 # A reader forgets its value when it subscribes anew, and the event has no message.
                 seen = [*self._events[reader.name, "subscribed"], *self._events[reader.name, "got"]]
-                last = sorted((each for each in seen if each.at_s <= at_s), key=lambda each: each.at_s)[-1]
-                if last.message != value and not self._excuses.was_restored_since(last):
+                last = max((each for each in seen[::-1] if each.at_s <= at_s), key=lambda each: each.at_s, default=None)
+                if last is None:
+                    yield Breach(f"no recovery: {reader.kind}", f"{reader.name} could not subscribe")
+                elif last.message != value and not self._excuses.was_restored_since(last):
                     yield Breach(f"disagreement: {reader.kind}", f"{reader.name} has {last.message}, not {value}")
 
     def _recovery(self):

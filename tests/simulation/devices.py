@@ -22,6 +22,7 @@ class MqttUser(User):
 
     password = None
     _streams = ()
+    _connections = 0
 
     @property
     def _qos(self):
@@ -51,7 +52,9 @@ class MqttUser(User):
     @asynccontextmanager
     async def _connection(self):
         """The broker does not notice a short crash, as after a drop of Wi-Fi, so the next connection takes over."""
-        self._streams = [*self._streams, await self._world.mqtt_stream(self.actor.machine)]
+        site = self.actor.machines[self._connections % len(self.actor.machines)]
+        self._connections += 1
+        self._streams = [*self._streams, await self._world.mqtt_stream(site)]
         try:
             yield self._streams[-1]
         finally:

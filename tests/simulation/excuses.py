@@ -1,39 +1,41 @@
 """The exceptions that the contract makes, each derived from the faults and calls of a history. Pure."""
 
 import math
-from collections import Counter
+from bisect import bisect_left, bisect_right
+from functools import cache
+from itertools import accumulate
 
 from dep2p.base.limits import Limits
-from tests.simulation.plan import (
-    DAY_S,
-    DEFAULT_TTL_S,
-    LARGE_TOPOLOGIES,
-    NETWORK_FAULTS,
-    SMALL_BACKLOG_BYTES,
-    SMALL_OUTBOX_ITEMS,
-)
+from dep2p.config.mqtt import MqttConfig
+from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, SESSION_BOUND
+from tests.simulation.paths import NEWS_S, Paths
+from tests.simulation.plan import DAY_S, DEFAULT_TTL_S, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
 
-_NEWS_S = 5.0
-"""The time that a subscription, a confirmation or a removal gets to spread while nothing is broken."""
-_RECOVERY_S = 60.0
 _MQTT_TTL_S = 30 * DAY_S
+_ENTRY_BYTES = 400
+"""What a waiting MQTT message costs beside its payload."""
 _LIMITS = Limits()
 
 
-class Excuses:
-    def __init__(self, history, events, tried, accepted):
-        self._plan, self._actors, self._faults = history.plan, history.plan.actors, history.faults
-        self._events, self._tried, self._accepted = events, tried, accepted
-        self.removed = {each.step.machine for each in self._faults if each.step.kind == "removal"}
-        self._resent = {each.message for each in events["resent"]}
-        self._items, self._bytes = Counter(), 0
-        for (name, _), event in tried.items():
-            self._items[self._actors[name].machine] += 1
-            self._bytes += (event.detail or 0) + 400
+def _ttl_s(sender):
+    return _MQTT_TTL_S if sender.is_mqtt else sender.ttl_s or DEFAULT_TTL_S
 
-    def _during(self, from_s, until_s=math.inf, kinds=None):
-        found = (each for each in self._faults if each.began_s <= until_s and from_s <= each.ended_s)
-        return [each for each in found if kinds is None or each.step.kind in kinds]
+
+class Excuses:
+    """A ``group`` is a tuple of the readers that compete for messages, and mostly has one."""
+
+    def __init__(self, history, events, tried, accepted):
+        self._plan, self._actors = history.plan, history.plan.actors
+        self._events, self._tried, self._accepted = events, tried, accepted
+        self.paths = Paths(history)
+        self._during = self.paths.during
+        self.removed = {each.step.machine for each in history.faults if each.step.kind == "removal"}
+        self._resent = {each.message for each in events["resent"]}
+        self._refused = {each.message: each.at_s for each in events["refused"]}
+        for method in (self.receivers, self.absences, self._waits, self.is_void):
+            setattr(self, method.__name__, cache(method))
+
+    # Places and times
 
     def _captures(self, reader):
         """Return the machines whose copies a capture or a durable name depends on."""
@@ -45,30 +47,53 @@ class Excuses:
         reader = group[0]
         if reader.kind == "worker":
             return [reader.peer]
-        return self._captures(reader) or [each.machine for each in group if each.is_mqtt]
+        return self._captures(reader) or [site for each in group if each.is_mqtt for site in each.machines]
+
+    def receivers(self, group):
+        """Return the machines to which a message for these readers is sent."""
+        return self._stores(group) or [group[0].machine]
+
+    def machines(self, sender, group):
+        return {sender.machine, *self.receivers(group), *(each.machine for each in group)}
+
+    def _path(self, sender, group):
+        return {*self.machines(sender, group), sender.name, *(each.name for each in group)}
 
     def _spread_s(self, at_s):
         """Return when all members know of something that happened at ``at_s``."""
-        known_s = at_s + _NEWS_S
-        for fault in self._faults:
-            if not fault.step.actor and fault.step.kind != "removal" and fault.began_s <= known_s:
-                known_s = max(known_s, fault.ended_s + _RECOVERY_S)
-        return known_s
+        return self.paths.due_s(set(range(self._plan.machines)) - self.removed, at_s)
+
+    def _sent_s(self, message):
+        """Return when its call began, and when it ended."""
+        tried_s = self._tried[message].at_s
+        return tried_s, self._accepted.get(message, tried_s)
+
+    def _handled_s(self, message, group):
+        """Return until when a message may be on its way, or wait behind others for a slow reader."""
+        tried_s, accepted_s = self._sent_s(message)
+        path = self._path(self._actors[message[0]], group)
+        ahead = self._backlog(group, None, tried_s, self.paths.due_s(path, accepted_s))
+        return self.paths.due_s(path, accepted_s, NEWS_S + ahead * max(each.work_s for each in group))
+
+    # Who is a reader
 
     def is_disowned(self, message):
         return self._actors[message[0]].machine in self.removed
 
     def is_void(self, message, group):
         """Whether nothing is owed: a member was removed, the reader had left, or the disk that held it is gone."""
-        sender, tried_s = self._actors[message[0]], self._tried[message].at_s
-        stores = self._stores(group)
-        if self.removed & {sender.machine, *stores, *(each.machine for each in group)}:
+        sender, (tried_s, accepted_s) = self._actors[message[0]], self._sent_s(message)
+        if self.removed & self.machines(sender, group):
             return True
+        stores = self._stores(group)
         for fault in self._during(tried_s, kinds=["snapshot"]):
-            is_newer = fault.step.machine == sender.machine and self._accepted.get(message, math.inf) >= fault.began_s
-            if is_newer or fault.step.machine in stores:
+            if fault.step.machine == sender.machine and accepted_s >= fault.began_s:
                 return True
-        return all(self._has_left(each, tried_s) or self._stays_away(each, sender, tried_s) for each in group)
+            if fault.step.machine in stores and self._handled_s(message, group) >= fault.began_s:
+                copies = self._captures(group[0])
+                if all(self.paths.is_broken({sender.machine, each}, tried_s, accepted_s + NEWS_S) for each in copies):
+                    return True
+        return self._has_left(message, group) or all(self._stays_away(each, sender, tried_s) for each in group)
 
     def _stays_away(self, reader, sender, tried_s):
         """Whether a subscriber had been out of reach for longer than both an hour and the message's time to live."""
@@ -78,37 +103,109 @@ class Excuses:
         absences = self._during(-math.inf, tried_s - longest_s, ["absence"])
         return reader.machine != sender.machine and any(tried_s <= self._spread_s(each.ended_s) for each in absences)
 
-    def _has_left(self, reader, tried_s):
+    def absences(self, reader, sender):
+        """Return from when to when a reader had no subscription that the sender's machine must have known."""
+        found, machines = [], self.machines(sender, (reader,))
+        if self._plan.is_leaf(sender.machine) or not self._plan.are_adjacent(sender.machine, reader.machine):
+            machines |= set(range(self._plan.hubs)) if len(machines) > 1 else set()
+        is_brief = reader.kind in ("program", "shared") or reader.is_roaming
+        events = [each for what in ("subscribed", "resumed", "interrupted") for each in self._events[reader.name, what]]
+        left_s = -math.inf
+        for event in sorted(events, key=lambda each: each.at_s):
+            if event.what == "interrupted":
+                left_s = min(left_s, event.at_s) if is_brief else left_s
+                continue
+            if left_s < math.inf and (event.what == "subscribed" or reader.is_roaming):
+                is_set_up = any(event.at_s < each.at_s for each in self._events["began"])
+                found.append((left_s, event.at_s if is_set_up else self.paths.due_s(machines, event.at_s)))
+            left_s = math.inf
+        return found
+
+    def _has_left(self, message, group):
+        reader, sender, (tried_s, accepted_s) = group[0], self._actors[message[0]], self._sent_s(message)
         if reader.kind == "session":  # it lives in its server's memory, and a reset reports its end
-            resets = [each for each in self._events[reader.name, "reset"] if each.at_s >= tried_s - _NEWS_S]
-            return bool(resets and self._during(tried_s - _RECOVERY_S))
-        if reader.kind not in ("program", "shared"):
+            resets = [each for each in self._events[reader.name, "reset"] if each.at_s >= tried_s - NEWS_S]
+            return bool(resets) and self.paths.is_broken(self._path(sender, group), tried_s, resets[0].at_s)
+        if reader.kind != "program" and not reader.is_mqtt:
             return False
-        return any(tried_s <= self._spread_s(each.at_s) for each in self._events[reader.name, "subscribed"][1:])
+        absences = [self.absences(each, sender) for each in group]
+        until_s = self._handled_s(message, group)
+        if reader.kind == "shared" and not self._during(tried_s, until_s, ["crash", "absence"]):
+            until_s = accepted_s  # a site that restarts keeps its workers' jobs
+        moments = [tried_s, *(left_s for each in absences for left_s, _ in each if tried_s < left_s <= until_s)]
+        return any(all(any(start <= at_s <= end for start, end in each) for each in absences) for at_s in moments)
 
-    def _may_be_full(self, sender):
-        """Whether enough was sent to reach a bound, of which an absent reader gets seven eighths."""
-        if "small-limits" in self._plan.options:
-            return self._items[sender.machine] > SMALL_OUTBOX_ITEMS * 7 // 8 or self._bytes > SMALL_BACKLOG_BYTES
-        is_counted = not sender.is_mqtt and (sender.ttl_s or DEFAULT_TTL_S) <= DEFAULT_TTL_S
-        return is_counted and self._items[sender.machine] > _LIMITS.delivery_queue_items_max * 7 // 8
+    # Bounds
 
-    def cause_of_loss(self, message, group):
-        sender, tried_s = self._actors[message[0]], self._tried[message].at_s
+    def _waits(self, readers, machine, in_bytes):
+        """Return when messages for some readers were sent and when confirmed, each in order and with running sums."""
+        ends = {}
+        for reader in readers:
+            rivals = [each for each in self._plan.readers if each == reader or each.competes_with(reader)]
+            got = {event.message: event.at_s for each in rivals for event in self._events[each.name, "got"]}
+            for message, event in self._tried.items():
+                sender = self._actors[message[0]]
+                if sender.channel == reader.channel and machine in (None, sender.machine):
+                    is_unseen = reader.kind in ("capture", "durable") and machine is not None  # until the export
+                    done_s = self._sent_s(message)[1] if is_unseen else got.get(message, event.at_s + _ttl_s(sender))
+                    done_s = self.paths.due_s(self.machines(sender, (reader,)), self._refused.get(message, done_s))
+                    ends[message] = max(done_s, ends.get(message, 0))
+        sizes = {each: (self._tried[each].detail or 0) + _ENTRY_BYTES if in_bytes else 1 for each in ends}
+        sides = (
+            sorted((self._tried[each].at_s, sizes[each]) for each in ends),
+            sorted((ends[m], sizes[m]) for m in ends),
+        )
+        return [([at_s for at_s, _ in side], [0, *accumulate(size for _, size in side)]) for side in sides]
+
+    def _backlog(self, readers, machine, from_s, until_s, *, in_bytes=False):
+        """Return how much may have waited for some readers in a period, from one machine or from all."""
+        (sent_s, sent), (confirmed_s, confirmed) = self._waits(readers, machine, in_bytes)
+        return sent[bisect_right(sent_s, until_s)] - confirmed[bisect_left(confirmed_s, from_s)]
+
+    def _readers_at(self, receiver):
+        return tuple(each for each in self._plan.readers if receiver in self.receivers((each,)))
+
+    def _is_outbox_full(self, message, receiver):
+        sender, is_small = self._actors[message[0]], "small-limits" in self._plan.options
+        if not is_small and _ttl_s(sender) > DEFAULT_TTL_S:
+            return False
+        waiting = self._backlog(self._readers_at(receiver), sender.machine, *self._sent_s(message))
+        return waiting > (SMALL_OUTBOX_ITEMS if is_small else _LIMITS.delivery_queue_items_max)
+
+    def _is_session_full(self, message, group):
+        if not group[0].is_mqtt:
+            return False
+        tried_s, accepted_s = self._sent_s(message)
+        there_s = self.paths.due_s(self.machines(self._actors[message[0]], group), accepted_s)
+        bound = SMALL_BACKLOG_BYTES if "small-limits" in self._plan.options else MqttConfig().backlog_bytes_max
+        return self._backlog(group, None, tried_s, there_s, in_bytes=True) > bound
+
+    # Losses, repeats and delays
+
+    def causes_of_loss(self, message, group):
+        """Return the causes for which these readers may have lost the message."""
+        sender, (tried_s, accepted_s) = self._actors[message[0]], self._sent_s(message)
         if sender.kind in ("put", "push"):
-            return None
-        faults = self._during(tried_s - _RECOVERY_S)
-        waited_s = max((each.ended_s + _RECOVERY_S - tried_s for each in faults), default=0.0)
-        waited_s += sum(abs(each.step.amount) for each in faults if each.step.kind == "clock")
-        waited_s += len(self._tried) * group[0].work_s
-        if waited_s >= (_MQTT_TTL_S if sender.is_mqtt else sender.ttl_s or DEFAULT_TTL_S):
-            return "expiry"
-        return "a bound" if self._may_be_full(sender) else None
+            return []
+        path, handled_s = self._path(sender, group), self._handled_s(message, group)
+        steps = (each.step for each in self._during(tried_s, handled_s, ["clock"]))
+        age_s = handled_s - tried_s + sum(abs(each.amount) for each in steps if each.machine in path)
+        is_skipped = sender.channel.startswith("topic") and self.paths.is_broken(path, tried_s, accepted_s)
+        holds = {
+            OUTBOX_BOUND: is_skipped and any(self._is_outbox_full(message, each) for each in self.receivers(group)),
+            SESSION_BOUND: self._is_session_full(message, group),
+            EXPIRY: age_s >= _ttl_s(sender),
+        }
+        return [cause for cause, is_true in holds.items() if is_true]
 
     def may_be_repaired(self, message, group):
         """Whether one copy may have lost the message, and fetched it from another later."""
         is_plain = self._actors[message[0]].kind == "mqtt0"
-        return len(self._captures(group[0])) > 1 and bool(is_plain or self.cause_of_loss(message, group))
+        restored = self._during(self._tried[message].at_s, kinds=["snapshot"])
+        is_restored = any(each.step.machine in self._captures(group[0]) for each in restored)
+        return len(self._captures(group[0])) > 1 and bool(
+            is_plain or self.causes_of_loss(message, group) or is_restored
+        )
 
     def may_repeat(self, first, second):
         sender, reader = self._actors[first.message[0]], self._actors[first.who]
@@ -117,6 +214,10 @@ class Excuses:
         restored = self._during(self._tried[first.message].at_s, second.at_s, ["snapshot"])
         if {each.step.machine for each in restored} & {sender.machine, reader.machine, *self._stores([reader])}:
             return True
+        machines = self.machines(sender, (reader,))
+        if reader.is_roaming:  # it has moved before its sites could tell each other
+            until_s = min(second.at_s, self.paths.due_s(machines, first.at_s))
+            return any(first.at_s <= each.at_s <= until_s for each in self._events[reader.name, "interrupted"])
         if reader.kind == "capture" or sender.kind == reader.kind == "mqtt2":
             return False
         # A program confirms a burst at once, and a session's token moves with the next push.
@@ -125,32 +226,31 @@ class Excuses:
             if busy_s < each.at_s < busy_s + 1:
                 busy_s = each.at_s
         stuck = [each.ended_s for each in self._during(first.at_s, busy_s + 1, ["stuck"])]
-        confirmed_s = math.inf if reader.kind == "session" else self._spread_s(max([busy_s, *stuck]))
+        confirmed_s = math.inf if reader.kind == "session" else self.paths.due_s(machines, max([busy_s, *stuck]))
         until_s = min(second.at_s, confirmed_s)
         if reader.kind in ("worker", "shared"):  # to its broker, a worker that is cut off has crashed
-            return bool(self._during(self._tried[first.message].at_s - _RECOVERY_S, until_s))
+            path = self._path(sender, (reader, self._actors[second.who]))
+            return self.paths.is_broken(path, self._tried[first.message].at_s, until_s)
         return any(first.at_s <= each.at_s <= until_s for each in self._events[reader.name, "interrupted"])
 
-    def may_wait(self, message, group, from_s, until_s):
-        """Whether a fault was on the message's own path, or its sender was at a bound."""
-        sender, plan = self._actors[message[0]], self._plan
-        path = {sender.machine, *self._stores(group), *(each.machine for each in group)}
-        is_local = len(path) == 1
-        is_indirect = plan.topology in LARGE_TOPOLOGIES or any(
-            plan.is_hidden(each) or plan.is_leaf(each) for each in path
-        )
-        if is_indirect and not is_local:
-            path |= set(range(plan.hubs))
-        for step in (each.step for each in self._during(from_s, until_s)):
-            if step.actor:
-                is_on_path = step.actor in (sender.name, *(each.name for each in group))
-            elif step.kind in NETWORK_FAULTS:
-                is_on_path = not is_local and (min(path) < plan.hubs if step.kind == "uplink" else step.machine in path)
-            else:
-                is_on_path = step.machine in path or step.kind == "absence"  # its leaps pause every machine
-            if is_on_path:
-                return True
-        return self._may_be_full(sender)
+    def due_s(self, message, group, since_s, within_s):
+        """Return by when a message must arrive. Only a fault on its own path, or a bound, gives it more time."""
+        sender = self._actors[message[0]]
+        path = self._path(sender, group)
+        for other in self._plan.readers:
+            if other.channel == sender.channel:
+                for receiver in self.receivers((other,)):
+                    readers = self._readers_at(receiver)
+                    if self._is_outbox_full(message, receiver) or any(
+                        self._is_session_full(message, (each,)) for each in readers
+                    ):
+                        path |= {receiver, *(each.name for each in readers)}
+        first_fault_s = min((each.began_s for each in self._during(-math.inf)), default=math.inf)
+        early = (each.message for each in self._events[group[0].name, "got"] if each.at_s < first_fault_s)
+        have_met = len(group) == 1 and any(each in self._accepted and each[0] == sender.name for each in early)
+        return self.paths.due_s(path, since_s, within_s, have_met=have_met)
+
+    # Rights, values and findings
 
     def knew_of_removal(self, message, reader):
         """Whether another machine sent the message after it must have learnt that the reader's machine was removed."""
@@ -168,7 +268,10 @@ class Excuses:
         writes = [each for message, each in self._tried.items() if self._actors[message[0]].channel == channel]
         if any(self.is_disowned(each.message) for each in writes):
             return True
-        if value is not None and value[1] == 0:  # its device is connected
+        is_will = value is not None and value[1] == 0
+        if any(each.step.actor == write.who for each in self._during(0, kinds=["unplug"]) for write in writes):
+            return is_will or self.was_restored_since(writes[-1])
+        if is_will:  # its device is connected
             return False
         kept = dict(e.message for e in writes if e.message in self._accepted and not self.was_restored_since(e))
         current = [each for each in writes if each.message[1] >= kept.get(each.who, 0)]

@@ -1,4 +1,4 @@
-"""Carries out the faults of a plan. Each heals by itself, except a removal."""
+"""Carries out the faults of a plan. Each heals by itself, except a removal and an unplugged device."""
 
 import contextlib
 import math
@@ -86,7 +86,15 @@ class Faults:
             world.set_clock(number, step.amount)
             undo.callback(world.set_clock, number, 0)
         elif user := self._users.get(step.actor):
-            (user.crash if step.kind == "crash" else user.stick)(step.lasts_s)
+            match step.kind:
+                case "crash":
+                    user.crash(step.lasts_s)
+                case "unplug":
+                    user.crash(math.inf)
+                case "stuck":
+                    user.stick(step.lasts_s)
+                case "late":
+                    undo.callback(user.may_start.set)
         return undo
 
     def _cut(self, step):

@@ -1,19 +1,25 @@
 """Sets up the realm of a plan, plays its steps, and inspects the machines after healing, all through `Client`."""
 
 import contextlib
+import json
+from collections import Counter
+from random import Random
 
 import trio
 
-from dep2p import Dep2pError, Identity, InviteTerms, MemberTerms, Realm
+from dep2p import CaughtUp, Dep2pError, Identity, InviteTerms, MemberTerms, Realm, TopicMessage
 from dep2p.api.control.losses import DataLosses
+from dep2p.base.limits import Limits
 from dep2p.daemon.recent_counts import WINDOW_MINUTES
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
 from dep2p.testing.virtual_time import on_machine
-from tests.simulation.contract import HEALING_S, is_settled
+from tests.simulation.contract import is_settled
 from tests.simulation.devices import MqttReader, MqttSender
 from tests.simulation.faults import Faults
 from tests.simulation.history import message_in
+from tests.simulation.loss_reports import OVERFLOW, SESSION_BOUND, Report, cause_in
+from tests.simulation.paths import HEALING_S
 from tests.simulation.plan import DAY_S, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
 from tests.simulation.programs import REALM, ReadingProgram, SendingProgram
 
@@ -25,7 +31,8 @@ class Operator:
     def __init__(self, world, history):
         self._world, self._history, self._plan = world, history, history.plan
         history.folder = world.root
-        self._peers, self._users, self._exported = [], {}, {}
+        self._keys = [Identity(Random(f"key {self._plan.seed} {n}").randbytes(32)) for n in range(self._plan.machines)]
+        self._peers, self._users, self._exported = [each.peer_id for each in self._keys], {}, {}
         removed = [each.machine for each in self._plan.steps if each.kind == "removal"]
         self._members = [each for each in range(self._plan.machines) if each not in (*removed, self._plan.outsider)]
 
@@ -58,6 +65,9 @@ class Operator:
         lines += ["node.mdns = false", 'node.port_mapping = "off"']
         if plan.is_site(number):
             lines.append(f'mqtt.listen = "127.0.0.1:{self._world.mqtt_port(number)}"')
+        for client in plan.actors.values():
+            if client.is_roaming and number in client.machines:
+                lines.append(f"mqtt.failover_sites = {json.dumps([self._peers[each] for each in client.machines])}")
         if "sealed" in plan.options:
             lines += [f'sealed.{kind} = [">=member"]' for kind in ("messages", "queues")]
             lines.append('sealed.topics = ["data.>=member"]')
@@ -71,9 +81,9 @@ class Operator:
         for number in range(plan.machines):
             (directory := self._world.root / str(number)).mkdir(mode=0o700)
             (directory / "config.toml").write_text(self._settings(number))
+            self._keys[number].save(directory / "node.key")
             await self._world.start_node(number)
             async with self._client(number) as client:
-                self._peers.append(await client.peer_id())
                 await client.join_realm(*await self._realm_for(number))
                 while number and not any(each.state == "up" for each in await client.members()):  # noqa: ASYNC110
                     await trio.sleep(0.5)
@@ -124,6 +134,9 @@ class Operator:
                     user.password = (await client.admin.create_token("guest", ["subscribe:other.>"])).secret
             with on_machine(None if actor.is_mqtt else actor.machine):
                 nursery.start_soon(user.run)
+            if any((each.kind, each.actor) == ("late", actor.name) for each in self._plan.steps):
+                continue
+            user.may_start.set()
             if not actor.kind.endswith("spy"):
                 await user.is_ready.wait()
         await trio.sleep(self._world.settling_s)
@@ -149,17 +162,20 @@ class Operator:
             if not sender.is_retained and sender.machine in self._members:
                 self._users[sender.name].send(1, 0)
         await self._settle()
+        await self._on_members(self._read_last_values)
         await self._on_members(self._check, "check")
         is_red = any(each.detail for each in history.events if each.what == "check")
         if self._world.is_virtual and (is_red or not is_settled(history)):
             await trio.sleep((WINDOW_MINUTES + 2) * 60)  # `check` shows recent counts for so long
             await self._on_members(self._export)
-            await self._on_members(self._check, "later check")
+            await self._on_members(self._read_losses)
             await self._on_members(self._accept_losses)
             await trio.sleep(3)
             await self._on_members(self._check, "last check")
+        elif is_red:
+            await self._on_members(self._read_losses)
         for name, user in self._users.items():
-            if user.unfinished:
+            if user.is_busy:
                 history.note(name, "unfinished", detail=user.unfinished)
 
     async def _settle(self):
@@ -170,7 +186,7 @@ class Operator:
             await trio.sleep(pause_s)
             await self._on_members(self._export)
             await self._on_members(self._look)
-            if is_settled(self._history) and not any(each.unfinished for each in self._users.values()):
+            if is_settled(self._history) and not any(each.is_busy for each in self._users.values()):
                 return
             is_flowing = any(each.what in ("got", "accepted") for each in self._history.events[seen:])
             if trio.current_time() - began_s > (_TRANSFER_MAX_S if is_flowing else HEALING_S):
@@ -194,6 +210,16 @@ class Operator:
                     self._history.note(reader.name, "got", message_in(body))
                 self._exported[reader] = len(bodies)
 
+    async def _read_last_values(self, client, number):
+        for reader in self._exported:
+            if reader.machine == number:
+                values = []
+                with trio.move_on_after(HEALING_S):
+                    async with client.subscribe(f"data.{reader.channel}.*", last=True) as items:
+                        while not isinstance(item := await anext(items), CaughtUp):
+                            values += [message_in(item.body)] if isinstance(item, TopicMessage) else []
+                self._history.note(reader.name, "last values", detail=dict(values))
+
     async def _look(self, client, number):
         states = {self._peers.index(each.peer): each.state for each in await client.members()}
         unknown = "up" if self._plan.is_leaf(number) else "unknown"  # a leaf learns only the members that it needs
@@ -208,6 +234,19 @@ class Operator:
     async def _check(self, client, number, what):
         findings = (await client.admin.monitor()).attention
         self._history.note(number, what, detail=[(each.kind, each.text) for each in findings])
+
+    async def _read_losses(self, client, number):
+        """Follow the findings of `check` to their details."""
+        kinds, reports, limits = {each.kind for each in (await client.admin.monitor()).attention}, Counter(), Limits()
+        failed = (await client.outbox.listing(failed=True)).items if "failed" in kinds else ()
+        for each in failed:
+            cause = cause_in(each.state, each.last_error)
+            reports[Report(cause, self._peers.index(each.peer), each.topic or each.name)] += 1
+        if len(failed) >= limits.delivery_lost_items_max:
+            reports[OVERFLOW] = 1
+        for loss in (await client.status()).losses if "data_loss" in kinds else ():
+            reports[Report(SESSION_BOUND if "backlog_bytes_max" in loss.cause else loss.cause)] += loss.count or 0
+        self._history.note(number, "losses", detail=dict(reports))
 
     async def _accept_losses(self, client, _number):
         await client.outbox.forget_lost()

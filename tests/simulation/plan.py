@@ -1,8 +1,10 @@
 """What a seed chooses: machines, senders, readers, and timed steps. Pure."""
 
+from itertools import product
 from random import Random
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 HOUR_S, DAY_S = 3_600.0, 86_400.0
 DEFAULT_TTL_S = 300.0
@@ -23,10 +25,13 @@ CHANNELS = {
     "status": (("mqtt-device",), ("watcher", "mqtt-watcher")),
 }
 """The kinds of senders and of readers that each kind of channel can have."""
+COMPETING = ("worker", "shared")
 PROCESS_FAULTS = ("stop", "kill", "power-cut", "snapshot", "freeze", "absence")
 NETWORK_FAULTS = ("partition", "one-way", "thin-link", "uplink")
 ACTOR_FAULTS = ("crash", "stuck")
 FAULTS = (*PROCESS_FAULTS, *NETWORK_FAULTS, *ACTOR_FAULTS, "full-disk", "clock", "removal")
+TWISTS = ("only-leaves", "sleeper", "roaming", "late", "unplug", "overflow")
+"""The features that `plan_of` adds to a basic plan."""
 
 
 class Actor(Struct, frozen=True):
@@ -43,6 +48,22 @@ class Actor(Struct, frozen=True):
     """How long a reader takes for a message."""
     is_concurrent: bool = False
     """Whether a sending program starts a call before the previous one has returned."""
+    is_roaming: bool = False
+    """Whether an MQTT client changes between its machine and its peer with each connection."""
+
+    @property
+    def machines(self):
+        return (self.machine, self.peer) if self.is_roaming else (self.machine,)
+
+    @property
+    def address(self):
+        """The topic or handler to which a sender sends."""
+        if self.has_peer:
+            return "$dep2p/queue" if self.kind == "outbox" else self.channel
+        return f"data.{self.channel}.{'all' if self.is_retained else self.name}"
+
+    def competes_with(self, other):
+        return self.kind in COMPETING and (self.kind, self.channel) == (other.kind, other.channel)
 
     @property
     def is_mqtt(self):
@@ -58,7 +79,7 @@ class Actor(Struct, frozen=True):
 
     def __str__(self):
         details = f" at machine {self.peer}" * self.has_peer + ", slow" * bool(self.work_s)
-        details += ", concurrent" * self.is_concurrent
+        details += ", concurrent" * self.is_concurrent + f", roaming to machine {self.peer}" * self.is_roaming
         ttl = f", TTL {self.ttl_s:g} s" if self.ttl_s else ""
         return f"{self.name}: {self.kind} on machine {self.machine}, for {self.channel}{details}{ttl}"
 
@@ -91,7 +112,9 @@ class Plan(Struct, frozen=True):
     hubs: int = 1
     latency_s: float = 0.001
     options: tuple[str, ...] = ()
-    """Any of ``governed``, ``sealed``, ``small-limits``, and ``outsider``: the last machine may read nothing."""
+    """Any of ``governed``, ``sealed``, ``small-limits``, ``outsider`` (the last machine may read nothing),
+    ``only-leaves`` (a LAN has no full member), ``sleeper`` (a leaf and its reader take turns to be up) and
+    ``overflow`` (an absent reader is sent more than is kept for it)."""
     senders: tuple[Actor, ...] = ()
     readers: tuple[Actor, ...] = ()
     steps: tuple[Step, ...] = ()
@@ -107,10 +130,13 @@ class Plan(Struct, frozen=True):
     @property
     def features(self):
         """Its topology and options, and the kinds of its actors and steps."""
-        return {self.topology, *self.options, *(each.kind for each in (*self.senders, *self.readers, *self.steps))}
+        kinds = [each.kind for each in (*self.senders, *self.readers, *self.steps)]
+        return {self.topology, *self.options, *kinds, *("roaming" for each in self.actors.values() if each.is_roaming)}
 
     def is_leaf(self, machine):
-        return machine >= self.hubs if self.topology == "leaves" else self.topology == "lan" and machine == 3
+        if self.topology == "leaves" or "only-leaves" in self.options:
+            return machine >= self.hubs
+        return self.topology == "lan" and machine == 3
 
     def is_hidden(self, machine):
         """Whether it is behind a router, so that others need a relay to dial it."""
@@ -130,7 +156,7 @@ class Plan(Struct, frozen=True):
         return [hub for hub in hubs if self.are_adjacent(one, hub) and self.are_adjacent(hub, other)]
 
     def is_site(self, machine):
-        return any(each.is_mqtt and each.machine == machine for each in self.actors.values())
+        return any(each.is_mqtt and machine in each.machines for each in self.actors.values())
 
     def __str__(self):
         head = f"{self.topology}: {self.machines} machines, {self.hubs} hubs, latency {self.latency_s} s"
@@ -139,6 +165,21 @@ class Plan(Struct, frozen=True):
 
 def plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
     """Draw a plan. Each uses only a few features and faults, so that these meet often."""
+    plan = basic_plan_of(seed, faults, topologies)
+    for twist in (
+        _with_only_leaves,
+        _with_long_outage,
+        _with_sleeper,
+        _with_roamer,
+        _with_latecomer,
+        _with_dead_device,
+        _with_overflow,
+    ):
+        plan = twist(plan, Random(f"{twist.__name__} {seed}"))
+    return replace(plan, steps=tuple(sorted(plan.steps, key=lambda each: each.at_s)))
+
+
+def basic_plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
     rng = Random(f"plan {seed}")
     topology = rng.choice(topologies)
     members = {"equals": rng.randint(2, 4), "chain": 4, "lan": 4, "line": 5, "crowd": 11}.get(
@@ -219,6 +260,86 @@ def _steps(rng, kinds, senders, readers):
         moments_s = [-rng.choice([0.002, 0.01, 0.05, 0.3]) * rng.random(), lasts_s * rng.random()]
         steps += [send(at_s + each) for each in (*moments_s, lasts_s + rng.choice([0.2, 3]) * rng.random())]
     return steps
+
+
+def _sends(senders, *moments_s):
+    return [Step(round(at_s, 3), "send", each.machine, each.name, count=2) for each in senders for at_s in moments_s]
+
+
+def _with_only_leaves(plan, rng):
+    return (
+        replace(plan, options=(*plan.options, "only-leaves")) if plan.topology == "lan" and rng.random() < 0.4 else plan
+    )
+
+
+def _with_long_outage(plan, rng):
+    """A hub is away for so long that the others must do without it."""
+    if plan.topology not in ("leaves", "nat", "lan") or rng.random() > 0.25:
+        return plan
+    at_s, kind = rng.choice([5, 30, 140]), rng.choice(["partition", "power-cut", "stop"])
+    outage = Step(at_s, kind, rng.randrange(plan.hubs), lasts_s=150)
+    return replace(plan, steps=(*plan.steps, outage, *_sends(plan.senders, 0, at_s + rng.uniform(0, 90))))
+
+
+def _with_sleeper(plan, rng):
+    """A leaf sends while its reader is off, and sleeps when that returns."""
+    pairs = [
+        (sender, reader)
+        for sender, reader in product(plan.senders, plan.readers)
+        if sender.channel == reader.channel and plan.is_leaf(sender.machine)
+        if plan.hubs <= reader.machine != sender.machine and "spy" not in reader.kind
+    ]
+    if not pairs or rng.random() > 0.4:
+        return plan
+    (sender, reader), at_s = rng.choice(pairs), rng.choice([2, 140])
+    turns = Step(at_s, "stop", reader.machine, lasts_s=30), Step(at_s + 25, "stop", sender.machine, lasts_s=120)
+    steps = *plan.steps, *turns, *_sends([sender], at_s + rng.uniform(0, 10))
+    return replace(plan, options=(*plan.options, "sleeper"), steps=steps)
+
+
+def _with_roamer(plan, rng):
+    """A client fails over to another site, and back."""
+    able = [each for each in plan.readers if each.kind == "mqtt2"]
+    able += [each for each in plan.senders if each.kind == "mqtt-device"]
+    able = [each for each in able if each.peer != each.machine]
+    if not able or "removal" in plan.features or rng.random() > 0.35:
+        return plan
+    client, at_s = rng.choice(able), round(rng.uniform(0, 30), 3)
+    moves = [Step(each, "crash", client.machine, client.name, rng.choice([1, 3])) for each in (at_s, at_s + 20)]
+    sends = _sends([each for each in plan.senders if each.channel == client.channel], at_s + 10)
+    senders, readers = (
+        tuple(replace(each, is_roaming=each is client) for each in side) for side in (plan.senders, plan.readers)
+    )
+    return replace(plan, senders=senders, readers=readers, steps=(*plan.steps, *moves, *sends))
+
+
+def _with_latecomer(plan, rng):
+    """A reader subscribes for the first time in the middle of the run."""
+    reader, late_s = rng.choice(plan.readers), round(rng.uniform(1, 50), 3)
+    if reader.kind in ("capture", "session") or rng.random() > 0.3:
+        return plan
+    sends = _sends([each for each in plan.senders if each.channel == reader.channel], late_s, late_s + 6)
+    return replace(plan, steps=(Step(0, "late", reader.machine, reader.name, late_s), *plan.steps, *sends))
+
+
+def _with_dead_device(plan, rng):
+    """A device goes offline for good."""
+    dead = [each for each in plan.senders if each.kind == "mqtt-device" and rng.random() < 0.3]
+    steps = [Step(round(rng.uniform(1, 50), 3), "unplug", each.machine, each.name) for each in dead]
+    return replace(plan, steps=(*plan.steps, *steps))
+
+
+def _with_overflow(plan, rng):
+    """Random steps seldom reach a bound while a reader is away."""
+    reader, at_s = rng.choice(plan.readers), round(rng.uniform(1, 35), 3)
+    if "small-limits" not in plan.options or not reader.channel.startswith("topic"):
+        return plan
+    sender = rng.choice([each for each in plan.senders if each.channel == reader.channel])
+    kind = rng.choice(["stop", "kill", *ACTOR_FAULTS * (reader.kind != "capture")])
+    outage = Step(at_s, kind, reader.machine, reader.name * (kind in ACTOR_FAULTS), 40)
+    count, size = rng.choice([(60, 0), *[(12, 250_000)] * 2 * reader.is_mqtt])
+    burst = Step(at_s + rng.choice([1, 15]), "send", sender.machine, sender.name, count=count, amount=size)
+    return replace(plan, options=(*plan.options, "overflow"), steps=(*plan.steps, outage, burst))
 
 
 def _is_possible(step, plan):

@@ -21,15 +21,19 @@ class User:
     def __init__(self, actor, world, history, peers):
         self.actor, self._world, self._peers = actor, world, peers
         self.note = partial(history.note, actor.name)
-        self.is_ready = trio.Event()
+        self.may_start, self.is_ready = trio.Event(), trio.Event()
         self.unfinished = 0
         """The messages that it was told to send, and whose calls have not returned."""
         self._orders, self._sizes = trio.open_memory_channel(math.inf)
         self._number = 0
         self._life = trio.CancelScope()
         self._back_s = self._stuck_until_s = -math.inf
-        self._topic = f"data.{actor.channel}.{'all' if actor.is_retained else actor.name}"
+        self._topic = actor.address
         self._pattern = f"data.{actor.channel}.*"
+
+    @property
+    def is_busy(self):
+        return self.unfinished > 0 and self._back_s < math.inf
 
     def send(self, count, size):
         self.unfinished += count
@@ -44,6 +48,7 @@ class User:
         self._stuck_until_s = max(self._stuck_until_s, trio.current_time() + seconds)
 
     async def run(self):
+        await self.may_start.wait()
         pause_s = 0.25
         while True:
             began_s, reason = trio.current_time(), ""
@@ -177,7 +182,7 @@ class ReadingProgram(User):
                     if self.actor.kind == "worker":
                         await item.finish()
                 elif not isinstance(item, CaughtUp):
-                    self.note("gap", detail=repr(item))
+                    self.note("gap", detail=item)
 
     async def _read_session(self, client):
         async with client.sessions.open(self._peers[self.actor.peer], self.actor.channel, token=self._token) as session:

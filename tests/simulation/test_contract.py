@@ -2,31 +2,52 @@
 
 import pytest
 
+from dep2p import Lagged
 from tests.simulation.contract import breaches_of
 from tests.simulation.history import Event, Fault, History
+from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, Report
 from tests.simulation.plan import Actor, Plan, Step
 
 ONE, TWO = ("s", 1), ("s", 2)
 SENT = [(1, "s", "tried", ONE, 0), (1, "s", "accepted", ONE), (2, "s", "tried", TWO, 0), (2, "s", "accepted", TWO)]
 FIRST, SECOND = (3, "r", "got", ONE), (4, "r", "got", TWO)
 ACKNOWLEDGED = [(1, "s", "receipts", ONE, [1]), (2, "s", "receipt", ONE, (1, "acknowledged", ""))]
-REPORTED = (900, 0, "check", None, [("failed", "")])
-GAP = (4, "r", "gap")
+GAP = (4, "r", "gap", None, Lagged(1))
 LONG_OUTAGE, STRANGERS_OUTAGE = (Fault(Step(0, "kill", machine), 0, 400) for machine in (1, 2))
+
+
+def reported(machine=0, cause=EXPIRY, receiver=1, name="data.topic0.s", count=1):
+    return 900, machine, "losses", None, {Report(cause, receiver, name): count}
+
+
+def rules_broken(events, faults, **shape):
+    senders, readers = (Actor("s", "publish", 0, "topic0"),), (Actor("r", "program", 1, "topic0"),)
+    history = History(Plan(0, **{"machines": 3, "hubs": 3, "senders": senders, "readers": readers} | shape))
+    set_up = (-2, "r", "subscribed"), (-1, "operator", "began")
+    history.events, history.faults = [Event(*each) for each in (*set_up, *SENT, *events)], faults
+    return [each.kind.partition(":")[0] for each in breaches_of(history)]
 
 
 @pytest.mark.parametrize(
     ("rule", "events", "faults"),
     [
         (None, [FIRST, SECOND], []),
-        ("silent loss", [SECOND], []),
         ("silent loss", [SECOND, GAP], [LONG_OUTAGE]),
-        ("needless loss", [SECOND, GAP, REPORTED], []),
-        ("loss without a gap", [SECOND, REPORTED], [LONG_OUTAGE]),
-        (None, [SECOND, GAP, REPORTED], [LONG_OUTAGE]),
-        ("forgotten loss", [SECOND, GAP, REPORTED, (1_800, 0, "later check", None, [])], [LONG_OUTAGE]),
-        ("false receipt", [*ACKNOWLEDGED, SECOND, GAP, REPORTED], [LONG_OUTAGE]),
-        ("false receipt", [(1, "s", "receipts", ONE, []), SECOND], []),
+        ("needless loss", [SECOND, GAP, reported()], []),
+        ("loss without a gap", [SECOND, reported()], [LONG_OUTAGE]),
+        (None, [SECOND, GAP, reported()], [LONG_OUTAGE]),
+        ("silent loss", [SECOND, GAP, reported(machine=2)], [LONG_OUTAGE]),
+        ("silent loss", [SECOND, GAP, reported(receiver=2)], [LONG_OUTAGE]),
+        ("silent loss", [SECOND, GAP, reported(name="other")], [LONG_OUTAGE]),
+        ("silent loss", [SECOND, GAP, reported(cause=OUTBOX_BOUND)], [LONG_OUTAGE]),
+        ("silent loss", [GAP, GAP, reported()], [LONG_OUTAGE]),
+        ("loss without a gap", [GAP, reported(count=2)], [LONG_OUTAGE]),
+        (None, [GAP, GAP, reported(count=2)], [LONG_OUTAGE]),
+        ("needless loss", [SECOND, GAP, reported()], [STRANGERS_OUTAGE]),
+        (None, [(1.5, "r", "interrupted"), (9, "r", "subscribed")], []),
+        ("needless loss", [SECOND, GAP, (30, "r", "interrupted"), (31, "r", "subscribed")], []),
+        ("false receipt", [*ACKNOWLEDGED, SECOND, GAP, reported()], [LONG_OUTAGE]),
+        ("false receipt", [(1, "s", "receipts", ONE, []), SECOND, GAP], []),
         ("early receipt", [*ACKNOWLEDGED, FIRST, SECOND], []),
         ("disorder", [SECOND, (5, "r", "got", ONE)], []),
         ("repeat", [FIRST, SECOND, (6, "r", "got", TWO)], []),
@@ -40,7 +61,13 @@ LONG_OUTAGE, STRANGERS_OUTAGE = (Fault(Step(0, "kill", machine), 0, 400) for mac
     ],
 )
 def test_a_history_breaks_exactly_its_rule(rule, events, faults):
-    senders, readers = (Actor("s", "publish", 0, "topic0"),), (Actor("r", "program", 1, "topic0"),)
-    history = History(Plan(0, machines=3, hubs=3, senders=senders, readers=readers))
-    history.events, history.faults = [Event(*each) for each in (*SENT, *events)], faults
-    assert [each.kind.partition(":")[0] for each in breaches_of(history)] == ([rule] if rule else [])
+    assert rules_broken(events, faults) == ([rule] if rule else [])
+
+
+@pytest.mark.parametrize(("topology", "hubs", "is_needed"), [("nat", 1, True), ("nat", 2, False), ("lan", 1, False)])
+def test_a_hub_excuses_a_long_delay_only_if_nothing_can_replace_it(topology, hubs, is_needed):
+    actors = {"senders": (Actor("s", "publish", 3, "topic0"),), "readers": (Actor("r", "program", 2, "topic0"),)}
+    events, outage = [FIRST, (150, "r", "got", TWO)], Fault(Step(0, "kill", 0), 0, 150)
+    assert rules_broken(events, [outage], topology=topology, machines=4, hubs=hubs, **actors) == ["delay"] * (
+        not is_needed
+    )

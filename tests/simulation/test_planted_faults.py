@@ -8,7 +8,6 @@ import pytest
 
 from dep2p.protocols.delivery.states import DeliveryState
 from tests.simulation.contract import breaches_of
-from tests.simulation.expected import is_expected
 from tests.simulation.plan import plans_having
 from tests.simulation.virtual import simulate
 
@@ -100,7 +99,7 @@ def test_a_planted_fault_is_found(name):
     real = pkgutil.resolve_name(f"dep2p.{target}")
 
     def kinds_in(plan):
-        kinds = (each.kind for each in breaches_of(simulate(plan)) if not is_expected(each, plan))
+        kinds = (each.kind for each in breaches_of(simulate(plan)))
         return {kind for kind in kinds if any(word in kind for word in words)}
 
     for plan in plans_having(range(200), needs.split()):

@@ -7,8 +7,19 @@ import sys
 import pytest
 
 from tests.simulation.contract import breaches_of
-from tests.simulation.expected import is_expected
-from tests.simulation.plan import CHANNELS, FAULTS, LARGE_TOPOLOGIES, TOPOLOGIES, Actor, Plan, Step, plan_of
+from tests.simulation.loss_reports import SESSION_BOUND, Report
+from tests.simulation.plan import (
+    CHANNELS,
+    FAULTS,
+    LARGE_TOPOLOGIES,
+    TOPOLOGIES,
+    TWISTS,
+    Actor,
+    Plan,
+    Step,
+    basic_plan_of,
+    plan_of,
+)
 from tests.simulation.real import run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
@@ -16,34 +27,32 @@ from tests.simulation.virtual import simulate
 SEEDS = (*range(16), 19, 28, 47, 88, 17, 22, 30, 128)
 
 
-def unexpected(history):
-    return [each for each in breaches_of(history) if not is_expected(each, history.plan)]
-
-
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_seed_keeps_the_contract(seed):
     history = simulate(plan_of(seed))
-    assert unexpected(history) == []
+    assert breaches_of(history) == []
     assert any(each.what == "got" for each in history.events)
 
 
 @pytest.mark.long_except("line")
 @pytest.mark.parametrize("topology", LARGE_TOPOLOGIES)
 def test_a_large_topology_keeps_the_contract(topology):
-    assert unexpected(simulate(plan_of(2, topologies=[topology]))) == []
+    assert breaches_of(simulate(plan_of(2, topologies=[topology]))) == []
 
 
 def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():
-    assert breaches_of(simulate(plan_of(6, topologies=["chain"]))) == []
+    assert breaches_of(simulate(basic_plan_of(6, topologies=["chain"]))) == []
 
 
 def test_concurrent_calls_keep_their_order_while_they_wait_for_their_link():
-    assert unexpected(simulate(plan_of(121))) == []
+    assert breaches_of(simulate(basic_plan_of(121))) == []
 
 
 def test_the_fixed_seeds_have_every_topology_fault_sender_and_reader():
     kinds = {kind for sides in CHANNELS.values() for side in sides for kind in side}
-    assert {*TOPOLOGIES, *FAULTS, *kinds} - {each for seed in SEEDS for each in plan_of(seed).features} == set()
+    assert {*TOPOLOGIES, *FAULTS, *TWISTS, *kinds} - {
+        each for seed in SEEDS for each in plan_of(seed).features
+    } == set()
 
 
 @pytest.mark.real
@@ -75,6 +84,30 @@ def test_an_exclusive_worker_goes_on_after_its_daemon_restarts(fault):
     steps = Step(0, fault, 1, lasts_s=1), Step(3, "send", 0, "s")
     history = simulate(Plan(0, hubs=2, senders=senders, readers=readers, steps=steps))
     assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2]
+
+
+def history_of(sender, readers, *steps, **shape):
+    """Run a plan that was written by hand, and check the contract."""
+    history = simulate(Plan(0, **{"hubs": 2} | shape, senders=(sender,), readers=tuple(readers), steps=steps))
+    assert breaches_of(history) == []
+    return history
+
+
+def test_check_remembers_what_a_full_session_has_dropped_after_a_kill():
+    steps = Step(0, "crash", 0, "r", 10), Step(1, "send", 0, "s", count=3, amount=900_000), Step(5, "kill", 0)
+    sender, reader = Actor("s", "mqtt1", 0, "topic"), Actor("r", "mqtt1", 0, "topic")
+    history = history_of(sender, [reader], *steps, machines=1, options=("small-limits",))
+    assert [each.detail for each in history.events if each.what == "losses"] == [{Report(SESSION_BOUND): 1}]
+
+
+@pytest.mark.parametrize(
+    ("machine", "fault"),
+    [(0, Step(0, "stuck", 0, "a", 150)), (1, Step(0, "stuck", 1, "a", 150)), (1, Step(0.5, "power-cut", 1, "", 150))],
+)
+def test_a_late_worker_takes_over_the_backlog_of_one_that_fails(machine, fault):
+    workers = Actor("a", "shared", machine, "topic"), Actor("b", "shared", 0, "topic")
+    steps = Step(0, "late", 0, "b", 5), fault, Step(1, "send", 0, "s", count=600 if machine else 60)
+    history_of(Actor("s", "mqtt1", 0, "topic"), workers, *steps)
 
 
 def test_shrinking_keeps_only_the_steps_that_matter():

@@ -1,0 +1,47 @@
+"""Matches lost messages with what the operator was told. A report names place and cause, and counts once. Pure."""
+
+from collections import Counter
+from typing import NamedTuple
+
+EXPIRY, OUTBOX_BOUND, SESSION_BOUND = "expiry", "the outbox's bound", "the session's bound"
+
+
+class Report(NamedTuple):
+    """Stands for one message in `dep2p outbox ls --failed` or `dep2p losses`, while `check` points there."""
+
+    cause: str
+    receiver: int | None = None
+    name: str = ""
+    """Its topic or handler."""
+
+
+OVERFLOW = Report("the list of failed messages is full")
+
+
+def cause_in(state, reason):
+    """Return the cause that a receipt or the outbox gives."""
+    return EXPIRY if state == "expired" else OUTBOX_BOUND if "share of the outbox" in reason else reason
+
+
+class LossReports:
+    def __init__(self, events):
+        self._counts = {each.who: each.detail for each in events}
+        self._used = Counter()
+
+    def take(self, sender, group, receivers, causes):
+        """Use up a report that fits the loss of one message, and return whether there was one."""
+        # The outbox names its own node if it could not ask who subscribes, or keeps a message for its programs.
+        ways = [(sender.machine, each) for each in (*receivers, sender.machine)]
+        ways += [(each, each) for each in receivers if sender.is_mqtt]
+        for cause in causes:
+            if cause == SESSION_BOUND:
+                sites = [*receivers, *[sender.machine] * (group[0].kind == "shared")]
+                fitting = [(each, Report(cause), None) for each in sites]
+            else:  # it is lost for all readers on the receiver
+                fitting = [(one, Report(cause, other, sender.address), group[0]) for one, other in ways]
+            for key in fitting:
+                counts = self._counts.get(key[0], {})
+                if self._used[key] < counts.get(key[1], 0) or (cause != SESSION_BOUND and OVERFLOW in counts):
+                    self._used[key] += 1
+                    return True
+        return False

@@ -1,0 +1,77 @@
+"""Which faults lie between some machines, and for how long each may hold a message up. Pure."""
+
+import math
+from functools import cache
+from itertools import combinations
+
+from tests.simulation.plan import LARGE_TOPOLOGIES, NETWORK_FAULTS
+
+NEWS_S = 5.0
+"""The time that a message, a subscription or a confirmation gets to arrive while nothing is broken."""
+HEALING_S = 60.0
+
+
+class Paths:
+    def __init__(self, history):
+        self._plan, self._faults = history.plan, history.faults
+        self._outages = cache(self._outages)
+
+    def during(self, from_s, until_s=math.inf, kinds=None):
+        found = (each for each in self._faults if each.began_s <= until_s and from_s <= each.ended_s)
+        return [each for each in found if kinds is None or each.step.kind in kinds]
+
+    def due_s(self, places, at_s, within_s=NEWS_S, *, have_met=False):
+        """Return by when something that starts at ``at_s`` has passed between ``places``: machines and actors' names.
+
+        ``have_met``: the machines are connected already, so leaves on one LAN can do without a hub.
+        """
+        due_s = at_s + within_s
+        for from_s, until_s in self._outages(frozenset(places), have_met):
+            if from_s <= due_s and at_s <= until_s:
+                due_s = max(due_s, until_s + within_s)
+        return due_s
+
+    def is_broken(self, places, from_s, until_s):
+        return any(began_s <= until_s and from_s <= end_s for began_s, end_s in self._outages(frozenset(places), False))
+
+    def _outages(self, places, have_met):
+        machines = {each for each in places if isinstance(each, int)}
+        between, found = self._between(machines), []
+        for fault in self._faults:
+            step, began_s, healed_s = fault.step, fault.began_s, fault.ended_s + HEALING_S
+            if step.actor:
+                found += [(began_s, healed_s)] * (step.actor in places)
+            elif step.kind in NETWORK_FAULTS and len(machines) == 1:
+                continue
+            elif self._hit(step) & machines:
+                found.append((began_s, healed_s))
+            elif self._hit(step) & between:
+                found.append(
+                    (began_s, began_s + HEALING_S if self._has_detour(machines, fault, have_met) else healed_s)
+                )
+            if step.kind == "absence":  # its leaps pause every machine
+                found.append((began_s + step.lasts_s, healed_s))
+        return sorted(found)
+
+    def _hit(self, step):
+        return set() if step.actor else set(range(self._plan.hubs)) if step.kind == "uplink" else {step.machine}
+
+    def _between(self, machines):
+        """Return the machines that may relay for these, or be the hub of one."""
+        plan = self._plan
+        if plan.topology in LARGE_TOPOLOGIES or any(plan.is_hidden(each) or plan.is_leaf(each) for each in machines):
+            dialable = {each for each in range(plan.machines) if not plan.is_hidden(each) and not plan.is_leaf(each)}
+            return dialable if len(machines) > 1 else set()
+        return set()
+
+    def _has_detour(self, machines, fault, have_met):
+        """Whether the machines need only notice that one between them has failed."""
+        plan = self._plan
+        if fault.step.kind == "thin-link":  # it goes on working
+            return False
+        overlapping = self.during(fault.began_s - HEALING_S, fault.ended_s)
+        failed = set().union(*(self._hit(each.step) for each in overlapping))
+        working = self._between(machines) - failed
+        if not working and not (have_met and not failed & machines):
+            return False
+        return all(plan.are_adjacent(*pair) or working & set(plan.relays(*pair)) for pair in combinations(machines, 2))
