@@ -15,6 +15,7 @@ from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError, S
 from dep2p.messaging.service import Messaging
 from dep2p.node.queue_owners import QueueOwners
 from dep2p.node.queue_store import NodeQueueStore, QueueServiceOnDemand, load_queue_modules
+from dep2p.protocols.capture.wire import Capture
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND, SECOND_KIND, HostedQueue
 from dep2p.protocols.rights.right_set import RightKind
@@ -129,14 +130,17 @@ class QueueNames:
         queues, judged = self._own_queues(), self._stored_names()
         async with trio.open_nursery() as nursery:
             for name, queue in queues.items():
-                if _other_owner(queue) or not self._is_judged(name):
+                if _other_owner(queue) or not self._is_judged(name) or _is_mere_copy(queue):
                     nursery.start_soon(self._judge, queue)
         self._judged = judged
         self._free_since_s = {name: since_s for name, since_s in self._free_since_s.items() if name in queues}
 
     async def _judge(self, queue: "Queue") -> None:
         name, before = queue.name, _other_owner(queue)
-        owner = await self._owners.other_owner(name, before)
+        if before is None and self._is_judged(name):
+            owner = await self._owners.first_copy(name, Capture(queue.options.capture, queue.options.capture_last))
+        else:
+            owner = await self._owners.other_owner(name, before)
         engine, rights, now = self._store.engine, self._membership.rights, trio.current_time()
         if owner is None and before and rights.lacks(rights.own, RightKind.QUEUE_ADMINISTER, name):
             if now - self._free_since_s.setdefault(name, now) < _REVIEW_S:
@@ -208,6 +212,11 @@ class QueueNames:
             else:
                 self._counts["publishes_taken"] += 1
                 return
+
+
+def _is_mere_copy(queue: "Queue") -> bool:
+    """Whether a queue captures topics and has no channel, so that no consumer depends on its name."""
+    return bool(queue.options.capture) and not queue.channels
 
 
 def _other_owner(queue: "Queue") -> PeerId | None:

@@ -14,6 +14,7 @@ import trio
 
 from dep2p.errors import Dep2pError, QueueNotFoundError
 from dep2p.node.queue_store import NodeQueueStore, QueueServiceOnDemand
+from dep2p.protocols.capture.wire import Capture
 from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND, SECOND_KIND, HostedQueue, NameClaim
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.rights.right_set import RightKind
@@ -85,6 +86,15 @@ class QueueOwners:
         if peers:
             return owner if owner in peers else peers[0]
         return owner if owner is not None and await self._keeps(owner, name, [self._rights.own]) else None
+
+    async def first_copy(self, name: str, capture: Capture) -> PeerId | None:
+        """Return the member to which a capturing queue leaves a name that both claim: the copy with the lowest id."""
+        copies = self._membership.announced(capture.kind).get(capture.pattern, ())
+        for peer in sorted(self._announced(ANNOUNCED_AS).get(name, ())):
+            is_first = peer < self._rights.own and peer in copies and self._may_administer(peer, name)
+            if is_first and await self._hosts(peer, name):
+                return peer
+        return None
 
     # Records
 

@@ -46,6 +46,21 @@ async def test_two_queues_of_one_name_are_reported_after_a_partition(autojump_cl
             await cid.queues.find("jobs")
 
 
+@pytest.mark.parametrize("difference", [None, "pattern", "channel"])
+async def test_copies_that_are_created_at_once_agree_on_an_owner(autojump_clock, difference):
+    async with open_nodes(3, network=MemoryNetwork(latency_s=0.1)) as nodes:
+        async with trio.open_nursery() as nursery:
+            for number, node in enumerate(nodes):
+                pattern = f"data.{number}" if difference == "pattern" else "data.>"
+                nursery.start_soon(node.queues.of().create, "history", {"capture": pattern})
+        for node in nodes if difference == "channel" else ():
+            await node.queues.of().create_channel("history", "workers")
+        await trio.sleep(30)
+        for node in nodes:
+            claims = [each.claim for each in await node.queues.hosts()]
+            assert claims == (["contested"] * 3 if difference else ["owner", "second", "second"])
+
+
 async def test_publishes_wait_in_the_outbox_for_a_host_that_is_away_for_days(autojump_clock, tmp_path):
     network, realm, identity = MemoryNetwork(), Realm.generate("team"), Identity.generate()
     async with pubsub_nodes(1, network=network, realm=realm) as (sensor,):
