@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dep2p.api.control.losses import DataLoss
+from dep2p.api.control.losses import MQTT_MESSAGES, DataLoss
 from dep2p.base.files.formats import LOSSES
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.files.stored_json import JsonListFile
@@ -45,7 +45,7 @@ class LossRecord:
         self.unacknowledged: tuple[DataLoss, ...] = ()
         """The oldest first."""
         self.latest: DataLoss | None = None
-        """The last loss that this process has noticed, until it is acknowledged."""
+        """The last loss of a store that this process has noticed, until it is acknowledged."""
         self._lock = threading.Lock()
         self._file = None if data_dir is None else losses_file(data_dir / LOSSES_FILE)
         if self._file is None:
@@ -68,7 +68,8 @@ class LossRecord:
             earlier = by_key.pop(_key(loss), None)
             count = loss.count if earlier is None or loss.count is None else loss.count + (earlier.count or 0)
             self.unacknowledged = (*by_key.values(), replace(loss, count=count, noticed_at_s=round(time.time(), 3)))
-            self.latest = self.unacknowledged[-1]
+            if loss.what != MQTT_MESSAGES:
+                self.latest = self.unacknowledged[-1]
             if self._file is not None:
                 try:
                     replace_private_file(self._file.path, self._file.content_of(self.unacknowledged))

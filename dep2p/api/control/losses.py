@@ -1,6 +1,11 @@
 """Stored data that a node has lost, as the control API reports it."""
 
+from typing import Final
+
 from dep2p.api.control.reply import Reply
+
+MQTT_MESSAGES: Final = "acknowledged MQTT messages"
+"""What a full backlog loses. Unlike other losses, that is no fault of a store, so the daemon stays ready."""
 
 
 class DataLoss(Reply, frozen=True, kw_only=True):

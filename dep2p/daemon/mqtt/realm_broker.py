@@ -9,6 +9,7 @@ import trio
 
 from dep2p.base.seams import entropy
 from dep2p.config.mqtt import MqttConfig
+from dep2p.daemon.mqtt.dropped_messages import DroppedMessages
 from dep2p.daemon.mqtt.false_wills import FalseWills
 from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message, takes_value_from_record
@@ -38,6 +39,7 @@ from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import is_local
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.capture.last_values import stamp_of
+from dep2p.storage.losses import OnLoss
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.wall_clock import WallClock
 from dep2p.types import PeerId, parse_peer_id
@@ -54,8 +56,15 @@ class RealmBroker:
     """Connects the broker to a realm: it is the broker's `BrokerRealm`."""
 
     def __init__(
-        self, joined: Joined, store: QueueStore, restored_mark: Path, config: MqttConfig, counts: Counter[str]
+        self,
+        joined: Joined,
+        store: QueueStore,
+        restored_mark: Path,
+        config: MqttConfig,
+        counts: Counter[str],
+        on_loss: OnLoss,
     ) -> None:
+        self._dropped = DroppedMessages(counts, store.location, on_loss)
         self._joined = joined
         self._config = config
         self._topics = joined.services.reliable_topics
@@ -141,6 +150,7 @@ class RealmBroker:
             self._reader.close()
             self._feed.close()
             self.broker.space.journal.commit_trims()
+            await self._dropped.record(is_last=True)
             await self.store.commit.aclose()
 
     async def _keep_time(self) -> None:
@@ -154,6 +164,7 @@ class RealmBroker:
                 self._winners.deliver(self.clock())
                 self._feed.review_others()
                 self._links.review(self._config.site_timeout_s)
+                await self._dropped.record()
             self._moved.restore_statuses(self.clock())
             self.broker.dispatch.local_values.expire(self.clock())
             if self.store.commit.error_text:

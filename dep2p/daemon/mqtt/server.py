@@ -171,7 +171,9 @@ class MqttServer:
 
     async def _serve_realm(self, joined: Joined) -> None:
         file = self._file_of(joined)
-        site = RealmBroker(joined, self._store_at(file), restored_mark(file), self._config, self.counts)
+        site = RealmBroker(
+            joined, self._store_at(file), restored_mark(file), self._config, self.counts, self._node.losses.add
+        )
         site.broker.rights_of = self._rights_of
         async with trio.open_nursery() as nursery:
             try:
