@@ -7,7 +7,7 @@ from random import Random
 
 import trio
 
-from dep2p import CaughtUp, Dep2pError, Identity, InviteTerms, MemberTerms, Realm, TopicMessage
+from dep2p import Dep2pError, Identity, InviteTerms, MemberTerms, Realm, TopicMessage
 from dep2p.api.control.losses import DataLosses
 from dep2p.base.limits import Limits
 from dep2p.daemon.recent_counts import WINDOW_MINUTES
@@ -214,9 +214,9 @@ class Operator:
         for reader in self._exported:
             if reader.machine == number:
                 values = []
-                with trio.move_on_after(HEALING_S):
-                    async with client.subscribe(f"data.{reader.channel}.*", last=True) as items:
-                        while not isinstance(item := await anext(items), CaughtUp):
+                async with client.subscribe(f"data.{reader.channel}.*", last=True) as items:
+                    with trio.move_on_after(3):
+                        async for item in items:
                             values += [message_in(item.body)] if isinstance(item, TopicMessage) else []
                 self._history.note(reader.name, "last values", detail=dict(values))
 
