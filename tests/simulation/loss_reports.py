@@ -19,7 +19,9 @@ OVERFLOW = Report("the list of failed messages is full")
 
 
 def cause_in(state, reason):
-    """Return the cause that a receipt or the outbox gives."""
+    """Return the cause that a receipt or a report gives."""
+    if "backlog_bytes_max" in reason:
+        return SESSION_BOUND
     return EXPIRY if state == "expired" else OUTBOX_BOUND if "share of the outbox" in reason else reason
 
 

@@ -18,7 +18,7 @@ from tests.simulation.contract import is_settled
 from tests.simulation.devices import MqttReader, MqttSender
 from tests.simulation.faults import Faults
 from tests.simulation.history import message_in
-from tests.simulation.loss_reports import OVERFLOW, SESSION_BOUND, Report, cause_in
+from tests.simulation.loss_reports import OVERFLOW, Report, cause_in
 from tests.simulation.paths import HEALING_S
 from tests.simulation.plan import DAY_S, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
 from tests.simulation.programs import REALM, ReadingProgram, SendingProgram
@@ -245,7 +245,7 @@ class Operator:
         if len(failed) >= limits.delivery_lost_items_max:
             reports[OVERFLOW] = 1
         for loss in (await client.status()).losses if "data_loss" in kinds else ():
-            reports[Report(SESSION_BOUND if "backlog_bytes_max" in loss.cause else loss.cause)] += loss.count or 0
+            reports[Report(cause_in("failed", loss.cause))] += loss.count or 0
         self._history.note(number, "losses", detail=dict(reports))
 
     async def _accept_losses(self, client, _number):

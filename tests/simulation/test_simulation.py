@@ -24,7 +24,7 @@ from tests.simulation.real import run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
 
-SEEDS = (*range(16), 19, 28, 47, 88, 17, 22, 30, 128)
+SEEDS = (*range(16), 19, 28, 47, 88, 17, 22, 30, 128, 67)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -93,11 +93,12 @@ def history_of(sender, readers, *steps, **shape):
     return history
 
 
-def test_check_remembers_what_a_full_session_has_dropped_after_a_kill():
-    steps = Step(0, "crash", 0, "r", 10), Step(1, "send", 0, "s", count=3, amount=900_000), Step(5, "kill", 0)
-    sender, reader = Actor("s", "mqtt1", 0, "topic"), Actor("r", "mqtt1", 0, "topic")
+@pytest.mark.parametrize("kind", ["mqtt1", "publish"])
+def test_a_full_sessions_drop_fails_the_receipt_and_is_remembered_after_a_kill(kind):
+    steps = Step(0, "crash", 0, "r", 10), Step(1, "send", 0, "s", count=4, amount=900_000), Step(5, "kill", 0)
+    sender, reader = Actor("s", kind, 0, "topic"), Actor("r", "mqtt1", 0, "topic")
     history = history_of(sender, [reader], *steps, machines=1, options=("small-limits",))
-    assert [each.detail for each in history.events if each.what == "losses"] == [{Report(SESSION_BOUND): 1}]
+    assert [each.detail[Report(SESSION_BOUND)] for each in history.events if each.what == "losses"] == [1]
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from dep2p.pubsub.capture.last_values import stamp_of
 _ROOM_POLL_S: Final = 0.02
 _STUCK_S: Final = 10.0
 """A full session that acknowledges nothing for this long loses messages, instead of holding up the others."""
+_FULL: Final = "an MQTT session or a shared subscription there is full: raise mqtt.backlog_bytes_max"
 _RECENT_MAX: Final = 32_768
 
 
@@ -50,8 +51,8 @@ class LaneReader:
         self._clock = clock
         self._stuck: WeakKeyDictionary[MqttSession, int] = WeakKeyDictionary()
         """How many messages each stuck session had finished."""
-        self._recent: OrderedDict[bytes, None] = OrderedDict()
-        """The messages of programs, which a lane repeats while a program here has not handled them."""
+        self._recent: OrderedDict[bytes, str] = OrderedDict()
+        """The messages of programs with their refusals. A lane repeats them until a program here has handled them."""
         self._waits: list[trio.CancelScope] = []
         self._is_closed = False
 
@@ -123,8 +124,9 @@ class LaneReader:
                 ) and self._federation.advance(f"{lane}/run", run, own_number, is_stored=is_stored)
             return self._federation.advance(key, source.window.epoch, number, is_stored=is_stored)
         if message_id in self._recent:
+            arrival.refusal = self._recent[message_id]
             return False
-        self._recent[message_id] = None
+        self._recent[message_id] = ""
         if len(self._recent) > _RECENT_MAX:
             self._recent.popitem(last=False)
         return True
@@ -133,16 +135,15 @@ class LaneReader:
         will_id = will_id_of(arrival.message.headers)
         if will_id and arrival.is_from_client and not self._is_new_will(arrival, will_id):
             return
-        self._traced.message_id = arrival.message.id
+        self._traced.message_id, counts = arrival.message.id, self._dispatch.space.counts
+        dropped = counts["messages_dropped_backlog_full"]
         self._dispatch.to_sessions(route, message, None, now)
         if message.retain:
             self._winners.note(route, message, arrival.author, stamp_of(arrival.message.headers))
         if not arrival.is_from_client:  # a client's own site chooses among those that share a subscription
-            counts = self._dispatch.space.counts
-            dropped = counts["messages_dropped_backlog_full"]
             self._dispatch.to_own_groups(route, message, arrival.message.id, now, arrival.age_s > 0, arrival.may_reach)
             if counts["messages_dropped_backlog_full"] > dropped:
-                arrival.refusal = "a shared subscription there is full: raise mqtt.backlog_bytes_max"
+                arrival.refusal = self._recent[arrival.message.id] = _FULL
         self._traced.message_id = b""
 
     def _is_new_will(self, arrival: Arrival, will_id: int) -> bool:
