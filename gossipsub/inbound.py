@@ -16,7 +16,7 @@ from dep2p.gossipsub import reasons
 from dep2p.gossipsub.effects import Deliver, Disconnect, Effect, HoldPeer, Lane, ResetStream, Send, Validate
 from dep2p.gossipsub.events import Verdict
 from dep2p.gossipsub.gossip.gossip import Gossip
-from dep2p.gossipsub.gossip.idontwant import IDontWant
+from dep2p.gossipsub.gossip.idontwant import DirectBatches, IDontWant, are_receipts
 from dep2p.gossipsub.hubs.routing import further_targets
 from dep2p.gossipsub.mesh.mesh import Mesh
 from dep2p.gossipsub.messages.message_cache import IsAuthentic
@@ -63,6 +63,7 @@ class Inbound:
         "_seen",
         "_seqnos",
         "_subscriptions",
+        "direct",
     )
 
     def __init__(
@@ -86,6 +87,7 @@ class Inbound:
         self._roles = roles
         self._gossip = gossip
         self._idontwant = idontwant
+        self.direct: DirectBatches = DirectBatches(core, self._forward_held)
         self._subscriptions = roles.subscriptions
         self._seqnos = seqnos
         self._policy = signing.policy
@@ -124,13 +126,18 @@ class Inbound:
                 else:
                     is_quiet = False
                     self._new(state, message, now, rpc)
-            if self._idontwant.pending:
-                self._idontwant.flush()
+            self._after_messages(state, messages, is_quiet)
         if rpc.ihave or rpc.iwant or rpc.graft or rpc.prune or rpc.idontwant:
             self._control(state, rpc, now)
-        elif is_quiet and not (core.watches_duplicates or rpc.subscriptions):
+        elif is_quiet and not (core.watches_duplicates or rpc.subscriptions or out.effects):
             return []  # nothing but duplicates, the most frequent RPC: it has no effects
         return out.take() if out.effects or out.grafts or out.prunes or out.reports else []
+
+    def _after_messages(self, state: PeerState, messages: tuple[RpcMessage, ...], are_duplicates: bool) -> None:
+        if self._idontwant.pending:
+            self._idontwant.flush()
+        if are_duplicates and self.direct.bursts:
+            self.direct.came(state, messages)
 
     def would_validate_all(self, peer: PeerId, messages: tuple[RpcMessage, ...]) -> bool:
         """Whether each message of a whole batch or series is new, and lacks only the shell's verdict to be delivered.
@@ -172,21 +179,27 @@ class Inbound:
             core.settled(message_id)
         return True
 
+    def note_copy(self, peer: PeerId, author: bytes, seqno: bytes) -> list[Effect]:
+        """Note a further copy of a whole batch."""
+        if (state := self._peers.get(peer)) is not None:
+            self.direct.came_unread(state, author, seqno)
+        return self._out.take()
+
     def _is_older(self, message: RpcMessage) -> bool:
         is_older = self._core.seen.has_any(message.author, message.seqno)
         if is_older:  # its id may be forgotten, so this node may have asked for it
             self._core.settled(message.id)
         return is_older
 
-    def ends_here(self, peer: PeerId, message: RpcMessage) -> bool:
-        """Whether a message has come straight from its author, and no other member is known to want it."""
-        core = self._core
+    def ends_here(self, peer: PeerId, messages: tuple[RpcMessage, ...]) -> bool:
+        """Whether messages have come straight from their author, and no member is known to need them from this node."""
+        core, message = self._core, messages[0]
         if self._peers[peer].identity != message.author or not core.mcache.takes_unchecked:
             return False
         for route in core.routes(message.topic):
             for reader in route.readers() if route.reported else route.peers:
                 if reader != peer and reader != core.own:
-                    return False
+                    return self.direct.may_hold(messages)
         return True
 
     def accept_all(
@@ -202,7 +215,11 @@ class Inbound:
             return []
         ids = [message.id for message in messages]
         core.seen.add_all(ids, now, messages[0].author, messages[0].seqno, may_wait=not topic.counts_deliveries)
-        core.mcache.put_all(messages, topic.name, check_later)
+        is_held = (len(ids) > 1 or self.direct.bursts) and self.direct.hold(state, messages, check_later)
+        if is_held:
+            core.mcache.announce_also((), topic.name)  # the topic is still busy
+        else:
+            core.mcache.put_all(messages, topic.name, check_later)
         routes = core.routes(messages[0].topic)
         is_scored = topic.joined and not state.is_leaf
         if core.has_patterns and (check_later is None or len(routes) > 1):
@@ -218,9 +235,18 @@ class Inbound:
             out.effects.append(RecvRpc(peer, Rpc(messages)))
         if core.traces_implied:
             out.effects += [DeliverMessage(message, peer) for message in messages]
-        if check_later is None:
+        if check_later is None and not is_held:
             self._forward_all(topic, state, Rpc(messages), ids)
         return out.take() if out.effects else []
+
+    def _forward_held(self, messages: tuple[RpcMessage, ...], having: list[PeerId]) -> None:
+        core = self._core
+        if (topic := core.joined_route(messages[0].topic)) is not None:
+            core.mcache.put_all(messages, topic.name)
+            topic, author = self._merged(topic, (topic,), (), None), messages[0].author
+            others = (topic.mesh | topic.extra).values()
+            if peers := tuple([each.peer for each in others if each.peer not in having and each.identity != author]):
+                core.out.send(peers, Rpc(messages), _MESSAGE)
 
     def _forward_all(self, topic: TopicState, state: PeerState, rpc: Rpc, ids: list[bytes]) -> None:
         core, out, messages, peer = self._core, self._out, rpc.messages, state.peer
@@ -279,7 +305,9 @@ class Inbound:
             self._mesh.on_graft(state, rpc.graft, now)
         if rpc.prune:
             self._mesh.on_prune(state, rpc.prune, now)
-        if rpc.idontwant:
+        if rpc.idontwant and self._core.has_patterns and are_receipts(rpc.idontwant):
+            self.direct.on_receipts(state.peer, rpc.idontwant)
+        elif rpc.idontwant:
             self._idontwant.on_idontwant(state, rpc.idontwant)
 
     def _passes_gater(self, state: PeerState, now: float) -> bool:
@@ -508,6 +536,7 @@ class Inbound:
     ) -> None:
         """Mark seen, deliver, forward. ``state`` is None when the sender has gone meanwhile."""
         core = self._core
+        self.direct.release(message.author)
         effects = core.out.effects
         message_id = message.id
         core.seen.add(message_id, now, message.author, message.seqno)

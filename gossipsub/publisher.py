@@ -284,7 +284,11 @@ class Publisher:
         if not topic.joined:
             return self._fanout.use(topic, now) | topic.extra
         targets = mesh | topic.extra if topic.extra else mesh
-        if (len(mesh) >= params.d_lo and targets) or len(targets) == len(topic.peers):
+        if len(targets) == len(topic.peers):
+            return targets
+        if core.is_flooded(topic):
+            return self._flooded(topic, now)
+        if len(mesh) >= params.d_lo and targets:
             return targets
         targets, threshold = targets.copy(), core.thresholds.publish
         others: list[PeerState] = []

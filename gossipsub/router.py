@@ -228,7 +228,9 @@ class Router:
         core, streams = self._core, self._streams
         waiting = (core.mcache, core.busy, core.wanted, core.promises, core.validating, core.backoffs, core.direct)
         has_work = any(waiting) or self.publisher.pending or streams.has_retries or core.scores.has_faults
-        return not has_work and not self._distances.held and streams.next_deadline() is None
+        return (
+            not (has_work or self.inbound.direct.has_work or self._distances.held) and streams.next_deadline() is None
+        )
 
     def resume(self, now: float) -> None:
         """Make up for the heartbeats that were skipped while the router was quiet."""
@@ -289,7 +291,7 @@ class Router:
         """Return the peers that a publish may go to: the mesh of each route, or all its subscribers if that is thin."""
         core, found = self._core, list(self._core.hubs) if self._core.is_leaf else []
         for each in core.routes(topic):
-            has_mesh = len(each.mesh) >= core.params.d_lo
+            has_mesh = len(each.mesh) >= core.params.d_lo and not core.is_flooded(each)
             found += unmeshed(core, each) if core.is_hub else each.mesh if has_mesh else each.peers
             found += hubs_for(core, each, reaches_neighbours=True)
         return list(dict.fromkeys(found))
@@ -549,6 +551,7 @@ class Router:
             self._gossip.retry(now)
         self._streams.retry(now)
         if core.has_patterns:
+            self.inbound.direct.tend()
             self._distances.end_holds()
             self._busy_meshes.tend(now)
         core.mcache.shift()

@@ -110,6 +110,7 @@ class RpcReceiver:
             and self._router.inbound.take_duplicates(*claimed)
         ):
             self._note_received(peer, Rpc(idontwant=claimed[2]))
+            self._owner.perform(self._router.inbound.note_copy(peer, claimed[0], claimed[1].to_bytes(8)), now)
             return len(claimed[2]) // 4 + len(payload) // _HASHED_BYTES_PER_WORK
         try:
             rpc = self._decode(payload) if batch_codec is None else Rpc(batch_codec.batches.decode(payload))
@@ -209,7 +210,7 @@ class RpcReceiver:
                 for subscription in state.subscriptions:
                     if not subscription.has_ample_room(len(messages), size_bytes):
                         return False
-        if not needs_proof and inbound.ends_here(peer, messages[0]):
+        if not needs_proof and inbound.ends_here(peer, messages):
             return self._accept_runs(peer, runs, now, is_authentic, is_plain)
         return is_authentic(messages) and self._accept_runs(peer, runs, now, None, is_plain)
 

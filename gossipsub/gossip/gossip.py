@@ -47,8 +47,8 @@ class Gossip:
             return
         for peer in chosen:
             # Each peer gets a different subset, so that together they hear of everything.
-            shuffle(ids, core.rng)
-            part = tuple(ids[: params.ihave_ids_max])
+            start = int(core.rng.random() * len(ids))
+            part = tuple((ids[start:] + ids[:start])[: params.ihave_ids_max])
             core.out.send((peer,), Rpc(ihave=(IHave(topic.name, part),)), Lane.GOSSIP)
 
     def bridge(self) -> None:

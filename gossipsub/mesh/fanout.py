@@ -20,14 +20,14 @@ class Fanout:
         topic.fanout_last = now
         self._core.tended[topic.name] = topic
         count = len(topic.fanout)
-        if count < len(topic.peers) and (count < self._core.params.d_lo or not count):
+        if count < len(topic.peers) and (count < self._core.params.d_lo or not count or self._core.is_flooded(topic)):
             self._fill(topic)
         return topic.fanout
 
     def _fill(self, topic: TopicState) -> None:
         core = self._core
         threshold = core.thresholds.publish
-        wanted = max(core.params.d, 1) - len(topic.fanout)
+        wanted = max(core.params.d_hi if core.is_flooded(topic) else core.params.d, 1) - len(topic.fanout)
         choices = [
             state
             for peer, state in topic.peers.items()

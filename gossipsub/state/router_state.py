@@ -399,6 +399,15 @@ class RouterState:
                 return route
         return routes[0] if self.is_hub and routes else None
 
+    def is_flooded(self, route: TopicState) -> bool:
+        """Whether a route of a realm has so few subscribers that an author sends to all that are its neighbours."""
+        most = self.params.d_hi
+        return (
+            self.has_patterns
+            and len(route.peers) <= most
+            and all(len(each) <= most for each in route.reported.values())
+        )
+
     def allows(self, peer: PeerId, name: str) -> bool:
         """Whether a member, or this node, may get the messages of a topic or pattern."""
         return self.may_read is None or self.may_read(peer, name)

@@ -15,6 +15,8 @@ from dep2p.pubsub.wire_formats import pubsub_protocol
 from dep2p.types import peer_id_bytes
 from tests.pubsub.nodes import joined, pubsub_nodes, take
 from tests.pubsub.test_floods import member_at
+from tests.pubsub.test_hub_changes import open_site
+from tests.pubsub.test_topologies import read_all, realm_of
 
 Clock = trio.testing.MockClock
 AUTHOR = Identity(bytes(range(32)))
@@ -167,3 +169,33 @@ async def test_a_message_over_the_limit_takes_no_other_of_its_batch_along(autoju
             await trio.sleep(1)
             assert await take(messages, len(messages)) == ([] if forged else bodies(range(10)))
         assert nodes[1].counters()["pubsub_rpcs_malformed"] == 1
+
+
+@pytest.mark.parametrize("fault", ["none", "silent link", "closed link", "author dies"])
+async def test_neighbours_of_an_author_forward_its_bursts_only_to_one_that_misses_them(autojump_clock, fault):
+    async with open_site() as site:
+        author, *readers = await realm_of(site, 9)
+        got, numbers = await read_all(site, readers), iter(range(10_000))
+
+        async def bursts(*sizes):
+            for size in sizes:
+                for _ in range(size):
+                    await author.publish("flow", b"%d" % next(numbers))
+                await trio.sleep(0.4)
+
+        def duplicates():
+            return sum(each.counters()["pubsub_router_duplicates"] for each in readers)
+
+        await bursts(*[20] * 6)
+        before = duplicates()
+        await bursts(70, 1, 20, 3)
+        assert duplicates() == before
+        if fault != "none":
+            site.network.partition(author.peer_id, readers[-1].peer_id)
+        if fault == "closed link":
+            await author.host.disconnect(readers[-1].peer_id)
+        await bursts(20, 1, 20)
+        if fault == "author dies":
+            author.host.kill()
+        await trio.sleep(4)
+        assert list(got.values()) == [list(range(next(numbers)))] * len(readers)
