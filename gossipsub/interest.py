@@ -26,6 +26,13 @@ class RealmInterest:
         """Return the peers that subscribed to a topic until they disconnected, a short time or ``ttl_s`` ago."""
         return self._core.absent.of(topic, now, ttl_s)
 
+    def neighbour_towards(self, peer: PeerId) -> PeerId | None:
+        """Return the first hop of the shortest way to a subscriber, which may be that subscriber."""
+        if peer in self._core.peers:
+            return peer
+        ways = ((hops, hub) for topic in self._core.topics.values() for hub, hops in topic.hops_to(peer).items())
+        return min(ways, default=(0, None))[1]
+
     def restore(self, peer: PeerId, names: Iterable[str], since_s: float) -> None:
         """Expect a subscriber of an earlier run."""
         topics = self._core.topics

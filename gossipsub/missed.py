@@ -55,7 +55,7 @@ class PublishLog:
 class Heard:
     """What one subscription has received from one author since the last comparison."""
 
-    __slots__ = ("_after", "_within", "checked", "fence", "last", "was_down")
+    __slots__ = ("_after", "_within", "checked", "failures", "fence", "last", "was_cut_off", "was_down")
 
     def __init__(self, first: int) -> None:
         self.checked: int = first - 1
@@ -64,6 +64,10 @@ class Heard:
         self.last: int = self.checked
         self.was_down: bool = False
         """Whether the author has been reported as gone since its first message."""
+        self.was_cut_off: bool = False
+        """Whether this node has been without a hub since the last comparison."""
+        self.failures: int = 0
+        """The questions about that time that the author has not answered."""
         self._within = self._after = 0
 
     def add(self, first: int, count: int) -> bool:

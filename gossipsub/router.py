@@ -191,6 +191,10 @@ class Router:
             return True
         return first.id in seen.times and all([message.id in seen.times for message in messages])
 
+    def set_leaf(self, is_leaf: bool) -> None:
+        """Begin or cease to be a leaf, while this router has no neighbour."""
+        self._core.is_leaf = is_leaf
+
     def review_readers(self, now: float) -> list[Effect]:
         """Ask `RouterOptions.may_read` again about every subscription of every peer."""
         self._subscriptions.review(now)

@@ -633,6 +633,9 @@ class LibP2PHost:
             raise PeerNotFoundError(f"this node blocks {peer}: see `dep2p peer unblock`")
         return await self._dialer.dial(peer, addrs, timeout_s)
 
+    def dials_in_progress(self) -> list[bool]:
+        return [] if self._dialer is None else self._dialer.in_progress()
+
     def take_successor(self, peer: PeerId) -> tuple[PeerId, str] | None:
         return None if self._dialer is None else self._dialer.successors.pop(peer, None)
 

@@ -398,6 +398,10 @@ class Host(Protocol):
         """Whether `keep_connected` is in force for the peer."""
         ...
 
+    def dials_in_progress(self) -> list[bool]:
+        """Return for each peer that is being dialed whether it has begun to answer."""
+        ...
+
     def dial_failure(self, peer: PeerId) -> str | None:
         """Return why the last dial for `keep_connected` failed, as one line; None once the peer is connected."""
         ...

@@ -42,6 +42,7 @@ from dep2p.protocols.services.options import AnyOptions
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.payload import check_name
 from dep2p.realm.membership import Membership
+from dep2p.realm.topology import CONNECT_ROUND_TRIPS
 from dep2p.types import PeerId, Rng
 
 CONNECTED_ENOUGH: Final = 8
@@ -337,7 +338,8 @@ class MemberServices:
 
         async def ask(peer: PeerId) -> ServiceMemberInfo:
             began = trio.current_time()
-            data = await self._messaging.request(peer, INFO_NAME, name.encode("utf-8"), timeout_s=INFO_TIMEOUT_S)
+            timeout_s = self._membership.topology.timeout_s(INFO_TIMEOUT_S, CONNECT_ROUND_TRIPS, peer)
+            data = await self._messaging.request(peer, INFO_NAME, name.encode("utf-8"), timeout_s=timeout_s)
             return ServiceMemberInfo(decode_infos(data).services, trio.current_time() - began)
 
         return await to_each(peers, ask, 16)

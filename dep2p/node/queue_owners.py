@@ -19,6 +19,7 @@ from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND,
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.realm.membership import Membership
+from dep2p.realm.topology import CONNECT_ROUND_TRIPS
 from dep2p.types import PeerId
 
 _ASK_S: Final = 3.0
@@ -190,7 +191,10 @@ class QueueOwners:
     async def _hosts(self, peer: PeerId, name: str) -> bool | None:
         """Ask a member whether it has the queue. Return None if it does not say."""
         if self._membership.is_up(peer):
-            with trio.move_on_after(_ASK_S), suppress(Dep2pError):
+            with (
+                trio.move_on_after(self._membership.topology.timeout_s(_ASK_S, CONNECT_ROUND_TRIPS, peer)),
+                suppress(Dep2pError),
+            ):
                 try:
                     await self._queues.service().at(peer).info(name)
                 except QueueNotFoundError:
@@ -206,7 +210,10 @@ class QueueOwners:
         from dep2p.protocols.queues.admin import ReadFailoverGroup
 
         if self._may_administer(peer, name):
-            with trio.move_on_after(_ASK_S), suppress(Dep2pError):
+            with (
+                trio.move_on_after(self._membership.topology.timeout_s(_ASK_S, CONNECT_ROUND_TRIPS, peer)),
+                suppress(Dep2pError),
+            ):
                 group = await self._queues.service().ask(peer, ReadFailoverGroup())
                 return all(each in group.nodes for each in absent)
         return False

@@ -114,6 +114,7 @@ class Backpressure:
                     paused[route] = None
                     self._tell(sender)
                     self._links.start_soon(partial(self._resume_later, sender, route, topic))
+            queue.is_stretched |= is_lasting
             must_hold |= not is_lasting or queue.is_nearly_full
         return must_hold
 
@@ -156,7 +157,7 @@ class Backpressure:
                     queue.full_since_s = now
                 is_stalled = now - max(queue.progress_s, queue.full_since_s) > _STALLED_S
                 if is_stalled or (now - queue.full_since_s > self._slow_peer_s and _has_idle(queues, topic)):
-                    queue.is_slow = True
+                    queue.is_slow, queue.is_stretched = True, False
                     self._links.counters["peers_found_slow"] += 1
                     logger.info("%s is reading messages too slowly: publishes no longer wait for it", queue.peer)
                 else:

@@ -14,7 +14,7 @@ from dep2p.pubsub.network import HubLink
 from dep2p.types import PeerId
 
 _ANSWER_S: Final = 10.0
-_LOOK_S: Final = 0.5
+_LOOK_S: Final = 0.06
 
 
 class PubSubHubs:
@@ -37,8 +37,8 @@ class PubSubHubs:
         self._waiting = trio.lowlevel.ParkingLot()
 
     def connected(self) -> list[PeerId]:
-        """Return the neighbours that are hubs."""
-        return self._router.hubs()
+        """Return the neighbours that are hubs. For a leaf, another leaf never replaces its hub."""
+        return [peer for peer in self._router.hubs() if not (self.is_leaf and self._uplink.is_leaf_peer(peer))]
 
     @property
     def version(self) -> int:
@@ -50,6 +50,12 @@ class PubSubHubs:
         if is_hub != self.is_hub:
             self.is_hub = is_hub
             self._handle(SetHub(is_hub))
+
+    def set_leaf(self, is_leaf: bool) -> None:
+        """See `PubSub.set_leaf`."""
+        self.is_leaf = is_leaf
+        self._router.set_leaf(is_leaf)
+        self.changed()
 
     def watch(self, name: str, extent: Extent = Extent.SAMPLE) -> bool:
         """Ask who subscribes, now and later. Returns whether the answer is still to come."""
@@ -63,20 +69,20 @@ class PubSubHubs:
         """`watch`, and wait a while for the answer. Returns whether it has come."""
         if self.watch(name, extent):
             with trio.move_on_after(self._uplink.timeout_s(_ANSWER_S, 2)) as waiting:
-                while not self._router.is_answered(name, extent):
+                while self.is_leaf and not self._router.is_answered(name, extent):
                     await self._waiting.park()
             return not waiting.cancelled_caught
         return True
 
     async def wait_for_hub(self) -> None:
         """Wait until a neighbour is a hub."""
-        while not self._router.hubs():
+        while not self.connected():
             await self._waiting.park()
 
     async def wait_while_starting(self) -> None:
         """Wait for the first hub while that is expected. Until then a leaf cannot know that nobody subscribes."""
         async with self._starting_turn:  # concurrent publishes keep their order
-            while self.is_starting and not self._router.hubs() and self._uplink.expects_hub:
+            while self.is_starting and not self.connected() and self._uplink.expects_hub():
                 with trio.move_on_after(_LOOK_S):
                     await self._waiting.park()
             self.is_starting = self._starting_turn.statistics().tasks_waiting > 0

@@ -75,6 +75,7 @@ class MissedMessages:
         self._answering: set[PeerId] = set()
         """The hubs whose batch this author is counting."""
         self._counts: Counter[str] = Counter()
+        self._has_hub = False
         pubsub.local.on_heard = self._heard
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -138,10 +139,12 @@ class MissedMessages:
 
     def _on_topology(self, peer: PeerId) -> None:
         """Doubt every author when this node has a hub again after it had none."""
-        if self._membership.topology.hubs() == (peer,):
+        had_hub, self._has_hub = self._has_hub, bool(self._membership.topology.hubs())
+        if self._membership.topology.hubs() == (peer,) or (self._has_hub and not had_hub):
             for topic in self._pubsub.topics_by_name.values():
                 for author in list(topic.heard)[: _AUTHORS_MAX - len(self._doubtful)]:
                     self._doubtful[topic, author] = True
+                    topic.heard[author].was_cut_off |= not had_hub
                     self._wake.set()
 
     def _reconnected(self, peer: PeerId) -> None:
@@ -167,7 +170,15 @@ class MissedMessages:
                 self._doubtful[topic, author] = was_disconnected or self._doubtful.get((topic, author), False)
             return
         except (Dep2pError, struct.error):  # it is gone again, or runs dep2p 0.2: the range is compared with the next
+            if not (heard.was_cut_off and self._membership.topology.hubs()):
+                return
+            heard.failures += 1
+            if heard.failures == 1:  # the way to it may not have been ready
+                self._doubtful[topic, author] = True
+            elif heard.failures == 2 and self._membership.topology.is_expected_back(peer):
+                self._counts["authors_lost_during_outage"] += 1
             return
+        heard.was_cut_off, heard.failures = False, 0
         await trio.sleep(_SETTLE_S)
         await self._pubsub.joined.holds.wait_until_reading()
         if missed := heard.settle(published if self._is_counted(topic) else 0):

@@ -25,15 +25,19 @@ def within_limits(params: GossipParams, limits: Limits) -> GossipParams:
 class HubLink(Protocol):
     """This node's link to the rest of its realm; see `Topology`."""
 
-    @property
     def expects_hub(self) -> bool: ...
+    def is_leaf_peer(self, peer: PeerId) -> bool: ...
     def timeout_s(self, usual_s: float, round_trips: int) -> float: ...
 
 
 class NoHubLink:
     """The `HubLink` of a network without hubs."""
 
-    expects_hub: bool = False
+    def expects_hub(self) -> bool:
+        return False
+
+    def is_leaf_peer(self, peer: PeerId) -> bool:
+        return False
 
     def timeout_s(self, usual_s: float, round_trips: int) -> float:
         return usual_s

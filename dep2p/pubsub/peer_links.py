@@ -76,6 +76,8 @@ class LinksOwner(Protocol):
 
     def hubs_changed(self) -> None: ...
 
+    def neighbour_lost(self, queue: PeerQueue) -> None: ...
+
 
 class PeerTurns(Struct, frozen=True):
     """Turns of a network's peers. ``line``: the one in which all peers wait for their turn; None: each in its own."""
@@ -194,7 +196,16 @@ class PubSubLinks:
             if known.stream is not None and known.stream.connection.id == connection.id:
                 known.stream.reset()
             return
-        self._known.pop(connection.peer)
+        self._owner.neighbour_lost(known.queue)
+        self._remove(known)
+
+    def remove_all(self) -> None:
+        """End the streams of all neighbours, and forget them."""
+        for known in list(self._known.values()):
+            self._remove(known)
+
+    def _remove(self, known: Neighbour) -> None:
+        self._known.pop(known.peer)
         known.reset_old_stream()
         if known.opening is not None:
             known.opening.cancel()
@@ -202,7 +213,7 @@ class PubSubLinks:
             inbound.reset()
         self.counters["messages_dropped_peer_gone"] += known.queue.clear()
         self._forget_queue(known.queue)
-        self._owner.handle(PeerDown(connection.peer))
+        self._owner.handle(PeerDown(known.peer))
         self._owner.hubs_changed()
 
     def _forget_queue(self, queue: PeerQueue) -> None:
@@ -501,7 +512,7 @@ class PubSubLinks:
     @property
     def has_written_messages(self) -> bool:
         """Whether a message was written to a present neighbour."""
-        return any(known.queue.has_written_messages for known in self._known.values())
+        return any(known.queue.message_written_s is not None for known in self._known.values())
 
     @property
     def unsent_messages(self) -> int:

@@ -57,6 +57,7 @@ from dep2p.pubsub.peer_links import PeerTurns, PubSubLinks
 from dep2p.pubsub.publisher import Publishing
 from dep2p.pubsub.rpc_receiver import RpcReceiver
 from dep2p.pubsub.rpc_sender import RpcSender
+from dep2p.pubsub.send_queue import PeerQueue
 from dep2p.pubsub.trace_sink import RouterTrace
 from dep2p.pubsub.types import DistantReaders
 from dep2p.pubsub.validation import Validation
@@ -80,6 +81,7 @@ class RouterShell:
         self.realm_id: RealmId | None = network.realm_id
         self.params: GossipParams = params
         self._host = host
+        self._unnoticed_s = 2 * limits.liveness_interval_s + limits.liveness_timeout_s
         self._wire = wire
         self.counters: Counter[str] = Counter()
         self.traces: TraceBuffer | None = TraceBuffer(limits.pubsub_trace_items_max) if tracing else None
@@ -216,6 +218,15 @@ class RouterShell:
         self.hubs.changed()
         self.interest.on_change()
         self.topics_changed()
+
+    def neighbour_lost(self, queue: PeerQueue) -> None:
+        """Report the loss of a leaf's only way while it was in use. Called by the links."""
+        if self.hubs.is_leaf and self.hubs.connected() == [queue.peer]:
+            written_s = queue.message_written_s
+            has_sent = written_s is not None and trio.current_time() - written_s < self._unnoticed_s
+            if has_sent or queue.message_count or any(each.subscriptions for each in self.joined.by_name.values()):
+                self.counters["hubs_lost_in_use"] += 1
+                logger.warning("this leaf has lost its hub %s: plain publishes on their way may be lost", queue.peer)
 
     def space_found(self) -> None:
         """Act on a queue that has shrunk. Called by the links."""

@@ -86,11 +86,12 @@ class PeerQueue:
         "bytes_by_lane",
         "bytes_max",
         "full_since_s",
-        "has_written_messages",
         "is_pressed",
         "is_slow",
+        "is_stretched",
         "items_max",
         "items_written",
+        "message_written_s",
         "paced",
         "parked",
         "peer",
@@ -131,11 +132,13 @@ class PeerQueue:
         """Whether it is more than half full: publishers have to check before they publish."""
         self.is_slow: bool = False
         """Whether publishes do not wait for it, until it has caught up."""
+        self.is_stretched: bool = False
+        """Whether it takes more than its limits, for what a paused sender already has in its stream's window."""
         self.full_since_s: float | None = None
         self.pressed_since_s: float | None = None
         """When a hub first held a sender back for it, since it last was empty."""
         self.parked: ParkedMessages | None = None
-        self.has_written_messages: bool = False
+        self.message_written_s: float | None = None
         self.progress_s: float = 0.0
         self._pace = pace
         self._taken_messages = 0
@@ -170,7 +173,11 @@ class PeerQueue:
         items, size_bytes = len(self._messages) + self._rest_items, self.bytes_by_lane[_MESSAGE]
         if self.parked and not self.parked.fits(self.items_max, self.bytes_max):
             return True
-        return 4 * items > 3 * self.items_max or 4 * size_bytes > 3 * self.bytes_max
+        return not self._holds(4 * items // 3, 4 * size_bytes // 3)
+
+    def _holds(self, items: int, size_bytes: int) -> bool:
+        factor = _PARKED_FACTOR if self.is_stretched else 1
+        return items <= factor * self.items_max and size_bytes <= min(factor, 2) * self.bytes_max
 
     def parks(self, topic: str) -> bool:
         """Whether the messages of a topic wait beside the queue."""
@@ -210,7 +217,7 @@ class PeerQueue:
         lane = self._messages
         if not lane:
             return True
-        return len(lane) + self._rest_items < self.items_max and self.bytes_by_lane[_MESSAGE] + size <= self.bytes_max
+        return self._holds(len(lane) + self._rest_items + 1, self.bytes_by_lane[_MESSAGE] + size)
 
     def put(self, lane: Lane, frame: bytes, rpc: Rpc) -> bool:
         """Queue control or gossip. Returns False, and does nothing, when its lane is full."""
@@ -446,7 +453,7 @@ class PeerQueue:
             self._taken_messages = len(taken)
             self._sent = self._sent or deque(maxlen=_SENT_MAX)
             self._sent.extend([(message.topic, message.id) for message in taken])
-        self.has_written_messages = True
+        self.message_written_s = trio.current_time()
         pieces += frame(taken)
         return room - size
 
@@ -458,7 +465,7 @@ class PeerQueue:
             and 2 * self.bytes_by_lane[_MESSAGE] < self.bytes_max
         ):
             self.is_pressed = False
-            self.is_slow = False
+            self.is_slow = self.is_stretched = False
             self.full_since_s = None
         self._on_low(self)
 

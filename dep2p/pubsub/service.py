@@ -178,6 +178,12 @@ class PubSub:
         """Exchange topics with a connected member directly."""
         self._links.add(peer)
 
+    def set_leaf(self, is_leaf: bool) -> None:
+        """Take the role of a leaf or give it up. A change ends the streams of all neighbours."""
+        if is_leaf != self.hubs.is_leaf:
+            self._links.remove_all()
+            self.hubs.set_leaf(is_leaf)
+
     def subscribe_pattern(
         self,
         pattern: str,

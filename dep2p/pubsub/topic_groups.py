@@ -1,6 +1,7 @@
 """Groups of one realm's topics: which members read in a group, and whether a message is this node's to deliver."""
 
 import logging
+import math
 from collections import Counter
 from typing import Final
 
@@ -16,6 +17,7 @@ from dep2p.protocols.services.group_choice import chosen_reader
 from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
+from dep2p.realm.topology import CONNECT_ROUND_TRIPS
 from dep2p.types import PeerId
 
 CONNECTED_READERS_MAX: Final = 64
@@ -25,6 +27,8 @@ REACH_OUT_INTERVAL_S: Final = 5.0
 _CONNECT_TIMEOUT_S: Final = 5.0
 _WITHDRAWAL_S: Final = 0.5
 """The time for other members to learn that this node has withdrawn from all its groups."""
+_SILENT_DEATH_S: Final = 45.0
+"""How long a dead reader may still count as reachable."""
 
 _logger = logging.getLogger("dep2p.services")
 
@@ -39,6 +43,8 @@ class TopicGroups:
         self._subscriptions: Counter[TopicGroup] = Counter()
         """Open subscriptions of this node, by group."""
         self._readers: dict[TopicGroup, tuple[PeerId, ...]] = {}
+        self._chosen_at_s: dict[TopicGroup, dict[PeerId, float]] = {}
+        """When each reader was last chosen for a plain message."""
         self._pubsub = pubsub
         self._joined = trio.Event()
         self._version = (-1, -1)
@@ -70,6 +76,10 @@ class TopicGroups:
         self._subscriptions[group] -= 1
         if self._subscriptions[group] <= 0:
             del self._subscriptions[group]
+            chosen = self._chosen_at_s.pop(group, {})
+            is_busy = trio.current_time() - max(chosen.values(), default=-math.inf) < _WITHDRAWAL_S
+            if is_busy and not self._is_withdrawn and len(self.readers(group)) > 1:
+                self._report(group, self._own)
             self._announce()
 
     def is_ours(self, group: TopicGroup, message_id: bytes, sent_to: bytes | None = None) -> bool:
@@ -77,7 +87,9 @@ class TopicGroups:
         readers, own = self.readers(group), self._own
         if sent_to is not None:  # a reader that has joined while the message waited will never get it
             readers = (own, *(peer for peer in readers if peer != own and mark_of(peer) in sent_to))
-        is_ours = chosen_reader(readers, message_id) == own
+        is_ours = (chosen := chosen_reader(readers, message_id)) == own
+        if chosen is not None and sent_to is None:
+            self._chosen_at_s.setdefault(group, {})[chosen] = trio.current_time()
         self._counts["group_messages_taken" if is_ours else "group_messages_left_to_others"] += 1
         return is_ours
 
@@ -98,6 +110,20 @@ class TopicGroups:
             others = (peer for peer in connected if rights.allows(peer, RightKind.SUBSCRIBE, group.topic))
             found = self._readers[group] = (self._own, *others) if self._is_reading else tuple(others)
         return found
+
+    def _report_vanished(self) -> None:
+        """Report the readers that went down without withdrawing, while messages were left to them."""
+        for group, chosen in self._chosen_at_s.items():
+            for peer in [peer for peer in chosen if peer not in self.readers(group)]:
+                is_recent = trio.current_time() - chosen.pop(peer) < _SILENT_DEATH_S
+                if is_recent and peer != self._own and peer in self._membership.offers.readers(group):
+                    self._report(group, peer)
+
+    def _report(self, group: TopicGroup, reader: PeerId) -> None:
+        self._counts["group_readers_lost_in_use"] += 1
+        _logger.warning(
+            "%s has stopped reading in the group %r: its last messages may reach nobody", reader, group.group
+        )
 
     def _announce(self) -> None:
         self._readers.clear()
@@ -125,6 +151,7 @@ class TopicGroups:
                     self._joined = trio.Event()
                     await self._joined.wait()
                 self._readers.clear()  # presence can change without an event
+                self._report_vanished()
                 await self._reach_out()
                 await trio.sleep(REACH_OUT_INTERVAL_S)
         finally:
@@ -160,7 +187,8 @@ class TopicGroups:
             ]
             for peer in missing[: max(0, room)]:
                 try:
-                    await self._membership.connect(peer, timeout_s=_CONNECT_TIMEOUT_S)
+                    timeout_s = self._membership.topology.timeout_s(_CONNECT_TIMEOUT_S, CONNECT_ROUND_TRIPS)
+                    await self._membership.connect(peer, timeout_s=timeout_s)
                 except Dep2pError as error:
                     self._counts["group_readers_not_reached"] += 1
                     _logger.debug("%s reads in group %r too, and is not reached: %s", peer, group.group, error)

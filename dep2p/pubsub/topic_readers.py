@@ -16,6 +16,7 @@ import trio
 
 from dep2p.errors import Dep2pError, HandlerError
 from dep2p.gossipsub.patterns import PatternSet, has_wildcard, matches, pattern_tokens
+from dep2p.host.interface import is_tunnelled
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.realm.hub_messages import MemberQuery
@@ -122,8 +123,9 @@ class _Viewers:
         async with answer.turn:  # concurrent publishes share a question, and keep their order
             if began_at > answer.valid_until:
                 asked_at, said = trio.current_time(), b""
+                timeout_s = self._membership.topology.timeout_s(_ASK_TIMEOUT_S, CONNECT_ROUND_TRIPS, peer)
                 with suppress(Dep2pError):
-                    said = await self._messaging.request(peer, VIEWER_NAME, topic.encode(), timeout_s=_ASK_TIMEOUT_S)
+                    said = await self._messaging.request(peer, VIEWER_NAME, topic.encode(), timeout_s=timeout_s)
                 answer.only_views = said == _ONLY_VIEWS
                 answer.valid_until = asked_at if answer.only_views else trio.current_time() + _READER_S
             return answer.only_views
@@ -148,6 +150,7 @@ class TopicReaders:
         self._wake = trio.Event()
         self._mesh_dials = MeshDials(pubsub, membership, self._hold)
         pubsub.readers = self
+        self._topology.leaf_towards = pubsub.interest.neighbour_towards
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""
@@ -208,12 +211,14 @@ class TopicReaders:
         self._wake.set()
 
     def _on_topology(self, peer: PeerId) -> None:
-        self._pubsub.hubs.set_hub(self._topology.is_hub)
+        self._pubsub.set_leaf(self._topology.is_leaf and not self._topology.has_only_leaves)
+        self._pubsub.hubs.set_hub(self._topology.is_hub or self._topology.has_only_leaves)
         if self._topology.is_attached(peer) or peer in self._topology.hubs():
             self._pubsub.add_neighbour(peer)
         if self._topology.is_leaf and not self._topology.hubs():
             for member in self._membership.members():
-                self._pubsub.add_neighbour(member.peer)
+                if (way := self._membership.verified_connection(member.peer)) and not is_tunnelled(way):
+                    self._pubsub.add_neighbour(member.peer)
         self.review()
 
     def viewing(self, name: str) -> AbstractAsyncContextManager[None]:

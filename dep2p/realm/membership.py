@@ -98,7 +98,7 @@ from dep2p.realm.ledger.service import AdmissionService
 from dep2p.realm.ledger.standing import LedgerStanding
 from dep2p.realm.member_files import MemberFiles
 from dep2p.realm.member_links import MemberLinks
-from dep2p.realm.topology import SEED_TURN_S, Topology
+from dep2p.realm.topology import CONNECT_ROUND_TRIPS, SEED_TURN_S, Topology
 from dep2p.realm.tunnels import Tunnels
 from dep2p.types import PeerId, RealmId, Rng, parse_peer_id
 
@@ -191,7 +191,7 @@ class Membership(LedgerStanding):
             admission=self.admission,
         )
         self.topology: Topology = Topology(realm.realm_id, host, self._table, self._handshakes, self._feed)
-        self._tunnels = Tunnels(host, self._table, self._handshakes, limits)
+        self._tunnels = Tunnels(host, self._table, self._handshakes, limits, self.topology)
         self._idle = options.idle or IdleConnections(host)
         self._links = MemberLinks(realm.realm_id, limits, self._counts, self)
         self._handshake_scheduler = HandshakeScheduler(self, self._handshakes, identity.peer_id, self._counts, rng=rng)
@@ -268,7 +268,7 @@ class Membership(LedgerStanding):
     async def connect(self, peer: PeerId, addrs: Sequence[str] = (), *, timeout_s: float | None = None) -> Connection:
         """A verified connection: an existing one, or by dialing and the handshake.
 
-        ``timeout_s`` bounds both; by default the limits for dialing and for handshakes together. Raises
+        ``timeout_s`` bounds both; by default the limits for dialing and for handshakes, more on a slow link. Raises
         PeerNotFoundError, NotMemberError (also for a peer that is not in the realm at all), RequestTimeoutError, or
         NotInRealmError when this membership does not run.
         """
@@ -276,7 +276,8 @@ class Membership(LedgerStanding):
             raise NotInRealmError(f"this node is not in the realm {self.realm.name!r}")
         if self.is_removed(peer):
             raise NotMemberError(f"{peer} was removed from the realm {self.realm.name!r}")
-        limit_s = self._limits.dial_timeout_s + self._limits.handshake_timeout_s if timeout_s is None else timeout_s
+        usual_s = self._limits.dial_timeout_s + self._limits.handshake_timeout_s
+        limit_s = self.topology.timeout_s(usual_s, CONNECT_ROUND_TRIPS) if timeout_s is None else timeout_s
         with trio.move_on_after(limit_s):
             connection = await self._connect(peer, addrs)
             self._idle.note(connection, ASKED_FOR_S)
@@ -878,6 +879,8 @@ class Membership(LedgerStanding):
     def _feed(self, event: TableEvent) -> None:
         self._perform(self._table.handle(event, trio.current_time()))
         self._rearm()
+        if self.topology.is_leaf and not self.has_ledger:
+            self.topology.review_leaves()
 
     def _rearm(self) -> None:
         self._files.note_changes()

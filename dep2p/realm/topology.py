@@ -34,10 +34,15 @@ CALL_TIMEOUT_S: Final = 5.0
 """How long a member that cannot be dialed has to dial back."""
 CONNECT_ROUND_TRIPS: Final = 14
 """About what it takes to connect to a member through a relay, and to verify it."""
+PAGE_ROUND_TRIPS: Final = 60
+"""The time to connect, and to move a page of some hundred kilobytes. A link with a long round trip is usually thin."""
 _ADDRESS_POLL_S: Final = 0.25
 _SPARES_INTERVAL_S: Final = 3_600.0
 SEED_TURN_S: Final = 5.0
 _DIALING_S: Final = 15.0
+_SILENT_S: Final = 7.0
+"""A starting leaf is offline if no dial has had an answer by then. That takes two round trips."""
+_FIRST_DIAL_S: Final = 0.05
 _STARTING_MAX_S: Final = 120.0
 _MISSED_S: Final = 60.0
 _MISSED_MAX: Final = 1_024
@@ -72,6 +77,10 @@ class Topology:
         """Peers whose addresses came with the realm or an invite to it."""
         self.bootstrap: Collection[PeerId] = ()
         """The peers that the node dials for all of its realms."""
+        self.has_only_leaves: bool = False
+        """Whether this leaf knows other leaves, and of no member that could be a hub."""
+        self.leaf_towards: Callable[[PeerId], PeerId | None] = lambda _peer: None
+        """Among only leaves: returns the neighbour that leads to a subscriber. Pub/sub sets it."""
         self._interest = f"{realm_id}/hubs"
         self._host = host
         self._table = table
@@ -161,6 +170,8 @@ class Topology:
 
     async def ask_hub(self, query: MemberQuery) -> tuple[PeerId, ...] | None:
         """For a leaf: return the members that match a query, or None if no hub answers in time."""
+        if self.has_only_leaves:
+            return None
         self._feed(QueryAsked(query))
         if (known := self._overlay.queries.answer(query)) is not None:
             return tuple(known)
@@ -180,7 +191,8 @@ class Topology:
     def is_reachable(self, peer: PeerId) -> bool:
         """Whether a member is connected, or reported as up. Unlike `is_up`, this has no grace period."""
         is_connected = peer == self._host.peer_id or self._handshakes.connection(peer) is not None
-        return is_connected or self._overlay.counts_as_up(peer)
+        is_behind_leaves = self.has_only_leaves and self.leaf_towards(peer) is not None
+        return is_connected or is_behind_leaves or self._overlay.counts_as_up(peer)
 
     def is_up(self, peer: PeerId) -> bool:
         """Whether another member has the state ``up``: it is reachable, or was so moments ago."""
@@ -214,6 +226,18 @@ class Topology:
         self.unreached.forget(peer)
         self._one_verified.set()
         self._one_verified = trio.Event()
+
+    def review_leaves(self) -> None:
+        """Set `has_only_leaves` on a leaf of a realm without a ledger, once its neighbours' records are there."""
+        connected = [each.connection.peer for each in self._handshakes.verified.values()]
+        if not connected or not all(member and member.seq for member in map(self._table.member, connected)):
+            return
+        book = {each.peer: each.is_leaf for each in self._table.book}
+        known = {*book, *connected, *self._seeds, *self.introducers, *self.bootstrap} - {self._host.peer_id}
+        if self.has_only_leaves != all(book.get(each) or self.is_leaf_peer(each) for each in known):
+            self.has_only_leaves = not self.has_only_leaves
+            for on_change in list(self._subscribers):
+                on_change(connected[0])
 
     async def call_back(self, peer: PeerId, tried: Sequence[str]) -> Connection | None:
         """Ask a member that could not be dialed at ``tried`` to dial this node; return the connection if it does.
@@ -327,12 +351,11 @@ class Topology:
         found = filter(None, map(self._host.take_successor, known))
         return [ProbePeer(peer, (addr,)) for peer, addr in found if not self._host.connections(peer)]
 
-    def timeout_s(self, usual_s: float, round_trips: int) -> float:
-        """Return a timeout plus that many round trips to this node's best hub: it may be on a satellite link."""
-        hub = next(iter(self._overlay.hubs), None)
-        return with_round_trips(usual_s, round_trips, None if hub is None else self._handshakes.connection(hub))
+    def timeout_s(self, usual_s: float, round_trips: int, peer: PeerId | None = None) -> float:
+        """Return a timeout plus that many round trips to a connected member, or else to this node's best hub."""
+        connections = filter(None, map(self._handshakes.connection, filter(None, (peer, *self._overlay.hubs))))
+        return with_round_trips(usual_s, round_trips, next(connections, None))
 
-    @property
     def expects_hub(self) -> bool:
         """Whether this leaf has just started, and its dials or handshakes may still succeed."""
         running_s, host = trio.current_time() - self._created_at, self._host
@@ -340,9 +363,17 @@ class Topology:
             return False
         if others := [each for each in host.connections() if not self.is_leaf_peer(each.peer)]:
             return trio.current_time() - others[0].opened_at_s < with_round_trips(_DIALING_S, 12, others[0])
-        if host.connections():
+        if host.connections() or not (self.introducers or self._overlay.full or self.bootstrap):
             return False
-        return running_s < _DIALING_S and bool(self.introducers or self._overlay.full or self.bootstrap)
+        if dials := host.dials_in_progress():
+            return any(dials) or running_s < _SILENT_S
+        if running_s > _FIRST_DIAL_S and self.awaits_first_hub and not self._seeds.keys() <= self._kept.keys():
+            self._started_at -= SEED_TURN_S * len(self._seeds)  # somebody waits, and the favourite has refused
+            self.keep_hubs()
+        untried = (
+            peer for peer in (*self._kept, *self.bootstrap) if host.is_kept(peer) and not host.dial_failure(peer)
+        )
+        return running_s <= _FIRST_DIAL_S or (running_s < _SILENT_S and any(untried))
 
     def probes_of_spares(self) -> list[ProbePeer]:
         """For a leaf whose hub may be withholding the ledger: return dials of the other hubs, once an hour."""

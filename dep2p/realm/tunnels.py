@@ -18,6 +18,7 @@ from dep2p.protocols.realm.hub_messages import CHAIN_HOPS_MAX
 from dep2p.protocols.realm.marks import CHAINS_FEATURE
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.realm.handshakes import Handshakes
+from dep2p.realm.topology import Topology
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 
 CARRIED_MAX: Final = 1_024
@@ -33,10 +34,13 @@ _ARRIVED: Final = b"\x01"
 class Tunnels:
     """Opens, passes on and accepts the tunnels of one realm."""
 
-    def __init__(self, host: Host, table: MemberTable, handshakes: Handshakes, limits: Limits) -> None:
+    def __init__(
+        self, host: Host, table: MemberTable, handshakes: Handshakes, limits: Limits, topology: Topology
+    ) -> None:
         self.protocol: str = f"/dep2p/tunnel/{handshakes.keys.realm_id}/1.0.0"
         self._host = host
         self._table = table
+        self._topology = topology
         self._handshakes = handshakes
         self._timeout_s = limits.stream_open_timeout_s
         self._carried: dict[ByteStream, ByteStream | None] = {}
@@ -76,10 +80,13 @@ class Tunnels:
         if any(each.circuit is None for relay in relays for each in self._host.connections(relay)):
             return False
         overlay = self._table.overlay
-        return self._host.uses_relays and overlay.is_reported(peer) and overlay.has_mark(peer, CHAINS_FEATURE)
+        takes_tunnels = overlay.is_reported(peer) and overlay.has_mark(peer, CHAINS_FEATURE)
+        return self._host.uses_relays and (takes_tunnels or self._topology.has_only_leaves)
 
     def _next_hop(self, peer: PeerId) -> Connection | None:
         neighbour = self._table.overlay.next_hop(peer)
+        if self._topology.has_only_leaves:
+            neighbour = self._topology.leaf_towards(peer) or neighbour
         connection = None if neighbour is None else self._handshakes.connection(neighbour)
         return None if connection is None or is_tunnelled(connection) else connection
 
@@ -118,10 +125,11 @@ class Tunnels:
         with trio.move_on_after(self._timeout_s), suppress(StreamClosedError):
             while is_allowed and len(head) <= _PEER_BYTES and (more := await stream.read(1 + _PEER_BYTES - len(head))):
                 head += more
+        may_carry = self._topology.has_only_leaves or not self._topology.is_leaf
         if head[1:] == peer_id_bytes(self._host.peer_id):
             stream.write_nowait(_ARRIVED)
             await self._host.accept_over(stream)
-        elif len(head) <= _PEER_BYTES or not 0 < head[0] <= CHAIN_HOPS_MAX + 1 or self._table.overlay.is_leaf:
+        elif len(head) <= _PEER_BYTES or not 0 < head[0] <= CHAIN_HOPS_MAX + 1 or not may_carry:
             stream.reset()
         elif len(self._carried) >= CARRIED_MAX or self._carried_for[neighbour] >= CARRIED_PER_NEIGHBOUR_MAX:
             self._table.counts["tunnels_refused_full"] += 1

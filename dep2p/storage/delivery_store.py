@@ -449,8 +449,8 @@ class SqliteDeliveryStore:
                 os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
             use_spare(path)
             self._db = connect(path)
-            if is_on_device and not path.stat().st_size:  # a commit writes whole pages, which wear out an SD card
-                self._db.execute("pragma page_size=1024")
+            if not path.stat().st_size:  # a commit writes whole pages, which wear out an SD card
+                self._db.execute(f"pragma page_size={1_024 if is_on_device else 2_048}")
         except (OSError, sqlite3.Error) as error:
             raise StoreError(f"cannot open the outbox {path}: {error}") from error
         self._db.text_factory = _text

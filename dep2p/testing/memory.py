@@ -540,6 +540,7 @@ class MemoryHost:
         self._listener_ids = itertools.count()
         self._addrs: dict[PeerId, dict[str, None]] = {}
         self._targets: dict[PeerId, trio.CancelScope] = {}
+        self._dialing_count = 0
         self._dial_failures: dict[PeerId, str] = {}
         self._named = NamedPeers(Limits().peers_known_max)
         self._blocked: set[PeerId] = set()
@@ -626,9 +627,9 @@ class MemoryHost:
         if remote is None or remote.is_killed or remote.addr not in known:
             raise PeerNotFoundError(f"{peer} does not answer at {', '.join(known)}")
         if self.network.is_cut(self.peer_id, peer):
-            await trio.sleep(10.0 if timeout_s is None else timeout_s)
+            await self._dial_for(10.0 if timeout_s is None else timeout_s)
             raise PeerNotFoundError(f"{peer} does not answer at {', '.join(known)}: timed out")
-        await trio.sleep(2 * self.network.latency_s)
+        await self._dial_for(2 * self.network.latency_s)
         if remote.is_killed or self.is_killed:
             raise PeerNotFoundError(f"{peer} went away")
         if peer in self._blocked or self.peer_id in remote._blocked:
@@ -642,6 +643,17 @@ class MemoryHost:
         self._admit(local)
         remote._admit(local.twin)
         return local
+
+    async def _dial_for(self, seconds: float) -> None:
+        self._dialing_count += 1
+        try:
+            await trio.sleep(seconds)
+        finally:
+            self._dialing_count -= 1
+
+    def dials_in_progress(self) -> list[bool]:
+        """Return False for each dial: here the first answer completes it."""
+        return [False] * self._dialing_count
 
     def take_successor(self, peer: PeerId) -> tuple[PeerId, str] | None:
         """Return the host whose `addr` has the same place as a known address of the peer."""

@@ -10,6 +10,7 @@ import trio
 
 from dep2p import Identity, InviteTerms, Limits, Node, Realm
 from dep2p.errors import NoPeersSubscribedError
+from dep2p.host.interface import PeerConnected
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.proxy import FaultProxy
 from tests.pubsub.nodes import until
@@ -23,6 +24,15 @@ class ThinLinks(MemoryNetwork):
     def __init__(self):
         super().__init__()
         self.thin = {}
+
+    def host(self, *arguments):
+        def measure(event):
+            if (link := self.thin.get(host.peer_id)) and isinstance(event, PeerConnected):
+                event.connection.rtt_s = event.connection.twin.rtt_s = 2 * link[0]
+
+        host = super().host(*arguments)
+        host.subscribe(measure)
+        return host
 
     def post(self, sender, receiver, *others):
         self.latency_s, self.bytes_per_s = self.thin.get(sender) or self.thin.get(receiver) or (0.02, math.inf)
@@ -71,6 +81,28 @@ async def test_a_slow_device_delays_no_other_and_gets_everything_in_order(autoju
         assert firmware == list(range(300))
 
 
+async def test_a_hub_takes_what_is_on_its_way_to_a_device_that_turns_slow(autojump_clock):
+    async with open_site() as site:
+        site.network, site.options = ThinLinks(), {"limits": Limits(pubsub_out_bytes_max=1 << 20)}
+        hub = await site.add()
+        server, slow, fast = [await site.add(hub, leaf=True) for _ in range(3)]
+        firmware, commands = await site.read(slow, "slow"), await site.read(fast, "fast")
+        site.network.thin[slow.peer_id], padding = (0.02, 20_000), padded(0, 20_000)[1:]
+
+        async def send_firmware():
+            for number in range(150):
+                await server.publish("slow", b"%d" % number + padding)
+
+        site.nursery.start_soon(send_firmware)
+        for number in range(20):
+            await trio.sleep(0.5)
+            with trio.fail_after(2):
+                await server.publish("fast", b"%d" % number)
+                await until(lambda: number in commands)  # noqa: B023
+        await trio.sleep(200)
+        assert firmware == list(range(150))
+
+
 @pytest.mark.parametrize("latency_s", [0.15, 1.5])
 @pytest.mark.parametrize("on_no_peers", ["error", "queue", "ok"])
 async def test_a_leaf_that_publishes_and_stops_has_sent_its_message(autojump_clock, on_no_peers, latency_s):
@@ -107,14 +139,15 @@ async def test_a_waking_leaf_dials_one_hub_and_sends_its_reliable_reading_before
         assert {each.connection.peer for each in events} == {hubs[0].peer_id}
 
 
-async def test_a_leaf_that_finds_no_hub_says_so(autojump_clock, caplog):
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_leaf_that_finds_no_hub_says_so_soon(autojump_clock, caplog, is_silent):
     network = MemoryNetwork()
     hub, host = network.host(), network.host()
-    hub.kill()
+    network.partition(hub.peer_id, host.peer_id) if is_silent else hub.kill()
     async with Node.open(
         Realm.generate("farm"), host=host, identity=host.identity, bootstrap=[hub.addr], leaf=True
     ) as leaf:
-        with pytest.raises(NoPeersSubscribedError):
+        with pytest.raises(NoPeersSubscribedError), trio.fail_after(8 if is_silent else 0.2):
             await leaf.publish("flow", b"0")
         assert (await leaf.publish("flow", b"1", on_no_peers="queue")).queued
     assert "stops before 1 messages" in caplog.text
@@ -136,6 +169,49 @@ async def test_a_round_trip_of_three_seconds_works(autojump_clock):
         site.network.latency_s = 1.5
         with trio.fail_after(240):
             await exchange(server, await site.add(hub, leaf=True), got)
+
+
+async def read_history(server, device):
+    await server.queues.of().create("history", {"capture": "flow"})
+    await trio.sleep(5)
+    for number in range(40):
+        await (await server.publish_reliably("flow", b"%d " % number + os.urandom(25_000))).wait()
+    async with device.subscribe("flow", since_s=3_600) as messages:
+        assert [int((await anext(messages)).body[:2]) for _ in range(40)] == list(range(40))
+
+
+async def use_retained(server, device):
+    await server.publish("state.wanted", body := os.urandom(400_000), retain=True)
+    await device.publish("reported", b"on", retain=True)
+    async with device.subscribe("state.>", retained=True) as messages:
+        assert (await anext(messages)).body == body
+
+
+async def use_queue(server, device, nodes=()):
+    await server.queues.of().create("jobs", nodes=nodes)
+    await server.queues.of().create_channel("jobs", "workers")
+    await trio.sleep(10)
+    jobs = await (await device.queues.find("jobs")).open("jobs")
+    await jobs.publish(b"job")
+    (job,) = await jobs.simple_consumer("workers").receive(wait_s=10)
+    assert (job.body, job.attempts) == (b"job", 1)
+
+
+async def use_distributed_queue(server, device):
+    await use_queue(server, device, [server.peer_id])
+
+
+@pytest.mark.parametrize("use", [read_history, use_retained, use_queue, use_distributed_queue])
+async def test_stored_messages_cross_64_kbit_with_a_round_trip_of_three_seconds(autojump_clock, tmp_path, use):
+    async with open_site() as site:
+        site.network = ThinLinks()
+        hub = await site.add(relay=True)
+        server = await site.add(hub, data_dir=tmp_path)
+        site.network.thin[Identity(bytes([3]) * 32).peer_id] = 1.5, 8_000
+        with trio.fail_after(600):
+            device = await site.add(hub, leaf=True)
+            await until(lambda: hubs_of(device), within_s=120)
+            await use(server, device)
 
 
 @pytest.mark.real

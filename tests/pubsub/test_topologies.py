@@ -114,6 +114,7 @@ SHAPES = {
     "ring": (7, [(0, 1), (1, 2), (2, 6), (0, 3), (3, 4), (4, 5), (5, 6)], ()),
     **{f"sites joined by {edge}": (8, [*TWO_SITES, edge], ()) for edge in [(1, 4), (2, 5), (3, 6)]},
     "two leaves": (2, [(0, 1)], (0, 1)),
+    "chain of 4 leaves": (4, list(pairwise(range(4))), range(4)),
 }
 
 
@@ -126,13 +127,34 @@ async def test_plain_and_reliable_messages_and_requests_cross_a_connected_realm(
         await until(lambda: got == [0])
         for number in (1, 2):
             with trio.fail_after(60):
-                await (await author.publish_reliably("flow", b"%d" % number, wait_for="any")).wait()
+                await (await author.publish_reliably("flow", b"%d" % number)).wait()
         assert got == [0, 1, 2]
         author.on_request("echo")(echo)
         assert await reader.request(author.peer_id, "echo", b"hello") == b"hello"
         reader.host.kill()
         await trio.sleep(45)
         assert not any(reader.peer_id in [*up_at(each), *each.pubsub().peers("flow")] for each in site.nodes[:-1])
+
+
+async def test_leaves_carry_topics_only_until_they_know_a_hub_and_then_keep_its_messages(autojump_clock):
+    async with open_site() as site:
+        author, reader = await realm_of(site, *SHAPES["two leaves"])
+        hub = await site.start(
+            site.network.host(),
+            Realm.from_psk(author.realm().psk, "farm"),
+            bootstrap=[author.host.addr, reader.host.addr],
+        )
+        got = await read_all(site, [reader, hub])
+        assert author.pubsub().hubs.is_leaf
+        await publish([author], [0])
+        site.network.partition(author.peer_id, hub.peer_id)
+        await author.host.disconnect(hub.peer_id)
+        await hub.host.disconnect(author.peer_id)
+        other = await site.read(hub, "other")
+        sent = await author.publish_reliably("other", b"1")
+        site.network.heal()
+        await sent.wait()
+        assert (got[reader], got[hub], other) == ([0], [0], [1])
 
 
 async def test_a_leaf_uses_a_member_of_its_site_only_while_the_uplink_is_cut(autojump_clock):

@@ -82,10 +82,10 @@ class _Flight(Generic[C]):
         """When each address that has left the queue may enter it again."""
         self.connection: C | None = None
         self.via: str | None = None
-        self.is_slow = False
+        self.is_slow = self.has_answer = False
 
     def answered(self, address: Address, began_s: float) -> None:
-        now_s = trio.current_time()
+        now_s, self.has_answer = trio.current_time(), True
         if now_s - began_s >= SLOW_ANSWER_S and not self.is_slow:
             self.is_slow = True
             self.again_s[address.text] = end_s = now_s + 4 * (now_s - began_s) + AGAIN_SILENT_S
@@ -131,6 +131,10 @@ class Dialer(Generic[C]):
         self._slots = trio.CapacityLimiter(DIALS_IN_FLIGHT_MAX)
         self.successors: dict[PeerId, tuple[PeerId, str]] = {}
         """For the last peers at whose address another one answered: that one, and the address."""
+
+    def in_progress(self) -> list[bool]:
+        """See `Host.dials_in_progress`."""
+        return [flight.has_answer for flight in self._flights.values()]
 
     async def dial(self, peer: PeerId, addrs: Sequence[str], timeout_s: float | None) -> C:
         """Return a live connection to the peer. Raises PeerNotFoundError that names each address and its reason."""

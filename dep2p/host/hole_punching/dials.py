@@ -18,6 +18,8 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 
 DIAL_S: Final = 5.0
 """The timeout of an attempt. It allows two retransmissions for TCP, and four for QUIC."""
+DIAL_ROUND_TRIPS: Final = 6
+"""Its handshakes get this many round trips of the relayed connection besides."""
 TCP_FIRST_S: Final = 1.0
 """Seconds for which a peer with addresses of both kinds is dialed over TCP alone: it is faster here than QUIC, whose
 shorter handshake would win each time."""
@@ -54,7 +56,7 @@ class DirectDials:
         self._counters = counters
         self._rng = rng
 
-    async def dial(self, peer: PeerId, targets: Sequence[Address]) -> Connection | None:
+    async def dial(self, peer: PeerId, targets: Sequence[Address], timeout_s: float = DIAL_S) -> Connection | None:
         """Dial all addresses as the client; return the first connection, or None when there is none in time."""
         found: list[Connection] = []
         has_tcp = any(address.transport == "tcp" for address in targets)
@@ -72,13 +74,15 @@ class DirectDials:
             found.append(connection)
             nursery.cancel_scope.cancel()
 
-        with trio.move_on_after(DIAL_S):
+        with trio.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
                 for address in targets:
                     nursery.start_soon(attempt, address)
         return found[0] if found else None
 
-    async def answer(self, peer: PeerId, targets: Sequence[Address], connected: trio.Event) -> None:
+    async def answer(
+        self, peer: PeerId, targets: Sequence[Address], connected: trio.Event, timeout_s: float = DIAL_S
+    ) -> None:
         """Open the way for the client: until ``connected`` is set, at most for the time of a try.
 
         Over TCP this node dials as well: the routers and both systems take it for one connection. Over QUIC the client
@@ -87,10 +91,10 @@ class DirectDials:
         """
 
         async def dial_later() -> None:
-            await trio.sleep(ANSWER_FIRST_S)
-            await self.dial(peer, targets)
+            await trio.sleep(ANSWER_FIRST_S * timeout_s / DIAL_S)
+            await self.dial(peer, targets, timeout_s)
 
-        with trio.move_on_after(DIAL_S):
+        with trio.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(dial_later)
                 for address in targets:

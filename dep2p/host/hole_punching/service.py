@@ -19,7 +19,7 @@ from dep2p.errors import Dep2pError, ProtocolError, ProtocolNotSupportedError, R
 from dep2p.errors.outside_text import one_line
 from dep2p.host.addresses import Address, parse_address
 from dep2p.host.counters import Counters
-from dep2p.host.hole_punching.dials import DirectDials
+from dep2p.host.hole_punching.dials import DIAL_ROUND_TRIPS, DIAL_S, DirectDials
 from dep2p.host.interface import (
     ByteStream,
     Connection,
@@ -29,6 +29,7 @@ from dep2p.host.interface import (
     PeerDisconnected,
     ProtocolGate,
     StreamHandler,
+    with_round_trips,
 )
 from dep2p.protocols.hole_punching.bounds import PunchBounds
 from dep2p.protocols.hole_punching.messages import (
@@ -234,7 +235,7 @@ class HolePunching:
         if kind is TryKind.REVERSE:
             peer = upgrade.connection.peer
             with trio.move_on_after(REVERSE_S + REVERSE_RTTS * (upgrade.connection.rtt_s or 0.0)):
-                await self._dials.dial(peer, self._targets(self._host.addrs(peer)))
+                await self._dials.dial(peer, self._targets(self._host.addrs(peer)), _dial_s(upgrade.connection))
         else:
             await self._punch(upgrade, self._own_addrs())
 
@@ -256,7 +257,7 @@ class HolePunching:
         if not targets:
             raise ProtocolError("the peer gave no public address")
         await trio.sleep(dial.wait_s)
-        await self._dials.answer(upgrade.connection.peer, targets, upgrade.connected)
+        await self._dials.answer(upgrade.connection.peer, targets, upgrade.connected, _dial_s(upgrade.connection))
 
     # The side that answers
 
@@ -280,7 +281,7 @@ class HolePunching:
         try:
             dial = await self._answer(stream)
             targets = self._targets(map(_text_of, dial.addrs))
-            found = await self._dials.dial(peer, targets)
+            found = await self._dials.dial(peer, targets, _dial_s(stream.connection))
         finally:
             self._bounds.end(peer)
         self._counters.add("hole_punch_answered_failed" if found is None else "hole_punch_answered_succeeded")
@@ -327,6 +328,10 @@ class HolePunching:
 
         own = [*self._host.observed_addrs(), *self._host.listen_addrs()]
         return [parse_address(text) for text in punch_targets(addrs, own)]
+
+
+def _dial_s(relayed: Connection) -> float:
+    return with_round_trips(DIAL_S, DIAL_ROUND_TRIPS, relayed)
 
 
 def _text_of(addr: bytes) -> str:

@@ -61,6 +61,7 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import IndirectReader
 from dep2p.queues.access import Rights
 from dep2p.realm.membership import Membership
+from dep2p.realm.topology import PAGE_ROUND_TRIPS
 from dep2p.types import PeerId, peer_id_from_bytes
 
 if TYPE_CHECKING:
@@ -497,7 +498,8 @@ class Captures:
             own = await self._perform(self._own, request)
             assert isinstance(own, reply)
             return own
-        timeout_s = _ANSWER_S + (request.wait_s if isinstance(request, ReadLog) else 0.0)
+        usual_s = _ANSWER_S + (request.wait_s if isinstance(request, ReadLog) else 0.0)
+        timeout_s = self._membership.topology.timeout_s(usual_s, PAGE_ROUND_TRIPS, source.peer)
         answer = await self._messaging.request(source.peer, HISTORY_REQUEST, encode(request), timeout_s=timeout_s)
         return decode(answer, reply)
 

@@ -79,9 +79,10 @@ class Sources(Protocol):
 async def ask_all(
     sources: Sequence[SourceT], ask: Callable[[SourceT], Awaitable[T]]
 ) -> tuple[dict[SourceT, T], list[Dep2pError]]:
-    """Ask all at once; return the replies and the errors. After the first reply, the others have two more seconds."""
+    """Ask all at once; return the replies and the errors. After the first reply, the others have little more time."""
     replies: dict[SourceT, T] = {}
     errors: list[Dep2pError] = []
+    began_s = trio.current_time()
 
     async def one(source: SourceT) -> None:
         try:
@@ -89,8 +90,8 @@ async def ask_all(
         except Dep2pError as error:
             errors.append(error)
         else:
-            scope = nursery.cancel_scope
-            scope.deadline = min(scope.deadline, trio.current_time() + _OTHERS_WAIT_S)
+            scope, now = nursery.cancel_scope, trio.current_time()
+            scope.deadline = min(scope.deadline, now + max(_OTHERS_WAIT_S, now - began_s))
 
     async with trio.open_nursery() as nursery:
         for source in sources:

@@ -18,6 +18,7 @@ from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.capture.sources import ask_all
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
+from dep2p.realm.topology import PAGE_ROUND_TRIPS
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
@@ -75,6 +76,8 @@ class Keepers:
 
     async def _wait_for_first_member(self) -> None:
         """A node that is still dialing must not take itself for the whole realm. Raises PeerNotFoundError."""
+        if self.pubsub.hubs.is_starting:
+            await self.pubsub.hubs.wait_while_starting()
         if self._met.is_set() or not (self.has_bootstrap or self.membership.introducers):
             return
         if any(self.membership.is_up(each.peer) for each in self.membership.members()):
@@ -117,7 +120,8 @@ class Keepers:
             own = await self._perform(peer, request)
             assert isinstance(own, reply)
             return own
-        return decode(await self._messaging.request(peer, RETAINED, encode(request), timeout_s=_ANSWER_S), reply)
+        timeout_s = self.membership.topology.timeout_s(_ANSWER_S, PAGE_ROUND_TRIPS, peer)
+        return decode(await self._messaging.request(peer, RETAINED, encode(request), timeout_s=timeout_s), reply)
 
     async def ask_best(self, topic: str, request: "KeeperRequest", reply: type[S]) -> dict[PeerId, S]:
         """Return the replies of the best keepers, and of this node if it is one. Raises PeerNotFoundError."""

@@ -104,12 +104,13 @@ class QueueController:
         realm_id: RealmId,
         own: PeerId,
         at: Callable[[str], QueueRequester],
+        allowing_for: Callable[[str, float], float],
     ) -> None:
         self._ownership = ownership
         self._rights = rights
         self._realm_id = realm_id
         self._own = own
-        self._shards = ShardClient(at)
+        self._shards = ShardClient(at, allowing_for)
         self._inspector = ControllerInspector(self._shards)
         self._failover_sync = FailoverGroupSync(ownership, realm_id, own, self._shards, self._alone, self._access)
         self._messages = ControllerMessages(self._shards)

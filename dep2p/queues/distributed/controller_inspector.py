@@ -24,7 +24,7 @@ from dep2p.protocols.queues.admin import (
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import summed_lags
-from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient, all_locations, lost
+from dep2p.queues.distributed.shard_client import ShardClient, all_locations, lost
 
 S = TypeVar("S", bound=QueueSummary)
 _N = TypeVar("_N", bound=QueueSummary | ChannelInfo)
@@ -52,7 +52,7 @@ class ControllerInspector:
 
         async def inspect(partition: int, location: ShardLocation) -> None:
             found: AckFloors | None = None
-            with trio.move_on_after(INSPECT_S):
+            with trio.move_on_after(self._shards.inspect_s(location.node)):
                 try:
                     found = await self._shards.ask(location.node, ReadAckFloors(queue=location.shard))
                 except QueueNotFoundError:
@@ -82,7 +82,9 @@ class ControllerInspector:
         found: dict[int, QueueInfo] = {}
 
         async def inspect(partition: int, location: ShardLocation) -> None:
-            with trio.move_on_after(_AWAY_S if location.node in self._shards.away else INSPECT_S) as scope:
+            with trio.move_on_after(
+                _AWAY_S if location.node in self._shards.away else self._shards.inspect_s(location.node)
+            ) as scope:
                 with suppress(Dep2pError, ValueError):
                     found[partition] = await self._shards.ask(location.node, DescribeQueue(queue=location.shard))
             if scope.cancelled_caught:
@@ -131,7 +133,7 @@ class ControllerInspector:
 
         async def inspect(partition: int, location: ShardLocation) -> None:
             try:
-                with trio.fail_after(INSPECT_S):
+                with trio.fail_after(self._shards.inspect_s(location.node)):
                     found = await self._shards.ask(location.node, ReadAckFloors(queue=location.shard))
                 for name in ack_floors:
                     if name in found.floors:

@@ -50,6 +50,7 @@ class PlacementSource(Protocol):
     """The queue, as its publishers know it."""
 
     name: str
+    allowing_for: Callable[[str, float], float]
 
     async def placement(self, other_than: Placement | None = None) -> Placement:
         """See `DistributedQueue`."""

@@ -19,7 +19,7 @@ from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.distributed.failover_sync import create_shard
-from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient, lost
+from dep2p.queues.distributed.shard_client import ShardClient, lost
 from dep2p.queues.types import UNREACHABLE_ERRORS
 from dep2p.types import PeerId
 
@@ -179,7 +179,7 @@ class PartitionMoves:
                 )
         else:
             try:
-                with trio.fail_after(INSPECT_S):
+                with trio.fail_after(self._shards.inspect_s(plan.target)):
                     await self._stage(queue, plan, left, "left")
             except (Dep2pError, ValueError, trio.TooSlowError):
                 shard = queue.locations[plan.partition].shard
@@ -191,7 +191,7 @@ class PartitionMoves:
         """Empty the old shard, which sends its consumers on. Returns False when its node is away."""
         shard = queue.locations[plan.partition].shard
         try:
-            with trio.fail_after(INSPECT_S):
+            with trio.fail_after(self._shards.inspect_s(plan.source)):
                 await self._shards.ask(
                     plan.source, StageShard(queue=shard, number=number, stage="left", secret=plan.secret)
                 )

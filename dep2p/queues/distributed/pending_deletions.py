@@ -12,7 +12,7 @@ from dep2p.protocols.queues.admin import DeleteChannel, DeleteQueue, DescribeQue
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
-from dep2p.queues.distributed.shard_client import INSPECT_S, ShardClient
+from dep2p.queues.distributed.shard_client import ShardClient
 from dep2p.types import RealmId
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
@@ -130,11 +130,11 @@ class PendingDeletions:
             await self._shards.ask(node, DescribeQueue(queue=shard))  # a node that is away must not hold the lock
             async with self._alone(name):
                 if not self._is_in_use(name, ShardLocation(node, shard)):
-                    with trio.fail_after(INSPECT_S):
+                    with trio.fail_after(self._shards.inspect_s(node)):
                         await self._shards.ask(node, DeleteQueue(queue=shard))
                     logger.info("the shard %r was removed from %s: no queue uses it", shard, node)
             return
         async with self._alone(name):
             if (self._realm_id, shard, channel) in self._engine.registry.pending_deletions:  # else it is wanted again
-                with trio.fail_after(INSPECT_S):
+                with trio.fail_after(self._shards.inspect_s(node)):
                     await self._shards.ask(node, DeleteChannel(queue=shard, channel=channel))

@@ -61,6 +61,8 @@ class QueueNodes(Struct, frozen=True):
     """Return the queues of a node, by its id."""
     is_up: Callable[[str], bool]
     """Whether a node is connected."""
+    allowing_for: Callable[[str, float], float]
+    """Return a timeout plus the round trips to a node."""
 
 
 @dataclass(slots=True)
@@ -97,6 +99,7 @@ class DistributedQueue:
         self._controllers = nodes.controllers
         self._controller = nodes.controller
         self._at = nodes.at
+        self.allowing_for: Callable[[str, float], float] = nodes.allowing_for
         self._is_up = nodes.is_up
         self._counters = counters
         self._start = start

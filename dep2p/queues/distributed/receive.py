@@ -138,7 +138,7 @@ class ShardReceive:
         until_s = trio.current_time() + _FIRST_S
 
         async def take(partition: int, items: int) -> None:
-            with trio.move_on_after(_ANSWER_S) as scope:
+            with trio.move_on_after(self._owner.queue.allowing_for(used.locations[partition].node, _ANSWER_S)) as scope:
                 if await self._take(partition, used.locations[partition], items, 0.0) == items:
                     full.append(partition)
             if scope.cancelled_caught:

@@ -41,7 +41,7 @@ from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.distributed.failover_sync import create_shard
 from dep2p.queues.distributed.moves import PartitionMoves
 from dep2p.queues.distributed.pending_deletions import PendingDeletions
-from dep2p.queues.distributed.shard_client import INSPECT_S, STORE_IS_OLDER, ShardClient, lost
+from dep2p.queues.distributed.shard_client import STORE_IS_OLDER, ShardClient, lost
 from dep2p.queues.types import UNREACHABLE_ERRORS
 from dep2p.types import PeerId, RealmId
 
@@ -118,7 +118,7 @@ class ShardRepair:
                             problem = await self._repair(queue, partition)
         except QueueNotFoundError:
             async with self._alone(queue.name):  # it may be in the middle of its deletion or replacement
-                with trio.move_on_after(INSPECT_S), suppress(Dep2pError):
+                with trio.move_on_after(self._shards.inspect_s(queue.locations[partition].node)), suppress(Dep2pError):
                     if not queue.is_deleted and not await self._is_there(queue.locations[partition]):
                         problem = lost(queue.name, partition)
         except (Dep2pError, ValueError) as error:

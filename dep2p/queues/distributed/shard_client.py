@@ -28,11 +28,16 @@ _ASKS_PER_NODE: Final = 8
 class ShardClient:
     """The nodes that store partitions of this node's queues."""
 
-    def __init__(self, at: Callable[[str], QueueRequester]) -> None:
+    def __init__(self, at: Callable[[str], QueueRequester], allowing_for: Callable[[str, float], float]) -> None:
+        self._allowing_for = allowing_for
         self._at = at
         self._limiters: dict[str, trio.CapacityLimiter] = {}
         self.away: dict[str, None] = {}
         """Nodes that did not answer the last time."""
+
+    def inspect_s(self, node: str) -> float:
+        """Return `INSPECT_S`, or more for a node behind a slow link."""
+        return self._allowing_for(node, INSPECT_S)
 
     async def ask(self, node: str, request: AdminRequest[R]) -> R:
         """Ask a node, at most 8 requests at once. When it is away, the error names it."""
@@ -83,7 +88,7 @@ class ShardClient:
         async def ask(partition: int, location: ShardLocation) -> None:
             wanted = request(location)
             try:
-                with trio.move_on_after(float("inf") if is_needed else INSPECT_S):
+                with trio.move_on_after(float("inf") if is_needed else self.inspect_s(location.node)):
                     found[partition] = await self.ask(location.node, wanted)
             except (QueueNotFoundError, ChannelNotFoundError) as error:
                 is_done = isinstance(error, QueueNotFoundError) or isinstance(wanted, DeleteChannel)

@@ -51,7 +51,9 @@ class BrokerRoute:
         peer: PeerId,
         counters: Counter[str],
         is_owner: Callable[[], bool],
+        allowing_for: Callable[[str, float], float],
     ) -> None:
+        self._allowing_for = allowing_for
         self.peer = peer
         """The member, as the user named it."""
         self.failover_group: FailoverGroup = FailoverGroup(peer)
@@ -113,7 +115,7 @@ class BrokerRoute:
         if peer == self._own:
             raise StreamClosedError("the other nodes that share the store cannot be reached at the moment")
         if self.is_set:
-            deadline_s = min(deadline_s, trio.current_time() + _LINK_S)
+            deadline_s = min(deadline_s, trio.current_time() + self._allowing_for(peer, _LINK_S))
         try:
             return await self._pool.get(peer, deadline_s)
         except Dep2pError:
@@ -152,13 +154,19 @@ class BrokerDirectory:
     """The routes to all members whose queues are used here."""
 
     def __init__(
-        self, pool: LinkPool[QueueLink], rights: MemberRights, counters: Counter[str], is_owner: Callable[[], bool]
+        self,
+        pool: LinkPool[QueueLink],
+        rights: MemberRights,
+        counters: Counter[str],
+        is_owner: Callable[[], bool],
+        allowing_for: Callable[[str, float], float],
     ) -> None:
         """``is_owner``: whether this node is the broker of queues that it shares with others."""
         self._pool = pool
         self._rights = rights
         self._counters = counters
         self._is_owner = is_owner
+        self._allowing_for = allowing_for
         self._broker_directory: dict[PeerId, BrokerRoute] = {}
         self._wake = trio.Event()
 
@@ -169,7 +177,7 @@ class BrokerDirectory:
             if len(self._broker_directory) >= _ROUTES_MAX:
                 del self._broker_directory[next(iter(self._broker_directory))]
             broker_route = self._broker_directory[peer] = BrokerRoute(
-                self._pool, self._rights, peer, self._counters, self._is_owner
+                self._pool, self._rights, peer, self._counters, self._is_owner, self._allowing_for
             )
         return broker_route
 
@@ -232,7 +240,7 @@ class BrokerDirectory:
 
     async def _ask_other(self, broker_route: BrokerRoute, node: PeerId) -> None:
         try:
-            link = await self._pool.get(node, trio.current_time() + _ANSWER_S)
+            link = await self._pool.get(node, trio.current_time() + self._allowing_for(node, _ANSWER_S))
         except Dep2pError:
             return
         with trio.move_on_after(_AGAIN_S if link is broker_route.silent else float("inf")):
@@ -249,8 +257,8 @@ class BrokerDirectory:
             return encode_frame(wire.ADMIN, payload, req_id=req_id)
 
         try:
-            deadline_s = trio.current_time() + _ANSWER_S
-            found = reply_of(request, await exchange(link, frame, deadline_s, _ANSWER_S))
+            timeout_s = self._allowing_for(link.peer, _ANSWER_S)
+            found = reply_of(request, await exchange(link, frame, trio.current_time() + timeout_s, timeout_s))
         except RequestTimeoutError:
             if broker_route.is_set:
                 broker_route.failover_group.failed(link.peer, trio.current_time())

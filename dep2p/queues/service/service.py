@@ -22,7 +22,7 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
-from dep2p.host.interface import ByteStream, Connection, Host
+from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
 from dep2p.protocols.queues.admin import (
     AdminReply,
     AdminRequest,
@@ -72,6 +72,7 @@ from dep2p.queues.service.realm_queues import LocalQueues, RealmQueues, RemoteQu
 from dep2p.queues.types import SubscribeOptions, check_messages, new_messages
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.link import LinkPool
+from dep2p.realm.topology import CONNECT_ROUND_TRIPS
 from dep2p.types import PeerId, RealmId, Rng, parse_peer_id
 
 logger: logging.Logger = RenamedLogger("dep2p.queues", formerly="dep2p.io")
@@ -119,13 +120,19 @@ class QueueService:
         self._is_draining = False
         self.on_changed: Callable[[], None] = lambda: None
         """Called when a queue may have been created or deleted."""
-        self.controller: QueueController = QueueController(ownership, rights, realm_id, host.peer_id, self._queues_at)
+        self.controller: QueueController = QueueController(
+            ownership, rights, realm_id, host.peer_id, self._queues_at, self._allowing_for
+        )
         """The controller of queues whose partitions are on several nodes."""
         self._distributed: dict[tuple[PeerId, str], DistributedQueue] = {}
         self.receivings: Receivings = Receivings(self._counters, self._start_soon, rng)
         self._pool: LinkPool[QueueLink] = LinkPool(gate, self.protocol, limits, self._counters, self._make_link)
         self._broker_directory = BrokerDirectory(
-            self._pool, gate.rights, self._counters, lambda: ownership.is_shared and ownership.is_here
+            self._pool,
+            gate.rights,
+            self._counters,
+            lambda: ownership.is_shared and ownership.is_here,
+            self._allowing_for,
         )
 
     # Life
@@ -430,6 +437,13 @@ class QueueService:
             return self._ownership.is_here or self._is_up_at(self._ownership.owner)
         return self._is_up_at(self._broker_directory.to(peer).at)
 
+    def _allowing_for(self, node: str, usual_s: float) -> float:
+        """Return a timeout plus the time to open a link to a node. Without a connection, the best one stands in."""
+        if (connection := self._gate.verified_connection(PeerId(node))) is not None:
+            return with_round_trips(usual_s, 4, connection)
+        measured = (each for each in self._host.connections() if each.rtt_s)
+        return min((with_round_trips(usual_s, CONNECT_ROUND_TRIPS, each) for each in measured), default=usual_s)
+
     def _is_up_at(self, peer: str) -> bool:
         return bool(peer) and self._gate.verified_connection(PeerId(peer)) is not None
 
@@ -441,7 +455,9 @@ class QueueService:
             controller = self.own() if self._is_own(peer) else self.at(peer)
             found = DistributedQueue(
                 name,
-                QueueNodes(lambda: self._controllers(peer), controller, self._queues_of_shard, self._is_up),
+                QueueNodes(
+                    lambda: self._controllers(peer), controller, self._queues_of_shard, self._is_up, self._allowing_for
+                ),
                 self._counters,
                 self.receivings,
                 self._start_soon,

@@ -35,6 +35,16 @@ class ShownCounters(Struct, frozen=True):
 SHOWN: Final = (
     # Topics
     ShownCounters(
+        "pubsub_hubs_lost_in_use missed_messages_authors_lost_during_outage", "drops", "topics",
+        "This node lost its hub, so an unknown number of plain publishes may be missing",
+        "Check the hub and the network. Use a reliable publish where no message may be lost.",
+    ),
+    ShownCounters(
+        "*_group_readers_lost_in_use", "drops", "topics",
+        "A reader left a busy subscription group, so its last messages may have reached nobody",
+        "Use a queue for work that must not be lost.",
+    ),
+    ShownCounters(
         "missed_messages_dropped_in_transit", "drops", "topics",
         "Topic messages never reached this node",
         "Check its network. Use a captured topic or a reliable publish where no message may be lost.",
