@@ -214,7 +214,7 @@ class Limits:
     stream_open_timeout_s: float = 10.0
     """Seconds to open a stream on a connection and agree on its protocol."""
     request_timeout_s: float = 30.0
-    """Default timeout of a request in seconds, including all retries."""
+    """Default timeout of a request in seconds, including all retries. Connecting over a slow link adds to it."""
     stream_first_item_timeout_s: float = 10.0
     """Seconds that a stream may be idle in both directions before its first item arrives."""
     stream_item_timeout_s: float = 60.0

@@ -492,7 +492,7 @@ class PeerSender:
         """Open a link and stay until it is over."""
         context = self._context
         limits = context.limits
-        connection = await context.gate.connect(self.peer, timeout_s=limits.dial_timeout_s)
+        connection = await context.gate.connect(self.peer, timeout_s=context.gate.dial_timeout_s)
         if self.lane and not context.has_lanes(connection):
             if self.lane in PARCEL_LANES:
                 self._owner.parcels().on_failure(self.peer)

@@ -251,7 +251,7 @@ class Caller:
             check_text(peer, "the peer")
         data = call.body if type(call.body) is bytes else as_bytes(call.body, "the message")
         check_body(data, self._limits.message_bytes_max)
-        timeout_s = self._limits.request_timeout_s if call.timeout_s is None else call.timeout_s
+        timeout_s = self._pool.default_timeout_s(peer) if call.timeout_s is None else call.timeout_s
         if type(timeout_s) is not float or timeout_s != timeout_s:
             check_number(timeout_s, "timeout_s")
         if type(call.idempotent) is not bool:
@@ -360,7 +360,7 @@ class Caller:
             self._allowed_name, self._allowed_version = name, rights.version
         link = self._pool.ready(peer)
         if link is None or link.out.is_full:
-            deadline = trio.current_time() + limits.request_timeout_s
+            deadline = trio.current_time() + self._pool.default_timeout_s(peer)
             link = await self._link_with_room(peer, size + len(head), deadline)
         flags = HEADERS
         if limits.compress_bytes_min and size >= limits.compress_bytes_min:

@@ -329,6 +329,8 @@ class PeerQueue:
         while not self._is_closed:
             if self._pace is not None and self._taken_messages:
                 await self._wait_for_peer(self._pace)
+            if self._messages:
+                self.message_written_s = trio.current_time()
             data = self._take(frame)
             if data is None:
                 await self._sleeper.wait()
@@ -453,7 +455,6 @@ class PeerQueue:
             self._taken_messages = len(taken)
             self._sent = self._sent or deque(maxlen=_SENT_MAX)
             self._sent.extend([(message.topic, message.id) for message in taken])
-        self.message_written_s = trio.current_time()
         pieces += frame(taken)
         return room - size
 

@@ -46,6 +46,11 @@ class RealmGate(Protocol):
         """Return the live verified connection to the peer that is to be used, or None."""
         ...
 
+    @property
+    def dial_timeout_s(self) -> float:
+        """The limit for a dial, with more time if this node is behind a slow link."""
+        ...
+
     async def connect(self, peer: PeerId, addrs: Sequence[str] = (), *, timeout_s: float | None = None) -> Connection:
         """Return a verified connection: an existing one, or one made by dialing and the handshake.
 

@@ -265,6 +265,11 @@ class Membership(LedgerStanding):
             return self._host.loopback if self._is_running else None
         return self._handshakes.connection(peer)
 
+    @property
+    def dial_timeout_s(self) -> float:
+        """The limit for a dial, with more time if this node is behind a slow link."""
+        return self.topology.timeout_s(self._limits.dial_timeout_s, CONNECT_ROUND_TRIPS)
+
     async def connect(self, peer: PeerId, addrs: Sequence[str] = (), *, timeout_s: float | None = None) -> Connection:
         """A verified connection: an existing one, or by dialing and the handshake.
 

@@ -412,7 +412,7 @@ class OpenSession(BaseOpenSession):
     async def _one_link(self) -> bool:
         """Open a link and stay until it is over. Returns whether the server answered on it."""
         limits = self._context.limits
-        connection = await self._context.gate.connect(self.peer, timeout_s=limits.dial_timeout_s)
+        connection = await self._context.gate.connect(self.peer, timeout_s=self._context.gate.dial_timeout_s)
         stream = await connection.open_stream(self._context.protocol, timeout_s=limits.stream_open_timeout_s)
         self._attached_at = None
         link = self._make_link(stream)

@@ -28,7 +28,7 @@ def old_tests(tree_of, tmp_path_factory):
         shutil.copytree(tree_of(VERSION) / name, folder / name)
     shutil.copy(tree_of(VERSION) / "pyproject.toml", folder)
     # These parts of the harness patch or imitate internals, so they must match the source that runs.
-    for name in ("jumping_clock.py", "daemon/api/fake_node.py", "daemon/api/fake_pubsub.py"):
+    for name in ("jumping_clock.py", "daemon/api/fake_node.py", "daemon/api/fake_pubsub.py", "messaging/nodes.py"):
         shutil.copy(Path(__file__).parents[1] / name, folder / "tests" / name)
     return folder
 

@@ -47,6 +47,8 @@ class FakeGate:
         live = self._host.connections(peer)
         return min(live, key=lambda one: one.is_superseded) if live and peer not in self.strangers else None
 
+    dial_timeout_s = 10.0
+
     async def connect(self, peer: PeerId, addrs: Sequence[str] = (), *, timeout_s: float | None = None) -> Connection:
         if peer in self.strangers:
             raise NotMemberError(f"{peer} is a stranger")

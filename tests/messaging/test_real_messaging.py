@@ -41,6 +41,8 @@ class OpenGate:
     def verified_connection(self, peer: PeerId) -> Connection | None:
         return next(iter(self._host.connections(peer)), None)
 
+    dial_timeout_s = 10.0
+
     async def connect(self, peer: PeerId, addrs: Sequence[str] = (), *, timeout_s: float | None = None) -> Connection:
         return await self._host.dial(peer, addrs, timeout_s=timeout_s)
 

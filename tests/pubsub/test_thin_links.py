@@ -191,7 +191,7 @@ async def use_queue(server, device, nodes=()):
     await server.queues.of().create("jobs", nodes=nodes)
     await server.queues.of().create_channel("jobs", "workers")
     await trio.sleep(10)
-    jobs = await (await device.queues.find("jobs")).open("jobs")
+    jobs = (await device.queues.find("jobs")).queue("jobs")
     await jobs.publish(b"job")
     (job,) = await jobs.simple_consumer("workers").receive(wait_s=10)
     assert (job.body, job.attempts) == (b"job", 1)

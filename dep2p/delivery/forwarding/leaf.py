@@ -144,7 +144,7 @@ class LeafUploads:
         if first is None or trio.current_time() < state.direct_until_s or self._failures:
             return True
         if hub is None:
-            return bool(self._topology.hubs()) or not (self._topology.expects_hub and run_of(first.head, first.body))
+            return bool(self._topology.hubs()) or not (self._topology.expects_hub() and run_of(first.head, first.body))
         return self._record_for(hub.peer, first) is None
 
     def _record_for(self, hub: PeerId, message: Receipt) -> TopicRecord | None:

@@ -503,7 +503,7 @@ class QueueService:
             publisher = PeerPublisher(self._broker_directory.to(peer), self._limits, self._counters, self._rng)
             self._publishers[peer] = publisher
             self._nursery.start_soon(self._run_publisher, peer, publisher)
-        timeout_s = self._limits.request_timeout_s if timeout_s is None else timeout_s
+        timeout_s = self._pool.default_timeout_s(peer) if timeout_s is None else timeout_s
         return publisher.publish(name, messages, timeout_s, is_joined)
 
     async def _run_publisher(self, peer: PeerId, publisher: PeerPublisher) -> None:
@@ -544,7 +544,7 @@ class QueueService:
         self._consumers[consumer] = None
         nursery.start_soon(self._run_consumer, consumer)
         try:
-            with trio.fail_after(self._limits.request_timeout_s):
+            with trio.fail_after(self._pool.default_timeout_s(peer)):
                 await consumer.subscribed.wait()
         except BaseException as error:
             await _close(consumer)
@@ -583,7 +583,7 @@ class QueueService:
         payload = encode_admin(with_peer_ids(request, self._gate.rights.resolve))
         if len(payload) > wire.ADMIN_BYTES_MAX:
             raise ValueError(f"the request has {len(payload)} bytes: at most {wire.ADMIN_BYTES_MAX}")
-        timeout_s = self._limits.request_timeout_s + _wait_s(request)
+        timeout_s = self._pool.default_timeout_s(peer) + _wait_s(request)
 
         def frame(req_id: int) -> bytes:
             if on_sent is not None:
@@ -602,7 +602,7 @@ class QueueService:
         """Publish to a member's queue under a producer's own numbers; once, without another try."""
         require_host(self._gate.rights, peer, name)
         answer = await self._broker_directory.to(peer).request(
-            lambda req_id: wire.encode_publish(req_id, name, *publisher, messages), self._limits.request_timeout_s
+            lambda req_id: wire.encode_publish(req_id, name, *publisher, messages), self._pool.default_timeout_s(peer)
         )
         if isinstance(answer.error, QueueFullError):
             answer.error.is_about_batch = not answer.retry_after_ms

@@ -37,6 +37,7 @@ logger: logging.Logger = RenamedLogger("dep2p.links", formerly="dep2p.io")
 
 _PAUSED_BY_OUTPUT: Final = 1
 PAUSED_BY_INBOX: Final = 2
+_SLOW_CONNECT_S: Final = 10.0
 _LEAVE_CHECK_S: Final = 0.1
 _PAUSED_BY_TURN: Final = 4
 NOTIFY_TYPES: Final = frozenset({int(FrameType.NOTIFY), int(FrameType.NOTIFIES)})
@@ -398,6 +399,12 @@ class LinkPool(Generic[L]):
                 self._leave(link)
                 return None
         return link
+
+    def default_timeout_s(self, peer: PeerId) -> float:
+        """Return the timeout of a call that names none. Behind a slow link, connecting alone could use it up."""
+        limits = self._limits
+        extra_s = 0.0 if peer in self._links else self._gate.dial_timeout_s - limits.dial_timeout_s
+        return limits.request_timeout_s + (extra_s if extra_s > _SLOW_CONNECT_S else 0.0)
 
     def _leave(self, link: L) -> None:
         """Send new calls to a newer connection. Calls in progress finish on this one, unless it closes."""

@@ -20,10 +20,10 @@ async def open_member_stream(gate: RealmGate, peer: PeerId, protocol: str, limit
     Two members that dial each other end one of their connections, and a direct connection ends a relayed one. Raises
     what `RealmGate.connect` and `Connection.open_stream` raise.
     """
-    connection = await gate.connect(peer, timeout_s=limits.dial_timeout_s)
+    connection = await gate.connect(peer, timeout_s=gate.dial_timeout_s)
     try:
         return await connection.open_stream(protocol, timeout_s=limits.stream_open_timeout_s)
     except StreamClosedError:
         await trio.sleep(_ENDING_S)
-    connection = await gate.connect(peer, timeout_s=limits.dial_timeout_s)
+    connection = await gate.connect(peer, timeout_s=gate.dial_timeout_s)
     return await connection.open_stream(protocol, timeout_s=limits.stream_open_timeout_s)

@@ -14,6 +14,8 @@ from dep2p.types import PeerId
 class FailingGate:
     """A gate and its connection; each step takes a second, and the first streams fail with ``errors``."""
 
+    dial_timeout_s = 10.0
+
     def __init__(self, *errors: Exception) -> None:
         self.errors = list(errors)
         self.opened = 0
