@@ -1,7 +1,7 @@
 """An ordered set of keys of one size, which gives the fingerprint of any range cheaply. Pure.
 
 Keys are packed into blocks of bytes, because a million Python objects would take five times the memory. A block is
-deflated when it is full: consecutive seqnos of one author then take a fifth of their size.
+deflated by columns when it is full: consecutive seqnos of one author then take a tenth of their size.
 """
 
 import zlib
@@ -11,8 +11,8 @@ from hashlib import blake2b
 from itertools import accumulate
 from typing import Final
 
-_BLOCK_KEYS: Final = 64
-_DEFLATE_BITS: Final = -11
+_BLOCK_KEYS: Final = 128
+_DEFLATE_BITS: Final = -12
 """A raw stream with a window of one block, which is quick to set up."""
 _VALUE_BYTES: Final = 7
 _FINGERPRINT_MASK: Final = 2**64 - 1
@@ -65,7 +65,8 @@ class KeySet:
             # Keys mostly come in rising order, and a split at the new key then leaves full blocks behind.
             cut = max(at, _BLOCK_KEYS // 2 * self._width)
             moved = self._sum(block[cut:])
-            packed = min(block[:cut], zlib.compress(block[:cut], 1, _DEFLATE_BITS), key=len)
+            columns = b"".join([block[each : cut : self._width] for each in range(self._width)])
+            packed = min(block[:cut], zlib.compress(columns, 1, _DEFLATE_BITS), key=len)
             self._blocks[index : index + 1] = packed, block[cut:]
             self._sizes[index : index + 1] = cut, len(block) - cut
             self._sums[index : index + 1] = self._sums[index] - moved, moved
@@ -128,7 +129,10 @@ class KeySet:
 
     def _block(self, index: int) -> bytes:
         block = self._blocks[index]
-        return block if len(block) == self._sizes[index] else zlib.decompress(block, _DEFLATE_BITS)
+        if len(block) == self._sizes[index]:
+            return block
+        columns, count = zlib.decompress(block, _DEFLATE_BITS), self._sizes[index] // self._width
+        return b"".join([columns[each::count] for each in range(count)])
 
     def _find(self, bound: bytes) -> tuple[int, bytes, int]:
         """Return the index of the block, its entries, and the offset at which a key would be inserted."""

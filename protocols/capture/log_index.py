@@ -73,7 +73,7 @@ class LogIndex:
         self._highest: dict[bytes, int] = {}
         self._topic_numbers: dict[str, int] = {"": 0}
         self._topics = [""]
-        self._seqs = [array("Q")]
+        self._seqs = [array("I")]
         """The numbers of each topic's messages. The first has those of all topics beyond the limit."""
         self._overtakers: list[Place] = []
 
@@ -96,8 +96,10 @@ class LogIndex:
         if topic not in numbers and len(numbers) <= _TOPICS_MAX:
             numbers[topic] = len(self._topics)
             self._topics.append(topic)
-            self._seqs.append(array("Q"))
+            self._seqs.append(array("I"))
         seqs = self._seqs[numbers.get(topic, 0)]
+        if seq >> 32 and seqs.typecode == "I":
+            seqs = self._seqs[numbers.get(topic, 0)] = array("Q", seqs)
         if not seqs or seqs[-1] < seq:
             seqs.append(seq)
         value = seq | numbers.get(topic, 0) << _SEQ_BITS
@@ -177,7 +179,7 @@ class LogIndex:
                 del seqs[: bisect_right(seqs, trimmed)]
         if sum(map(len, self._seqs)) > 2 * len(self.keys):  # they have left from the middle of the log
             for seqs in filter(None, self._seqs):
-                seqs[:] = array("Q", [seq for seq in seqs if not is_gone(seq)])
+                seqs[:] = array(seqs.typecode, [seq for seq in seqs if not is_gone(seq)])
                 yield len(seqs)
 
     def _note_removed(self, place: Place, topic: str) -> None:

@@ -22,7 +22,7 @@ class BodySizes:
         """The last number of earlier runs."""
         self._earlier_items = max(1, record.messages)
         self._earlier_bytes = record.bytes
-        self._recent = array("Q")
+        self._recent = array("I")
         self._recent_from = record.last_seq + 1
         self._scattered: dict[int, int] = {}
         """Sizes of the few messages that stayed while those around them left."""
