@@ -21,6 +21,8 @@ from dep2p.types import PeerId
 
 _MESSAGE: Final = Lane.MESSAGE  # looking up a member of an enumeration costs as much as a small call
 
+_CHECKED_MAX: Final = 1_024
+
 
 class Publisher:
     """Turns a publish into a message and its recipients."""
@@ -56,7 +58,7 @@ class Publisher:
         self.seqnos: Seqnos = seqnos
         self._pending = PendingPublishes(core.params)
         self._rate = rate
-        self._checked: str | None = None
+        self._checked: set[str] = set()
         self._has_options = core.params.flood_publish or core.params.emit_self or core.params.idontwant_on_publish
 
     @property
@@ -123,9 +125,11 @@ class Publisher:
             raise MessageTooLargeError(
                 f"a message has {size_bytes} bytes with its headers: at most {most} can be published"
             )
-        if name != self._checked:
+        if name not in self._checked:
             self._routes(name)
-            self._checked = name
+            if len(self._checked) >= _CHECKED_MAX:
+                self._checked.clear()
+            self._checked.add(name)
 
     def take_rate(self, now: float) -> None:
         """Count a message of the log against the rate. Raises :class:`RateLimitedError`."""

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from dep2p.base.concurrency.wait_queue import suspend
+from dep2p.base.concurrency.wait_queue import Sleeper, suspend
 
 _NEVER: Final = float("inf")
 
@@ -18,7 +18,7 @@ first, and must not raise."""
 
 class _Waiter(Struct, eq=False):
     attempt: Attempt
-    task: trio.lowlevel.Task
+    task: trio.lowlevel.Task | None
     lane: Hashable
 
 
@@ -41,6 +41,17 @@ class LogAdmission:
             self.admit()  # a smaller message behind it may fit
             raise
 
+    async def sleep(self, lane: Hashable, attempt: Attempt, sleeper: Sleeper) -> None:
+        """Do `wait` in a line that exists, and sleep on until the message's commit wakes ``sleeper``."""
+        self.lines[lane].append(waiter := _Waiter(attempt, None, lane))
+        try:
+            await sleeper.wait()
+        except BaseException:
+            if waiter in self.lines.get(waiter.lane, ()):
+                self._leave(waiter)
+                self.admit()
+            raise
+
     def _leave(self, waiter: _Waiter) -> None:
         line = self.lines[waiter.lane]
         line.remove(waiter)
@@ -56,11 +67,11 @@ class LogAdmission:
         for lane, line in list(self.lines.items()):
             while line and (blocker := line[0].attempt(lane)) is not lane:
                 self._leave(waiter := line[0])
-                if blocker is None:
-                    trio.lowlevel.reschedule(waiter.task)
-                else:
+                if blocker is not None:
                     waiter.lane = blocker
                     self.lines.setdefault(blocker, deque()).append(waiter)
+                elif waiter.task is not None:
+                    trio.lowlevel.reschedule(waiter.task)
         self._is_admitting = False
 
     def admit_soon(self, at: float) -> None:

@@ -86,8 +86,10 @@ class SingleEntry(Struct):
 
     lane: PeerSender
     receipt: Receipt
-    rows: tuple[OutboxRow]
+    rows: tuple[OutboxRow, ...]
     caller: Sleeper
+    general: LogEntry | None = None
+    """What was appended in its place, near a bound."""
     error: Exception | None = None
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
 

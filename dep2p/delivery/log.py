@@ -14,7 +14,6 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.token_bucket import TokenBucket
@@ -31,6 +30,7 @@ from dep2p.protocols.delivery.lanes import (
     LANE_SPAN,
     MAIN_LANE,
     PARCEL_LANES,
+    SLOW_LANES,
     UNASKED_LANE,
     choose_lane,
     lane_key,
@@ -50,6 +50,8 @@ _GIVEN_UP: Final = "it was not kept, because the receiver is absent and has used
 _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 _LOST_LINES_PER_S: Final = 0.1
 """The rate limit for logging lost messages; a summary line counts the suppressed ones."""
+_SPARE_UNTIL: Final = 1 / 4
+"""Up to this part of its size, the log also keeps messages for leaves and for slow subscriptions."""
 _SKIPPED_FROM: Final = 1 / 2
 """From this part of the log's size on, absent readers lose new messages if the publisher can do without them."""
 _ABSENT_UNTIL: Final = 7 / 8
@@ -58,7 +60,9 @@ _RECHECK_S: Final = 0.25
 """Space on disk comes free with a later commit, which may be that of another realm."""
 _LAGGING_BYTES: Final = 8 << 20
 """A lane with a larger backlog takes no expendable message."""
-_NOT_PUBLISHED: Final = (MAIN_LANE, UNASKED_LANE, *PARCEL_LANES)
+_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *SLOW_LANES))
+"""The lanes of messages that this node has not accepted itself."""
+_NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE}
 _PREFIX_NOTE: Final = "prefix "
 
 
@@ -115,6 +119,8 @@ class MessageLog:
             )
             if key in heads:
                 _restore_lane(sending, heads[key], window.next_number, *stored.backlogs[key])
+            if sending.lane in SLOW_LANES:  # its subscription has ended with the last run
+                sending.drop_all(DROPPED)
         self._journal.forget_lost(context.realm_id, self.lost.restore(stored.lost))
         if count := sum(each.backlog for each in self.lanes.values()):
             self._counts["messages_restored"] += count
@@ -194,35 +200,45 @@ class MessageLog:
             raise MessageTooLargeError(f"a message of {entry.size_bytes} bytes is larger than the whole outbox")
         if len(self._by_peer) > limits.peers_known_max:
             self._forget_idle()
-        if (full := self._attempt(entry, None)) is not None:
+        if (full := self.attempt(entry, None)) is not None:
             full.write_now()
             if not wait:
                 raise self._refusal(full)
-            await self.context.admission.wait(full, partial(self._attempt, entry))
+            await self.context.admission.wait(full, partial(self.attempt, entry))
         if entry.error is not None and not entry.receipts:
             raise entry.error
         return full is not None
 
-    def append_direct(self, lane: PeerSender, new: Receipt) -> SingleEntry | None:
-        """Do `append` on disk for a direct message. Returns None, with nothing done, near any bound."""
+    def try_append(self, entry: LogEntry) -> bool:
+        """Do `append` unless that would wait or raise."""
+        return self.attempt(entry, None) is None and entry.error is None
+
+    @property
+    def has_spare_room(self) -> bool:
+        """Whether the log is on disk, and far from the bounds of this node's own messages."""
+        return self._is_durable and self._journal.store.used_bytes < self._bytes_max * _SPARE_UNTIL
+
+    def append_direct(self, entry: SingleEntry) -> bool:
+        """Do `append` on disk for a direct message whose turn it is. Returns False near any bound."""
+        lane, new = entry.lane, entry.receipt
         context, core, size = self.context, lane.core, new.size_bytes
         if (
             context.nursery is None
             or context.is_draining
-            or context.admission.lines
             or lane.tail.items
             or lane.items >= context.limits.delivery_queue_items_max
             or lane.size_bytes + size > context.limits.delivery_queue_bytes_max
             or self._journal.store.used_bytes + size > self._bytes_max * _SKIPPED_FROM
             or core.next_number > NUMBER_MAX
         ):
-            return None
+            return False
         number = new.number = core.reserve()
         lane.count(1, size)
         at_us, ttl_ms = context.clock.latest_unix_us(new.created_s), round(new.ttl_s * 1_000)
         row = OutboxRow(context.realm_id, lane.key, number, at_us, new.name, "", new.head, new.flags, new.body, ttl_ms)
-        self._journal.add(entry := SingleEntry(lane, new, (row,), Sleeper()))
-        return entry
+        entry.rows = (row,)
+        self._journal.add(entry)
+        return True
 
     def _refusal(self, full: PeerSender) -> DeliveryQueueFullError:
         self._counts["messages_refused_queue_full"] += 1
@@ -231,7 +247,7 @@ class MessageLog:
             "delivery_queue_items_max, delivery_queue_bytes_max or delivery_disk_bytes_max in [limits]"
         )
 
-    def _attempt(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
+    def attempt(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
         """See `Attempt`."""
         full = self._try_to_append(entry, first_of)
         if full is not None and entry.is_from_client and (full.lane == UNASKED_LANE or self.is_gone(full)):
@@ -308,7 +324,10 @@ class MessageLog:
             entry.accept()
             return
         context, first = self.context, kept[0][1]
-        now_us, ttl_ms = context.clock.latest_unix_us(trio.current_time()), round(first.ttl_s * 1_000)
+        now_us, ttl_ms = (
+            context.clock.latest_unix_us(trio.current_time() if first.head else first.created_s),
+            round(first.ttl_s * 1_000),
+        )
         name, topic = (first.name, first.topic) if first.head else ("", "")  # so records of all topics share rows
         entry.rows = [
             OutboxRow(
@@ -412,7 +431,7 @@ class MessageLog:
     def notify_watchers(self, message: Receipt, state: DeliveryState) -> None:
         """Report a change to those that follow all of them."""
         status: DeliveryStatus | None = None
-        for watcher in () if message.lane in PARCEL_LANES else self.watchers:
+        for watcher in () if message.lane in _FOR_OTHERS else self.watchers:
             if type(watcher) is TracedStatuses:
                 watcher.record(message, state, self.context.realm_id)
                 continue

@@ -2,9 +2,9 @@
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import msgpack
@@ -12,6 +12,8 @@ from msgspec import msgpack
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict
 from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.patterns import matches
@@ -19,7 +21,11 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.lanes import prefixes_of
 from dep2p.pubsub.service import PubSub
+from dep2p.pubsub.subscription import Subscription
 from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.delivery.slow_programs import SlowPrograms
 
 _REMEMBERED_MAX: Final = 16_384
 """Messages whose fate is remembered, for a lane that brings them after gossip did, or once more."""
@@ -112,6 +118,11 @@ class ProgramFilters:
             self._prefixes = prefixes_of([*self._open, *self._returning])
         return self._prefixes
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether it knows of no subscription."""
+        return not (self._open or self._ended or self._returning or self._overdue)
+
     def is_returning(self, topic: str) -> bool:
         """Whether a program read the topic until this node restarted, and may still come back."""
         return bool(self._returning) and any(matches(name, topic) for name in self._returning)
@@ -151,8 +162,10 @@ class ProgramFilters:
 class ProgramFeed:
     """Sets itself as `JoinedTopics.outcomes`. A message is settled by the first subscription that is done with it."""
 
-    def __init__(self, context: DeliveryContext, pubsub: PubSub, resend: Callable[[str], None]) -> None:
+    def __init__(self, log: MessageLog, pubsub: PubSub, resend: Callable[[str], None]) -> None:
         """``resend``: has the senders repeat what waits for a topic or pattern."""
+        self._log, context = log, log.context
+        self._slow_lanes: dict[Subscription, PeerSender] = {}
         self.filters: ProgramFilters = ProgramFilters(context, resend)
         self._origins: dict[bytes, object] = {}
         """The handles that have published own messages, and must not hear them."""
@@ -191,6 +204,11 @@ class ProgramFeed:
             return True
         return self.may_come_by_gossip(arrival) and self._pubsub.has_seen(message_id) and message_id not in self._unread
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether no program of this node subscribes, did so lately, or is expected to."""
+        return self.filters.is_empty and not (self._awaited or self._holders or self._origins)
+
     def is_awaited(self, arrival: Arrival) -> bool:
         """Whether a program that is not subscribed now should get the message all the same."""
         topic, was_returned = arrival.message.topic, arrival.message.id in self._awaited
@@ -228,7 +246,7 @@ class ProgramFeed:
                 source.settle(arrival, "unsubscribed")
                 return True
             size = len(arrival.payload) + message.headers.size_bytes
-            if any(one.has_room(size) for one in programs) and not any(one.holds_publishers for one in programs):
+            if any(self._has_room(one, size) for one in programs) and not any(one.holds_publishers for one in programs):
                 payload, sent_to = arrival.payload, arrival.sent_to
                 if self.may_come_by_gossip(arrival):
                     self._logged.mark_seen(message)
@@ -244,6 +262,19 @@ class ProgramFeed:
             with trio.move_on_after(_ROOM_CHECK_S):
                 await self._room.wait()
         return True
+
+    def _has_room(self, subscription: Subscription, size_bytes: int) -> bool:
+        return subscription.has_room(size_bytes) and subscription not in self._slow_lanes
+
+    @cached_property
+    def _slow(self) -> "SlowPrograms":
+        from dep2p.delivery.slow_programs import SlowPrograms
+
+        return SlowPrograms(self._log, self._slow_lanes, self._put, self._release)
+
+    def _release(self, message_id: bytes) -> None:
+        if message_id in self._holders:
+            self.unread(message_id)
 
     async def _resume(self, source: LaneSource, topic: str) -> None:
         """Have a stalled link's sender repeat its messages, in order, once a program has emptied its buffer."""
@@ -271,7 +302,9 @@ class ProgramFeed:
         programs, size = [one for one in subscribed if one.hears(origin)], len(payload) + message.headers.size_bytes
         if len(programs) < len(subscribed):
             self._origins[message.id] = origin
-        has_room = bool(programs) and all(one.has_room(size) for one in programs) and len(self._holders) < _EARLY_MAX
+        has_room = (
+            bool(programs) and all(self._has_room(one, size) for one in programs) and len(self._holders) < _EARLY_MAX
+        )
         self._is_behind = not has_room or (self._is_behind and not is_caught_up)
         if not self._is_behind:
             self._give(message, author, payload, origin, sent_to)
@@ -288,6 +321,16 @@ class ProgramFeed:
         self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
         if is_own:
             self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
+        size = len(payload) + message.headers.size_bytes
+        ready = [
+            one
+            for one in chosen
+            if self._has_room(one, size) or not (one.wants_all and self._slow.keep(one, message, author))
+        ]
+        self._put(ready, message, author, payload)
+
+    def _put(self, chosen: list[Subscription], message: RpcMessage, author: PeerId, payload: bytes) -> None:
+        is_own, now = author == self._own, trio.current_time()
         at_s, seqno = self._context.clock.unix_us(now) / 1e6, int.from_bytes(message.seqno)
         made = TopicMessage(
             message.topic, payload, author, seqno, message.id, None if is_own else author, message.headers, at_s

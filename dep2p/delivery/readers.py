@@ -42,6 +42,8 @@ class KnownReaders:
         self._prefixes: dict[PeerId, frozenset[str]] = {}
         self._sites: set[PeerId] = set()
         self._changed = trio.Event()
+        self.version: int = 0
+        """Grows when a member, its connection or its subscriptions change."""
 
     def has_lanes(self, peer: PeerId) -> bool:
         """Whether a member offered lanes when it was last connected."""
@@ -54,7 +56,7 @@ class KnownReaders:
         self._noted.add(peer)
         if peer not in self._with_lanes:
             self._with_lanes.add(peer)
-            self._changed.set()
+            self._note_change()
 
     def prefixes(self, peer: PeerId) -> frozenset[str]:
         """Return what separates a member's subscriptions into lanes; nothing if they must share one.
@@ -85,6 +87,7 @@ class KnownReaders:
                 end()
 
     def _note_change(self) -> None:
+        self.version += 1
         self._changed.set()
 
     def _unix_s(self, now: float) -> float:
@@ -106,7 +109,7 @@ class KnownReaders:
 
     def _on_verified(self, connection: Connection) -> None:
         (self._with_lanes.add if self._context.has_lanes(connection) else self._with_lanes.discard)(connection.peer)
-        self._changed.set()
+        self._note_change()
 
     def _on_member(self, event: MemberEvent) -> None:
         """A member that is no neighbour also gets only a while to subscribe again."""
@@ -114,7 +117,7 @@ class KnownReaders:
             self._interest.peer_up(event.peer, trio.current_time())
         elif event.kind == "down":
             self._interest.left_again(event.peer, trio.current_time())
-        self._changed.set()
+        self._note_change()
 
     def save(self) -> None:
         """Store what has changed."""

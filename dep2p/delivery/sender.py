@@ -15,7 +15,7 @@ from dep2p.delivery.frames import FrameWriter
 from dep2p.delivery.receipts import UNSTORED, Receipt
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, UNASKED_LANE, lane_key
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, SLOW_LANES, UNASKED_LANE, lane_key
 from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -357,7 +357,7 @@ class PeerSender:
 
     def resume(self) -> None:
         """Send the messages of an earlier run."""
-        if self.lane == UNASKED_LANE:
+        if self.lane == UNASKED_LANE or self.lane in SLOW_LANES:
             self.core.unsent.clear()
             self.came.wake_all()
             self._context.due.schedule(self)

@@ -1,7 +1,8 @@
 """Reliable delivery in one joined realm: a message is handled once by its receiver, or the sender knows why not."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
@@ -10,9 +11,10 @@ from msgspec import structs
 
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import as_bytes, check_number, check_text
+from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.limits import Limits
 from dep2p.delivery.context import DeliveryContext, DeliveryGate
-from dep2p.delivery.entry import LogEntry
+from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.log import DROPPED, MessageLog
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
@@ -135,6 +137,8 @@ class ReliableDelivery:
         self._is_durable = journal.is_durable
         self._log = MessageLog(context, host)
         self._items_max, self._bytes_max = limits.delivery_queue_items_max, limits.delivery_queue_bytes_max
+        self._small_bytes = min(self._bytes_max, limits.delivery_disk_bytes_max) // 2 - limits.headers_bytes_max
+        """A smaller body is sure to fit into an empty outbox."""
         self.topics: DeliveryOfTopics | None = None
         """Reliable publishes; None in a realm without pub/sub."""
         self.host: Host = host
@@ -289,10 +293,8 @@ class ReliableDelivery:
         receipt = Receipt(head, HEADERS, body, self._time(), peer=peer, name=name)
         if ttl_s is not None:
             receipt.ttl_s = checked_ttl_s(ttl_s)
-        if self._is_durable and sending is not None and (entry := self._log.append_direct(sending, receipt)):
-            await entry.caller.wait()
-            if entry.error is not None:
-                raise type(entry.error)(str(entry.error))
+        if self._is_durable and sending is not None:
+            await self._store(SingleEntry(sending, receipt, (), Sleeper()), wait, is_optional)
             return receipt
         if (
             sending is None
@@ -322,6 +324,28 @@ class ReliableDelivery:
             await trio.lowlevel.checkpoint_if_cancelled()
         return receipt
 
+    async def _store(self, entry: SingleEntry, wait: bool, is_optional: bool) -> None:
+        admission = self.context.admission
+        if not admission.lines and self._log.append_direct(entry):
+            await entry.caller.wait()
+        elif wait and not is_optional and entry.lane in admission.lines and len(entry.receipt.body) < self._small_bytes:
+            await admission.sleep(entry.lane, partial(self._attempt, entry), entry.caller)
+        else:
+            await self.accept(entry.receipt, wait=wait, is_optional=is_optional)
+        if entry.general is not None:
+            await entry.general.stored()
+        elif entry.error is not None:
+            raise type(entry.error)(str(entry.error))
+
+    def _attempt(self, entry: SingleEntry, first_of: Hashable | None) -> PeerSender | None:
+        """See `Attempt`."""
+        if self._log.append_direct(entry):
+            return None
+        if (full := self._log.attempt(general := _DirectEntry(self._log, entry.receipt, False), first_of)) is None:
+            entry.general = general
+            entry.caller.wake()
+        return full
+
     def _encode(self, name: str, headers: Mapping[str, object] | None) -> bytes:
         head = self._encoder.encode(name, 0, False, headers)
         if not headers:
@@ -344,7 +368,7 @@ class ReliableDelivery:
     async def flush(self) -> None:
         """Wait until every message that was accepted before has ended, one way or the other."""
         for sending in list(self._sending.values()):
-            if sending.lane not in PARCEL_LANES:
+            if sending.lane < PARCEL_LANES.start:
                 await sending.flush()
         await trio.lowlevel.checkpoint()
 

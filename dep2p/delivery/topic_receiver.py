@@ -123,7 +123,13 @@ class TopicReceiver:
         for each in arrivals:
             if source.is_over:
                 return
-            if self._is_kept_for_programs(each):
+            if (
+                each.is_kept
+                and self._programs.is_unused
+                and not (each.refusal or self._programs.may_come_by_gossip(each))
+            ):
+                source.settle(each, "kept")
+            elif self._is_kept_for_programs(each):
                 later.append(each)
             elif not await self._programs.offer(each):
                 self._settle_unread(each)

@@ -53,6 +53,7 @@ _DRAIN_POLL_S: Final = 0.05
 _ASK_S: Final = 10.0
 _CLIENT_ASK_S: Final = 1.0
 """How long a leaf waits for its hub's answer before it keeps the question for later."""
+_RECENT_S: Final = 0.25
 _IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
 """A validator's own publish must not wait behind the one that it judges."""
 
@@ -154,7 +155,7 @@ class DeliveryTopics:
         self._subscribers = subscribers
         self._captures = captures
         self._rights = membership.rights
-        self._programs = ProgramFeed(log.context, pubsub, lambda name: delivery.inbound.app_came(("topic", name)))
+        self._programs = ProgramFeed(log, pubsub, lambda name: delivery.inbound.app_came(("topic", name)))
         self.program_filters: ProgramFilters = self._programs.filters
         self.known: KnownReaders = KnownReaders(log.context, pubsub, membership)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs)
@@ -164,6 +165,8 @@ class DeliveryTopics:
         self._spare = SpareCopies(log, captures.can_fetch, membership.topology.is_reachable)
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
+        self._recent: dict[tuple[object, ...], Audience] = {}
+        self._recent_state: tuple[object, ...] = ()
         pubsub.reliable = delivery.topics = self
         delivery.inbound.topics = self.receiver
         self._host = delivery.host
@@ -257,7 +260,7 @@ class DeliveryTopics:
         check_topic_length(topic, self._pubsub.params.topic_bytes_max)
         self._calls.append(turn := Sleeper())
         try:
-            audience = await self._audience(topic, by, ttl_s, origin)
+            audience = await self._recent_audience(topic, by, ttl_s, origin)
             entry = await self._entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s, wait)
             while self._calls[0] is not turn and not _IN_VALIDATOR.get():
                 await turn.wait()
@@ -282,6 +285,20 @@ class DeliveryTopics:
         if checked is not NO_HEADERS and checked.size_bytes + len(topic.encode()) + _OWN_HEADERS_BYTES > most:
             raise ValueError(f"the headers have {checked.size_bytes} bytes: with the topic's name, the limit is {most}")
         return checked
+
+    async def _recent_audience(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> Audience:
+        """Reuse an audience for a moment, while nothing has changed that could add a reader."""
+        if by.critical_peers is not None or self._subscribers.must_connect:
+            return await self._audience(topic, by, ttl_s, origin)
+        versions = self.known.version, self._rights.version, self._membership.offers.version
+        if (state := (versions, self._captures.own_queues(), trio.current_time() // _RECENT_S)) != self._recent_state:
+            self._recent, self._recent_state = {}, state
+        recent, key = self._recent, (topic, by.wait_for, ttl_s, self._pubsub.joined.has_local_readers(topic, origin))
+        if (found := recent.get(key)) is None:
+            found = await self._audience(topic, by, ttl_s, origin)
+            if set(found.present).issubset(found.readers):  # a viewer is asked each time
+                recent[key] = found
+        return found
 
     async def _audience(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> Audience:
         wait_for, named, is_asked = by.wait_for, list[PeerId](), True

@@ -192,6 +192,16 @@ class Subscription(BaseSubscription):
         """Whether publishers wait until the app has read half of the buffer (policy "pause")."""
         return self._is_pausing
 
+    @property
+    def is_over(self) -> bool:
+        """Whether it is closed. Called by the router's shell."""
+        return self._is_over
+
+    @property
+    def wants_all(self) -> bool:
+        """Whether the app has not chosen a small buffer, or one that pauses. Called by the router's shell."""
+        return self._items_max >= _LARGE_BUFFER_ITEMS and self._on_full != "pause"
+
     def hears(self, origin: object | None) -> bool:
         """Whether it gets what the handle ``origin`` publishes. One in a group does, because the other readers of the
         group know nothing of handles. Called by the router's shell."""

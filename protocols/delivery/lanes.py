@@ -23,6 +23,8 @@ PROGRAM_LANES: Final = range(19, 35)
 PARCEL_LANES: Final = range(35, 37)
 """From a hub: what the programs of leaves have published, and what their MQTT clients have."""
 LANES_MAX: Final = PARCEL_LANES.stop
+SLOW_LANES: Final = range(LANES_MAX, LANES_MAX + 64)
+"""Without a link: what one subscription of this node has handled, and a slower one has not."""
 LANE_SPAN: Final = 10**10
 """The number in a message's id is its lane times this, plus its number in the lane."""
 

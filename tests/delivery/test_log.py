@@ -226,3 +226,19 @@ async def test_a_validator_may_publish_reliably(fleet):
         (await fleet.hub.join("a.orders")).add_validator(audit)
         await fleet.hub.publish_reliably("a.orders", b"order")
         assert await read(messages) == [b"checked", b"order"]
+
+
+@in_a_fleet
+async def test_the_slower_of_two_subscriptions_misses_nothing_and_delays_nobody(fleet):
+    sent = [each * 1_000 for each in numbers(100)]
+    async with fleet.running("reader") as reader, reader.subscribe("a") as fast:
+        async with reader.subscribe("a", buffer_bytes=20_000) as slow, reader.subscribe("a", buffer_bytes=20_000):
+            await trio.sleep(5)
+            for body in sent:
+                await fleet.hub.publish_reliably("a", body)
+            assert await read(fast, 1) == sent
+            assert len(reader.delivery().oldest()) == 2
+            assert await read(slow) == sent
+        await trio.sleep(5)
+        assert not reader.delivery().outbox() + reader.delivery().lost()
+        assert await read(fast) == []

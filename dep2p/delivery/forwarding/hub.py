@@ -35,8 +35,6 @@ from dep2p.realm.membership import Membership
 from dep2p.types import PeerId, peer_id_bytes
 
 _LINKS_MAX: Final = 16
-_SHARE_OF_LOG: Final = 1 / 4
-"""Parcels are refused from this part of the log's size on, long before this node's own messages meet a bound."""
 _CURSOR_S: Final = 0.1
 """How long the answer to a single message waits for its cursors, which saves the leaf two packets."""
 _SMALL_CURSOR_BYTES: Final = 512
@@ -138,14 +136,14 @@ class ParcelKeeper:
                 for held, receipt in entries[0].kept:
                     if held.backlog == 1 and self._log.is_connected(held.peer):
                         await receipt.until_ended()
-        self._context.counts["parcels_refused"] += any(each.is_refused for each in reports.values())
+        if self._context.journal.is_durable and not self._log.has_spare_room:
+            self._context.counts["parcels_refused_full"] += 1
         leaf.answer()
 
     def _serves(self, reader: PeerId) -> bool:
         context, connection = self._context, self._membership.verified_connection(reader)
         return (
-            context.journal.is_durable
-            and context.journal.store.used_bytes < _SHARE_OF_LOG * context.limits.delivery_disk_bytes_max
+            self._log.has_spare_room
             and (reader == self._rights.own or self._membership.member(reader) is not None)
             and (connection is None or context.has_lanes(connection))
             and reader not in self._failing

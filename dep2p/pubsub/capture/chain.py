@@ -43,7 +43,9 @@ def is_brought_to(headers: MessageHeaders, mark: bytes) -> bool:
 def _previous(headers: MessageHeaders, pattern: str) -> tuple[int, int]:
     """Return the author's previous seqnos on the topic and under a captured pattern; 0: not known."""
     value = headers.own.get(OwnHeader.PREVIOUS)
-    numbers = [each for each in value if isinstance(each, int) and 0 <= each < 2**64] if is_list(value) else []
+    numbers = [each for each in value if type(each) is int and 0 <= each < 2**64] if is_list(value) else []
+    if len(numbers) == 3:  # one captured pattern
+        return numbers[0], numbers[2] if numbers[1] == zlib.crc32(pattern.encode()) else 0
     by_pattern = dict(zip(numbers[1::2], numbers[2::2], strict=False))
     return (numbers[0], by_pattern.get(zlib.crc32(pattern.encode()), 0)) if numbers else (0, 0)
 

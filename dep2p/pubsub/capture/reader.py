@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.base.seams import time
+from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import (
     Dep2pError,
     HandlerError,
@@ -66,6 +67,8 @@ _RETRY_S: Final = 0.25
 _STOP_S: Final = 5.0
 _OVERLAP_S: Final = 5.0
 """Members store a message at slightly different times, so reading another log starts this much earlier."""
+_LIVE_PAGES_PER_S: Final = 50.0
+"""A page and its confirmation cost as much as twenty messages. So a busy log is followed at this pace."""
 _ROWS_PER_STEP: Final = 128
 _STEPS_MAX: Final = 131_072
 _CROSSED_S: Final = 15.0
@@ -344,7 +347,10 @@ class Reader:
         end, self._first_ends = self._first_ends.get(log, opened.end), {}
         self._last_until = end
         ahead: Page | None = None
+        pace, is_live = TokenBucket(_LIVE_PAGES_PER_S, burst=8), False
         while True:
+            while is_live and (pause_s := pace.take(trio.current_time())):  # noqa: ASYNC110  (a rate limit)
+                await trio.sleep(pause_s)
             await self._wait_for_room()
             last_until = end if position.wants_last else 0
             wait_s = 0.0 if self._holes or position.wants_last or self._is_caught_up else WAIT_MAX_S
@@ -360,6 +366,7 @@ class Reader:
                 self._gap(_REMOVED)
             if page.lacks_replaced and not self._is_caught_up:
                 self._gap(_REPLACED)
+            is_live = page.is_end and bool(page.rows)
             self._is_caught_up &= not page.is_end
             is_own_cursor = not source.capture.is_last_only
             is_complete, ahead = await self._deliver_and_fetch(source, opened, page, request)

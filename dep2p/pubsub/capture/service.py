@@ -311,6 +311,10 @@ class Captures:
         found = self._captures(lambda pattern: matches(pattern, topic))
         return list({each[0]: None for each in found}), list({each[1]: None for each in found})
 
+    def own_queues(self) -> tuple[object, ...]:
+        """Return a value that changes when this node begins or ends a capture."""
+        return tuple(self._running)
+
     def without_programs(self, topic: str) -> list[PeerId]:
         """Return the members that capture a topic, and on which no program subscribes to it."""
         announced = self._membership.announced(_READS_KIND).items()

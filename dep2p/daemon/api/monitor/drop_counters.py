@@ -247,6 +247,16 @@ SHOWN: Final = (
         "Stop the daemon and run `dep2p verify`.",
     ),
     ShownCounters(
+        "delivery_messages_dropped_slow_program", "drops", "topics",
+        "A slow subscription missed reliable messages that another one had handled, because the outbox had no room",
+        "Speed up its program, or raise limits.delivery_disk_bytes_max.",
+    ),
+    ShownCounters(
+        "delivery_parcels_refused_full", "refusals", "outbox",
+        "This hub had no room to store messages for its leaves, so they deliver only while their readers are up",
+        "See with `dep2p outbox ls` which reader is absent, or raise limits.delivery_disk_bytes_max.",
+    ),
+    ShownCounters(
         "delivery_messages_dropped_program_gone", "drops", "topics",
         "Messages of MQTT clients were dropped, because their program did not subscribe again after this node's start",
         "Start the program with its node, or capture the topic and give the program a durable name.",
