@@ -28,6 +28,9 @@ _PAUSE_S: Final = 0.1
 _CALLS_PER_STAGE: Final = 5
 """Calls of each kind that each node completes between two restarts."""
 _NAME: Final = "work"
+_LATE: Final = "late"
+_BACKLOG: Final = [b"%d" % each for each in range(300)]
+"""What each daemon accepts under the previous release, for a handler that comes after the last upgrade."""
 _HISTORY: Final = "history"
 _CAPTURING: Final = (1, 3)
 """The daemons that capture the topics. For a part of the run they have different releases."""
@@ -153,6 +156,23 @@ async def _let_traffic_flow(traffic: list[_Traffic], readers: list[DurableReader
     await _until("traffic of each kind from each node, and to each durable subscriber", has_flowed)
 
 
+async def _fill_backlogs(clients: list[Client], peers: list[PeerId]) -> None:
+    for (number, client), body in itertools.product(enumerate(clients), _BACKLOG):
+        await client.send(peers[number - 1], _LATE, body, reliable=True, ttl_s=3_600)
+
+
+async def _check_backlog(sender: Client, receiver: Client) -> None:
+    arrived: list[bytes] = []
+
+    async def take(notification: Notification) -> None:
+        arrived.append(notification.body)
+
+    receiver.on_notify(_LATE)(take)
+    await sender.outbox.flush(timeout_s=_WAIT_S)
+    if arrived != _BACKLOG:
+        raise WorkerError(f"a backlog of {len(_BACKLOG)} messages arrived as {len(arrived)}, or in another order")
+
+
 async def upgrade(_run: Run) -> list[Result]:
     """upgrade/longest-call: the longest wait of an idempotent request, against the longest restart of a daemon.
 
@@ -187,6 +207,7 @@ async def upgrade(_run: Run) -> list[Result]:
             await clients[number].queues.of("fleet").create(_HISTORY, {"capture": PATTERN})
         for client in clients:
             await _until("the announcement of both captures", partial(_knows_captures, client))
+        await _fill_backlogs(clients, peers)
         readers = [DurableReader(client, f"reader-{number}") for number, client in enumerate(clients)]
         paused, late = DurableReader(clients[2], "paused"), DurableReader(clients[4], "late")
         everyone = [*readers, paused, late]
@@ -224,13 +245,15 @@ async def upgrade(_run: Run) -> list[Result]:
                 while missing():  # noqa: ASYNC110 - many tasks take messages
                     await trio.sleep(_PAUSE_S)
             consumers.cancel_scope.cancel()
+        for number, client in enumerate(clients):
+            await _check_backlog(client, clients[number - 1])
     return [_verdict(traffic, everyone, missing(), max(restarts_s))]
 
 
 def _verdict(traffic: list[_Traffic], readers: list[DurableReader], lost: list[bytes], restart_s: float) -> Result:
     requests = [each for each in traffic if each.kind in ("request", "service")]
     failed = [error for each in requests for error in each.errors]
-    counts = {"daemons": DAEMONS, "lost": len(lost), "requests_failed": len(failed)}
+    counts = {"daemons": DAEMONS, "backlog": DAEMONS * len(_BACKLOG), "lost": len(lost), "requests_failed": len(failed)}
     for each in traffic:
         counts[each.kind] = counts.get(each.kind, 0) + len(each.done)
         for error in each.errors:

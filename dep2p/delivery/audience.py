@@ -1,12 +1,14 @@
 """The readers of a published message, and the lane of each."""
 
 from collections.abc import Collection, Sequence
+from functools import cached_property
 
 from msgspec import Struct
 
 from dep2p.api.receipts import needed_of
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.readers import KnownReaders
+from dep2p.delivery.record_entry import sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.topic_types import WaitFor
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, MAIN_LANE, TOPIC_LANES
@@ -15,7 +17,7 @@ from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
 
 
-class Audience(Struct, frozen=True, kw_only=True):
+class Audience(Struct, frozen=True, kw_only=True, dict=True):
     """Who gets the next message of one topic."""
 
     readers: list[PeerId]
@@ -33,6 +35,11 @@ class Audience(Struct, frozen=True, kw_only=True):
     is_from_client: bool = False
     served: tuple[PeerId, ...] | None = None
     """If this leaf could not ask who subscribes: the members that it knows about."""
+
+    @cached_property
+    def sent_to(self) -> bytes | None:
+        """See `TopicRecord.sent_to`. Beside named readers, gossip may reach subscribers of which nobody knows."""
+        return None if self.named else sent_to_marks({*self.readers, *self.present})
 
     @property
     def is_empty(self) -> bool:
@@ -62,6 +69,8 @@ class ReaderLanes:
 
     def needs_gossip(self, audience: Audience) -> bool:
         """Whether a subscriber is no reader, or one that the log has never reached with records."""
+        if audience.present == audience.readers:
+            return len(audience.readers) <= MARKS_MAX and not all(map(self._is_served, audience.readers))
         readers: Collection[PeerId] = set(audience.readers)
         if len(readers) > MARKS_MAX and not audience.named:
             return False

@@ -1,7 +1,7 @@
 """A message on its way into the log, for all its readers at once."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
 from msgspec import Struct
@@ -31,7 +31,8 @@ class LogEntry(ABC):
     rows: Sequence[OutboxRow] = ()
     """Set until the commit has an outcome."""
     error: Exception | None = None
-    _sleeper: Sleeper | None = None
+    on_stored: Callable[[], None] | None = None
+    """Called once, when its commit has an outcome or has missed its deadline."""
 
     @abstractmethod
     def lanes(self) -> list[PeerSender]:
@@ -48,8 +49,8 @@ class LogEntry(ABC):
     async def stored(self) -> None:
         """Return when the message is on disk. Raises StoreError. When the caller is cancelled, the write goes on."""
         if self.rows and self.error is None:
-            self._sleeper = Sleeper()
-            await self._sleeper.wait()
+            self.on_stored = (sleeper := Sleeper()).wake
+            await sleeper.wait()
         if self.error is not None:
             raise type(self.error)(str(self.error))
 
@@ -77,8 +78,9 @@ class LogEntry(ABC):
         self._wake()
 
     def _wake(self) -> None:
-        if self._sleeper is not None:
-            self._sleeper.wake()
+        if (on_stored := self.on_stored) is not None:
+            self.on_stored = None
+            on_stored()
 
 
 class SingleEntry(Struct):

@@ -15,7 +15,7 @@ from dep2p.protocols.delivery.sender import NONE_PAGED, SETTLED_STEP, TOO_OLD, S
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import WINDOW_MAX
 from dep2p.protocols.timing.steady_clock import EARLIEST_S
-from dep2p.storage.delivery_store import OutboxRow
+from dep2p.storage.delivery_store import SPARSE_NOTE, OutboxRow
 
 PAGE_ITEMS: Final = 512
 REACH: Final = WINDOW_MAX - 2 * SETTLED_STEP
@@ -65,6 +65,8 @@ class DiskTail:
         """Count a message that is on disk now."""
         core, number = self._core, receipt.number
         core.release(number)
+        if number != self._last + 1 and (self.items or number > core.settled + REACH):
+            self._context.note(SPARSE_NOTE + self._key, b"")
         core.paged_from, self._last = min(core.paged_from, number), number
         self.items += 1
         self.size_bytes += receipt.size_bytes
@@ -114,6 +116,7 @@ class DiskTail:
         """End a message that is `held`."""
         del self.held[receipt.number]
         self._gone.add(receipt.number)
+        self._context.note(SPARSE_NOTE + self._key, b"")
         self._took(1, receipt.size_bytes)
         receipt.state, receipt.reason = state, reason
         self._on_ended(receipt)
@@ -139,3 +142,4 @@ class DiskTail:
             self.end(receipt, DeliveryState.FAILED, reason)
         self._core.paged_from, self.items, self.size_bytes, self.expiry_s = NONE_PAGED, 0, 0, math.inf
         self._gone.clear()
+        self._context.note(SPARSE_NOTE + self._key, None)

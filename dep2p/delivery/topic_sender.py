@@ -2,39 +2,32 @@
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final
 
 import trio
-from msgspec import Struct, structs
 
 from dep2p.api.receipts import needed_of
 from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.audience import Audience, ReaderLanes
-from dep2p.delivery.entry import LogEntry
-from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed, ProgramFilters
 from dep2p.delivery.readers import KnownReaders
 from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.delivery.record_entry import record_receipts, sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
-from dep2p.delivery.spare_copies import SpareCopies
+from dep2p.delivery.topic_entry import PublisherParts, TopicEntry
 from dep2p.delivery.topic_receiver import TopicReceiver
 from dep2p.delivery.unasked import UnaskedPublishes
-from dep2p.errors import AccessDeniedError, MessageTooLargeError, NoPeersSubscribedError, NotCapturedError
+from dep2p.errors import AccessDeniedError, NoPeersSubscribedError, NotCapturedError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
-from dep2p.gossipsub.topic_types import Acknowledgement, PublishResult
+from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.lanes import CLIENT_LANE
-from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.pubsub.capture.service import Captures
-from dep2p.pubsub.logged import with_marks
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.realm.interface import MemberEvent
@@ -44,9 +37,8 @@ from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.delivery.forwarding.hub import ParcelKeeper
+    from dep2p.delivery.spare_copies import SpareCopies
 
-_SIGNED_OVERHEAD_BYTES: Final = 512
-"""Bytes that the signature, its proof and a seal add to a message in a capture."""
 _OWN_HEADERS_BYTES: Final = 32
 """Bytes that the single form adds to an app's headers, without the topic's name."""
 _DRAIN_POLL_S: Final = 0.05
@@ -56,84 +48,6 @@ _CLIENT_ASK_S: Final = 1.0
 _RECENT_S: Final = 0.25
 _IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
 """A validator's own publish must not wait behind the one that it judges."""
-
-
-class _Parts(Struct, frozen=True):
-    own: PeerId
-    log: MessageLog
-    pubsub: PubSub
-    captures: Captures
-    lanes: ReaderLanes
-    unasked: UnaskedPublishes
-    programs: ProgramFeed
-
-
-class TopicEntry(LogEntry):
-    """A new message. It gets its number only when the log has room, so numbers and lanes have the same order."""
-
-    result: PublishResult
-    body: bytes
-    """The payload without a seal."""
-    is_gossiped: bool = False
-    origin: object | None = None
-
-    def __init__(
-        self, parts: _Parts, audience: Audience, topic: str, data: bytes, headers: MessageHeaders, ttl_s: float
-    ) -> None:
-        self.name, self.size_bytes, self.ttl_s = topic, len(data) + headers.size_bytes + OVERHEAD_BYTES, ttl_s
-        self._parts = parts
-        self._audience = audience
-        self.is_from_client = self.is_long_lived = audience.is_from_client
-        self._data = data
-        self._headers = headers
-
-    def lanes(self) -> list[PeerSender]:
-        audience, lane = self._audience, self._parts.lanes.lane
-        found = [lane(peer, self.name, audience.is_from_client) for peer in audience.readers]
-        return found if audience.served is None else [*found, self._parts.unasked.lane]
-
-    def may_skip(self, lane: PeerSender) -> bool:
-        return self._parts.lanes.may_skip(self._audience, lane)
-
-    def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
-        parts, audience, topic, logged = self._parts, self._audience, self.name, self._parts.pubsub.logged
-        headers, is_own_reader = self._signed_headers(lanes), parts.own in audience.readers
-        message, self.result = logged.publish(topic, self._data, headers, self.origin, is_own_reader=is_own_reader)
-        if audience.capturing:
-            parts.captures.published(message, audience.patterns)
-        # Beside named readers, gossip may reach subscribers that this node does not know.
-        sent_to = None if audience.named else sent_to_marks({*audience.readers, *audience.present})
-        if is_own_reader:
-            parts.programs.offer_early(
-                message, parts.own, self.body, self.origin, sent_to, is_caught_up=parts.log.is_caught_up(parts.own)
-            )
-        record = TopicRecord(
-            topic, message.seqno, headers.encoded, self._data, audience.is_from_client, sent_to=sent_to
-        )
-        if parts.log.uploads is not None:
-            record.run = parts.log.uploads.run_for(lanes)
-        receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
-        if audience.served is not None:
-            receipts += record_receipts(structs.replace(record, served=audience.served), self.ttl_s, lanes[-1:])
-        return receipts
-
-    def _signed_headers(self, lanes: Sequence[PeerSender]) -> MessageHeaders:
-        parts, audience, headers = self._parts, self._audience, self._headers
-        most = parts.pubsub.params.message_bytes_max
-        if audience.capturing:
-            headers = parts.captures.headers(headers, self.name, audience.patterns, audience.capturing)
-            if (size := len(self._data) + headers.size_bytes + len(self.name.encode())) > most - _SIGNED_OVERHEAD_BYTES:
-                raise MessageTooLargeError(
-                    f"a reliable publish to a captured topic has {size} bytes with its topic and headers: at most "
-                    f"{most - _SIGNED_OVERHEAD_BYTES} are allowed"
-                )
-        if self.is_gossiped:
-            with suppress(ValueError):
-                marked = with_marks(headers, parts.lanes.ignoring_gossip(audience, lanes))
-                if len(self._data) + marked.size_bytes <= most:
-                    return marked
-            parts.log.context.counts["messages_dropped_no_room_for_readers"] += 1
-        return headers
 
 
 class DeliveryTopics:
@@ -161,8 +75,9 @@ class DeliveryTopics:
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs)
         self._lanes = ReaderLanes(log, self.known, membership)
         self._unasked = UnaskedPublishes(log, pubsub, self._lanes, self._other_readers)
-        self._parts = _Parts(self._rights.own, log, pubsub, captures, self._lanes, self._unasked, self._programs)
-        self._spare = SpareCopies(log, captures.can_fetch, membership.topology.is_reachable)
+        self._parts = PublisherParts(
+            self._rights.own, log, pubsub, captures, self._lanes, self._unasked, self._programs
+        )
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
         self._recent: dict[tuple[object, ...], Audience] = {}
@@ -183,6 +98,12 @@ class DeliveryTopics:
         from dep2p.delivery.forwarding.hub import ParcelKeeper
 
         return ParcelKeeper(self._log, self._membership)
+
+    @cached_property
+    def _spare(self) -> "SpareCopies":
+        from dep2p.delivery.spare_copies import SpareCopies
+
+        return SpareCopies(self._log, self._captures.can_fetch, self._membership.topology.is_reachable)
 
     async def _accept_uploads(self, stream: ByteStream) -> None:
         if not self._log.context.start(partial(self._parcels.serve, stream)):
@@ -269,15 +190,45 @@ class DeliveryTopics:
             if self._calls:
                 self._calls[0].wake()
         entry.origin = origin
-        for peer in audience.capturing if len(audience.capturing) > 1 else ():
-            self._spare.make_room(peer, entry.size_bytes)
+        self._make_room(audience, entry)
         await self._log.append(entry, wait=wait)
         receipts = self._receipts(audience, entry)
         if not entry.rows:
             await trio.lowlevel.checkpoint()
         await entry.stored()
-        result = entry.result if entry.is_gossiped else structs.replace(entry.result, sent_to=tuple(audience.present))
-        return TopicPublish(result, receipts, wait_for)
+        return entry.published(receipts)
+
+    def try_publish(
+        self,
+        topic: str,
+        body: bytes,
+        by: Acknowledgement,
+        origin: object | None,
+        headers: Mapping[str, object] | None,
+        on_stored: Callable[[TopicPublish | Exception], None],
+    ) -> bool:
+        """See `DeliveryOfTopics`."""
+        log, pubsub, ttl_s = self._log, self._pubsub, by.ttl_s or 0.0
+        if self._calls or log.context.admission.lines or topic in pubsub.validators.by_topic or not log.has_spare_room:
+            return False
+        recent, key = self._recent_for(topic, by, ttl_s, origin)
+        if (audience := recent.get(key)) is None:
+            return False
+        entry = self._sealed_entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s)
+        entry.origin = origin
+        self._make_room(audience, entry)
+        if not (pubsub.logged.try_pace() and log.try_append(entry)):
+            return False
+        published = entry.published(self._receipts(audience, entry))
+        if entry.rows:
+            entry.on_stored = lambda: on_stored(entry.error or published)
+        else:
+            on_stored(published)
+        return True
+
+    def _make_room(self, audience: Audience, entry: TopicEntry) -> None:
+        for peer in audience.capturing if len(audience.capturing) > 1 else ():
+            self._spare.make_room(peer, entry.size_bytes)
 
     def _checked_headers(self, topic: str, headers: Mapping[str, object] | None) -> MessageHeaders:
         checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
@@ -286,14 +237,19 @@ class DeliveryTopics:
             raise ValueError(f"the headers have {checked.size_bytes} bytes: with the topic's name, the limit is {most}")
         return checked
 
-    async def _recent_audience(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> Audience:
-        """Reuse an audience for a moment, while nothing has changed that could add a reader."""
+    def _recent_for(
+        self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None
+    ) -> tuple[dict[tuple[object, ...], Audience], tuple[object, ...]]:
+        """Return the audiences of this moment, since the last change that could add a reader, and a key among them."""
         if by.critical_peers is not None or self._subscribers.must_connect:
-            return await self._audience(topic, by, ttl_s, origin)
+            return {}, ()
         versions = self.known.version, self._rights.version, self._membership.offers.version
         if (state := (versions, self._captures.own_queues(), trio.current_time() // _RECENT_S)) != self._recent_state:
             self._recent, self._recent_state = {}, state
-        recent, key = self._recent, (topic, by.wait_for, ttl_s, self._pubsub.joined.has_local_readers(topic, origin))
+        return self._recent, (topic, by.wait_for, ttl_s, self._pubsub.joined.has_local_readers(topic, origin))
+
+    async def _recent_audience(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> Audience:
+        recent, key = self._recent_for(topic, by, ttl_s, origin)
         if (found := recent.get(key)) is None:
             found = await self._audience(topic, by, ttl_s, origin)
             if set(found.present).issubset(found.readers):  # a viewer is asked each time
@@ -359,14 +315,22 @@ class DeliveryTopics:
                 await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
             finally:
                 _IN_VALIDATOR.reset(outside)
+        entry = self._sealed_entry(audience, topic, body, headers, ttl_s)
+        # Only subscribers that the publisher has left out depend on gossip alone.
+        if (needs_room := entry.is_gossiped and bool(audience.named)) or not pubsub.logged.try_pace():
+            await pubsub.logged.pace(topic, entry.size_bytes - OVERHEAD_BYTES, wait=wait, is_gossiped=needs_room)
+        return entry
+
+    def _sealed_entry(
+        self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float
+    ) -> TopicEntry:
+        pubsub = self._pubsub
         data = pubsub.outgoing(topic, body)
-        pubsub.logged.check(topic, size := len(data) + headers.size_bytes)
+        pubsub.logged.check(topic, len(data) + headers.size_bytes)
         entry = TopicEntry(self._parts, audience, topic, data, headers, ttl_s)
         # A leaf that names its readers has not asked about the others.
         has_unknown = bool(audience.named) and pubsub.hubs.watch(topic)
         entry.body, entry.is_gossiped = body, has_unknown or self._lanes.needs_gossip(audience)
-        # Only subscribers that the publisher has left out depend on gossip alone.
-        await pubsub.logged.pace(topic, size, wait=wait, is_gossiped=entry.is_gossiped and bool(audience.named))
         return entry
 
     def _receipts(self, audience: Audience, entry: TopicEntry) -> list[Receipt]:

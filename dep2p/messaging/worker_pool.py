@@ -72,6 +72,11 @@ class Workers:
         running.close()
         raise RuntimeError("a coroutine that must not suspend has suspended")
 
+    @property
+    def has_due(self) -> bool:
+        """Whether a work has yet to begin."""
+        return bool(self._due)
+
     def start(self, work: Work) -> None:
         """Run ``work`` in a task of its own for that time, with a fresh copy of the context. Works begin in order."""
         if self._idle:

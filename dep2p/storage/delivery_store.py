@@ -24,7 +24,7 @@ from dep2p.base.files.checksums import row_sum
 from dep2p.base.files.formats import DELIVERY
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.wire import EPOCH_BYTES, NUMBER_MAX, as_ranges
+from dep2p.protocols.delivery.wire import EPOCH_BYTES, NUMBER_MAX, WINDOW_MAX, as_ranges
 from dep2p.storage import shared_bodies
 from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.shared_bodies import SHARED, SHARED_BYTES_MIN, SharedBodies
@@ -55,6 +55,8 @@ _NOTES_FROM: Final = 8
 """The first format with notes, shared bodies, and lanes in the column ``peer``."""
 _CHECKED_BYTES_MAX: Final = 8 << 20
 """A larger file is checked as it is read, so that a backlog does not delay the start."""
+SPARSE_NOTE: Final = "sparse "
+"""Marks a lane that has unused numbers behind its window. The messages of any other need not be counted there."""
 RELIABLE: Final = "reliable messages"
 OVERHEAD_BYTES: Final = 512
 """The memory of a waiting message besides its head and body."""
@@ -282,6 +284,13 @@ _TOUCHED: Final = (
 _NEEDED: Final = f"where {_TOUCHED} and (number < :low or number + following > :high or flags >= {SHARED})"
 """The rows that a removal must read: those that it cuts, and those with references."""
 _DELETE: Final = f"delete from outbox where {_TOUCHED}"
+_LANES: Final = """
+with recursive found(peer) as (
+    select min(peer) from outbox where realm = :realm
+    union select (select min(peer) from outbox where realm = :realm and peer > found.peer) from found)
+select peer from found where peer is not null union select peer from lanes where realm = :realm
+"""
+"""Lists the lanes without reading their rows."""
 _FOLLOWERS: Final = msgpack.Decoder(list[tuple[int, bytes]])
 """The time and body of the messages with the next numbers. Their other fields are those of the row's first message."""
 
@@ -616,17 +625,16 @@ class SqliteDeliveryStore:
     def load(self, realm: str, items_max: int = NUMBER_MAX, bytes_max: int = NUMBER_MAX) -> StoredDelivery:
         """Return the state of a realm, with so many messages of each lane, and bytes of all."""
         found = StoredDelivery()
-        totals = f"select peer, total(1 + following), max(number + following) from {self._outbox}"
         try:
-            for lane, count, last in self._db.execute(f"{totals} where realm = ? group by peer", (realm,)).fetchall():
-                if rows := self.read(realm, lane, range(NUMBER_MAX + 1), items_max, bytes_max):
-                    found.rows += rows
-                    found.backlogs[lane] = int(count), int(last)
-                    bytes_max -= sum(len(row.body) + OVERHEAD_BYTES for row in rows)
             for _realm, key, value in (
                 self._rows_of_realm("notes", realm, "key") if self._version >= _NOTES_FROM else ()
             ):
                 found.notes[key] = value
+            for (lane,) in self._db.execute(_LANES, {"realm": realm}).fetchall():
+                if rows := self.read(realm, lane, range(NUMBER_MAX + 1), items_max, bytes_max):
+                    found.rows += rows
+                    found.backlogs[lane] = self._backlog(rows[0], is_sparse=SPARSE_NOTE + lane in found.notes)
+                    bytes_max -= sum(len(row.body) + OVERHEAD_BYTES for row in rows)
             for _realm, peer, epoch, next_number in self._rows_of_realm("lanes", realm):
                 found.windows[peer] = SendWindowRow(epoch, next_number)
             for _realm, peer, epoch, floor, done, rejected in self._rows_of_realm("inboxes", realm):
@@ -641,6 +649,15 @@ class SqliteDeliveryStore:
         for peer in {row.peer for row in found.rows} - found.windows.keys():
             found.windows[peer] = SendWindowRow(bytes(EPOCH_BYTES), 1)  # it was damaged: all wait for a new epoch
         return found
+
+    def _backlog(self, first: OutboxRow, *, is_sparse: bool) -> tuple[int, int]:
+        """Return the count and the highest number of a lane's messages."""
+        rows, key = f"from {self._outbox} where realm = ? and peer = ?", (first.realm, first.peer)
+        until = NUMBER_MAX if is_sparse else first.number + WINDOW_MAX
+        totals = f"select total(1 + following), max(number + following) {rows} and number <= ?"
+        count, counted = self._db.execute(totals, (*key, until)).fetchone()
+        [last] = self._db.execute(f"select number + following {rows} order by number desc limit 1", key).fetchone()
+        return int(count + max(0, last - max(counted, until))), int(max(last, counted))
 
     def copy_to(self, target: Path, pause: Callable[[], None]) -> None:
         """Copy the store into an empty file; other calls may run during each ``pause``. Raises StoreError."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import cbor2
 import h11
 import zstandard
+from msgspec import msgpack
 
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder
 from dep2p.base.public_keys import parse_public_key
@@ -43,6 +44,8 @@ from dep2p.host.addresses import parse_address
 from dep2p.host.connections.signed_records import open_signed_record
 from dep2p.host.transports.quic.certificate import verify_certificate
 from dep2p.identity import Identity
+from dep2p.protocols.delivery.outcomes import RunOutcomes
+from dep2p.protocols.delivery.parcels import LaneReport, Parcel, ParcelAddress, ParcelUpload, decode_upload, decoded
 from dep2p.protocols.delivery.records import RecordBatch, TopicRecord, decode_records
 from dep2p.protocols.delivery.records import encode_records as encode_log_records
 from dep2p.protocols.nsq.commands import CommandParser
@@ -103,6 +106,22 @@ def _records(data: bytes) -> None:
         signed = SignedRecords(peer_id_bytes(_OWN.peer_id), batch.records, batch.signature)
         for index, record in enumerate(batch.records):
             signed.prove(message_of_record(signed.author, record), index)
+
+
+def _parcels(data: bytes) -> None:
+    with suppress(ProtocolError):
+        for parcel in decode_upload(Frame(FrameType.REQUEST, 0, 0, data), None)[1]:
+            assert decoded(msgpack.encode(parcel), Parcel) == parcel
+    with suppress(ProtocolError):
+        for report in decoded(data, list[LaneReport]):
+            assert isinstance(decoded(report.cursor[64:], RunOutcomes).of(b"run", 7), str | None)
+
+
+def _parcel_seeds() -> list[bytes]:
+    member, record = peer_id_bytes(_OWN.peer_id), TopicRecord("a.b", bytes(8), b"", b"21.5", run=b"run")
+    parcel = msgpack.encode(Parcel([ParcelAddress(member, 3, 7, 6)], [record], [0], [300]))
+    report = LaneReport(member, 3, bytes(64) + RunOutcomes({b"run": [(7, 8, "")]}).cursor(), (b"run", 8))
+    return [msgpack.encode(ParcelUpload([bytes(64) + parcel], [(member, 1)])), msgpack.encode([report])]
 
 
 def _record_seeds() -> list[bytes]:
@@ -401,6 +420,7 @@ TARGETS: dict[str, Target] = {
         ],
         ["protocols/realm/messages.py", "protocols/wire/frame.py", "dep2p/base/encoding/cbor.py"],
     ),
+    "log-parcels": Target(_parcels, _parcel_seeds(), ["protocols/delivery/parcels.py"]),
     "log-records": Target(_records, _record_seeds(), ["protocols/delivery/records.py", "dep2p/delivery/signatures.py"]),
     "member-records": Target(_member_record, _member_seeds(), ["protocols/realm/member_record.py"]),
     "realm-rpcs": Target(

@@ -14,7 +14,7 @@ from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
 from dep2p.delivery.audience import Audience
 from dep2p.delivery.service import TTL_MAX_S
-from dep2p.delivery.topic_sender import TopicEntry
+from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.patterns import matches

@@ -26,6 +26,8 @@ class LinkOperation:
     joining: CallJoining | None = None
     shortcut: Shortcut | None = None
     attempt: Attempt | None = None
+    is_ordered: bool = False
+    is_brief: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +46,11 @@ def operations_of(routes: Iterable[ApiRoute]) -> dict[type[Op], LinkOperation | 
     for route in routes:
         for kind, given in route.link.items():
             joining = given if isinstance(given, CallJoining) else None
-            shortcut, attempt = given[1:] if isinstance(given, WithShortcut) else (None, None)
+            shortcuts = given[1:] if isinstance(given, WithShortcut) else (None, None, False, False)
             perform: Callable[..., Any] = given[0] if isinstance(given, CallJoining | WithShortcut) else given
             label, waits = (route.methods[0], route.path), inspect.iscoroutinefunction(perform)
             if waits and isinstance(route.rule, NameRule | AnyName):
-                found[kind] = LinkOperation(label, route.rule.check_op, perform, joining, shortcut, attempt)
+                found[kind] = LinkOperation(label, route.rule.check_op, perform, joining, *shortcuts)
             elif not waits and isinstance(route.rule, AnyName):
                 found[kind] = ImmediateOperation(label, route.rule, perform)
             else:

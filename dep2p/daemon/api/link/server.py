@@ -15,6 +15,7 @@ from dep2p._version import __version__
 from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, RouteOp
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.concurrency.stream_writer import StreamWriter
+from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.seams import entropy
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.link.decoding import decode_op
@@ -45,6 +46,7 @@ _UNREAD_BYTES_MAX: Final = 1_048_576
 """With this many bytes waiting for the client, the server stops reading its frames."""
 _WATCH_S: Final = 1.0
 """Less than the time that a client allows for a sign of life."""
+_BRIEF_S: Final = 0.5
 _LOCAL_WINDOW_BYTES: Final = 262_144
 _NETWORK_WINDOW_BYTES: Final = 2_097_152
 
@@ -193,6 +195,7 @@ class ControlLink:
         self._calls_bytes_max = max(bounds.link_calls_bytes_max, 2 * self._frame_bytes_max)
         self._decoder = FrameDecoder(self._frame_bytes_max)
         self._workers = Workers()
+        self._has_brief = Sleeper()
         self._loading = trio.Lock()
         self._joined: _JoinedCalls | None = None
         self._calls: dict[int, _Call] = {}
@@ -295,6 +298,7 @@ class ControlLink:
             async with trio.open_nursery() as calls:
                 self._workers.serve_in(calls)
                 calls.start_soon(self._end_if_unused)
+                calls.start_soon(self._take_over_brief)
                 try:
                     await read()
                 except ProtocolError as error:
@@ -314,6 +318,17 @@ class ControlLink:
             await trio.sleep(self._control.bounds.keep_alive_timeout_s)
             if was_idle and reads == self._reads:
                 self._say_goodbye(Problem("D3006", "the daemon closed an idle link"))
+
+    async def _take_over_brief(self) -> None:
+        while True:
+            await trio.sleep(_BRIEF_S)
+            for call in self._calls.values():
+                operation = self._api.operations.get(type(call.op))
+                if call.withdraw is not None and isinstance(operation, LinkOperation) and operation.is_brief:
+                    call.withdraw()
+                    call.withdraw = None
+                    self._workers.start(call)
+            await self._has_brief.wait()
 
     # Frames of the client
 
@@ -380,19 +395,26 @@ class ControlLink:
         self._calls_bytes += call.size
         control.link_bytes += call.size
         self._awaited += call.route is None
-        if operation is not None and operation.shortcut is not None and self._token is None:  # a token's rule may wait
-            try:
-                call.withdraw = operation.shortcut(control, call.op, partial(self._finish, call, operation))
-            except Exception as error:
-                self._finish(call, operation, error)
-                return
-            if call.withdraw is not None:
-                return
+        if operation is not None and self._take_shortcut(call, operation):
+            return
         joining = None if operation is None or self._loading.locked() else operation.joining
         if operation is None or joining is None or (key := joining.key(call.op)) is None:
             self._workers.start(call)
         else:
             self._join(call, operation, key)
+
+    def _take_shortcut(self, call: _Call, operation: LinkOperation) -> bool:
+        """Return whether a call runs without a task. A token's rule may wait."""
+        if operation.shortcut is None or self._token is not None or (operation.is_ordered and self._workers.has_due):
+            return False
+        try:
+            call.withdraw = operation.shortcut(self._control, call.op, partial(self._finish, call, operation))
+        except Exception as error:
+            self._finish(call, operation, error)
+            return True
+        if operation.is_brief:
+            self._has_brief.wake()
+        return call.withdraw is not None
 
     def _join(self, call: _Call, operation: LinkOperation, key: object) -> None:
         joined = self._joined
