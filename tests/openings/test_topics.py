@@ -129,6 +129,19 @@ async def test_a_reliable_publish_waits_until_its_subscriber_has_handled_it(prog
             await published.wait()
 
 
+@covers(Node="publish_reliably")
+async def test_a_busy_publisher_gets_each_receipt_and_notices_a_new_reader(program, peer):
+    async with peer.subscribe("busy") as messages:
+        await until_subscribed(program, "busy")
+        published = [await program.publish_reliably("busy", b"%d" % each) for each in range(20)]
+        async with program.subscribe("busy"):
+            assert len((await program.publish_reliably("busy", b"20")).receipts) == 2
+        assert [int((await anext(messages)).body) for _ in range(21)] == list(range(21))
+        for each in published:
+            await each.wait()
+            assert each.acknowledged_by == (peer.peer_id,)
+
+
 @covers(Node="gather", Gathering="result")
 async def test_a_gather_ends_with_its_quorum(program, peer):
     async with peer.subscribe("census") as questions:
