@@ -70,6 +70,8 @@ class OwnHeader(IntEnum):
     """Bytes: the sites whose clients get the message in an update, and not from the log."""
     MQTT_LOST_SITE = 20
     """The site in whose place a will is published."""
+    MQTT_AFTER = 21
+    """Bytes: for each site, the seqno of a message in gossip that this one must not overtake."""
 
 
 _ONLY_STAMP: Final = bytes([0xA1, OwnHeader.RETAIN, 0x1B])

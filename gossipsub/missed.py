@@ -40,6 +40,15 @@ class PublishLog:
             self._runs.extend(enumerate(topics, first))
         self._topic, self.last = topics[-1], first + len(topics) - 1
 
+    def last_of(self, name: str) -> int:
+        """Return the number of a topic's last remembered message, or 0."""
+        end = self.last
+        for first, topic in reversed(self._runs):
+            if topic == name:
+                return end
+            end = first - 1
+        return 0
+
     def count(self, subscribed: str, low: int, high: int) -> int:
         """Count the remembered messages from ``low`` to ``high`` that a topic or pattern gets."""
         count, end, matches = 0, self.last, matcher(subscribed)

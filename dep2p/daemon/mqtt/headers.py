@@ -1,7 +1,7 @@
 """MQTT messages as native ones, and the reverse."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
@@ -16,8 +16,6 @@ from dep2p.protocols.mqtt.topics import mqtt_name, native_name
 from dep2p.types import PeerId
 
 _TAGGED_SITES_MAX: Final = 64
-_SENT_ONCE_BYTES: Final = 512
-"""A smaller value also takes the keepers' way, which is cheap and does not wait behind a backlog."""
 _NAMED: Final = {
     "content-type": Property.CONTENT_TYPE,
     "response-topic": Property.RESPONSE_TOPIC,
@@ -82,8 +80,7 @@ def leaves_out(headers: MessageHeaders, author: PeerId | None, site: PeerId) -> 
 def takes_value_from_record(message: RpcMessage, site: PeerId) -> bool:
     """Whether a site stores a retained message when the log brings it, so that no keeper need send it too."""
     tags = message.headers.own.get(OwnHeader.MQTT_SITES)
-    is_named = isinstance(tags, bytes) and _tag(site) in tags and not is_in_update(message.headers, site)
-    return is_named and len(message.data) >= _SENT_ONCE_BYTES
+    return isinstance(tags, bytes) and _tag(site) in tags and not is_in_update(message.headers, site)
 
 
 def is_in_update(headers: MessageHeaders, site: PeerId) -> bool:
@@ -100,6 +97,20 @@ def in_place_of(headers: MessageHeaders, site: PeerId) -> MessageHeaders:
 def is_in_place_of(headers: MessageHeaders, site: PeerId) -> bool:
     """Whether another site has published this will, because it had lost ``site``."""
     return headers.own.get(OwnHeader.MQTT_LOST_SITE) == _tag(site)
+
+
+def with_predecessors(headers: MessageHeaders, seqnos: Mapping[PeerId, int]) -> MessageHeaders:
+    """Return the headers of a message that follows these messages in gossip, if they have room to say so."""
+    packed = b"".join(_tag(site) + seqno.to_bytes(8) for site, seqno in seqnos.items())
+    with suppress(ValueError):
+        return message_headers(headers, {**headers.own, OwnHeader.MQTT_AFTER: packed}, bytes_max=PROPERTIES_BYTES_MAX)
+    return headers
+
+
+def predecessor_of(headers: MessageHeaders, site: PeerId) -> int:
+    """Return the seqno of the message in gossip that a site must deliver first, or 0."""
+    packed = headers.own.get(OwnHeader.MQTT_AFTER)
+    return int.from_bytes(packed.partition(_tag(site))[2][:8]) if isinstance(packed, bytes) else 0
 
 
 def will_id_of(headers: MessageHeaders) -> int:

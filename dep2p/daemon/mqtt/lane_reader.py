@@ -7,7 +7,16 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from dep2p.daemon.mqtt.headers import comes_by_link, is_in_place_of, is_in_update, leaves_out, mqtt_message, will_id_of
+from dep2p.daemon.mqtt.client_order import GossipWait
+from dep2p.daemon.mqtt.headers import (
+    comes_by_link,
+    is_in_place_of,
+    is_in_update,
+    leaves_out,
+    mqtt_message,
+    predecessor_of,
+    will_id_of,
+)
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.winning_values import WinningValues
@@ -42,6 +51,7 @@ class LaneReader:
         clock: Callable[[], float],
     ) -> None:
         self._winners = winners
+        self.gossip: GossipWait = GossipWait()
         self._dispatch = broker.dispatch
         self._federation = broker.federation
         self._own = broker.dispatch.realm.own
@@ -76,7 +86,7 @@ class LaneReader:
     async def take(self, arrivals: Sequence[Arrival]) -> None:
         """See `BrokerReader`."""
         await self._winners.store(arrivals)
-        now = self._clock()
+        now, came_at_s = self._clock(), trio.current_time()
         for arrival in arrivals:
             native = arrival.message
             if not self._is_followed(native.topic):
@@ -84,6 +94,8 @@ class LaneReader:
             arrival.is_kept = True
             if self._comes_otherwise(arrival):
                 continue
+            if arrival.is_from_client and (seqno := predecessor_of(native.headers, self._own)):
+                await self.gossip.wait(arrival.author, seqno, native.headers, came_at_s - arrival.age_s)
             message = mqtt_message(native.topic, arrival.payload or b"", native.headers, now - arrival.age_s)
             message.is_sealed = is_sealed(native.data)
             try:

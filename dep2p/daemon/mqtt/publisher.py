@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from operator import lt
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -9,7 +10,14 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.daemon.mqtt.client_order import ClientOrder
-from dep2p.daemon.mqtt.headers import expiry_s_of, in_place_of, mqtt_message, native_headers, site_tags
+from dep2p.daemon.mqtt.headers import (
+    expiry_s_of,
+    in_place_of,
+    mqtt_message,
+    native_headers,
+    site_tags,
+    with_predecessors,
+)
 from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
 from dep2p.delivery.audience import Audience
@@ -18,6 +26,7 @@ from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.patterns import matches
+from dep2p.gossipsub.rpc import Extent
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.delivery.lanes import CLIENT_LANE
 from dep2p.protocols.mqtt.broker import MqttBroker
@@ -29,6 +38,8 @@ from dep2p.types import PeerId
 
 _FOLLOWER_TTL_S: Final = 60.0
 """How long a message of QoS 0 may wait behind others."""
+_VALUES_BACKLOG_MAX: Final = 256, 262_144
+"""Beyond so many messages or bytes in a lane, the keepers carry values of QoS 0: they send only the latest."""
 _ONLY_HERE: Final = Audience(readers=[], capturing=[], patterns=[], present=[])
 """For a message that leaves this node neither by the log nor by gossip."""
 _NOT_KEPT: Final = (StoreError, DeliveryQueueFullError, StreamClosedError)
@@ -151,19 +162,22 @@ class RealmPublisher:
             if not (is_kept or follows or message.retain or names[index] in unwanted):
                 continue
             name, audience = names[index], None
-            if is_kept or follows:
+            is_value = message.retain and not is_kept and self._may_log_value(name, message)
+            if is_kept or follows or is_value:
                 audience = audiences[name] = audiences.get(name) or await self._audience(name, message)
                 if not is_kept:
                     audience = self._reachable_of(audience)
-                elif message.retain or index in batch.updated:
+                if is_value or (is_kept and message.retain) or index in batch.updated:
                     headers[index] = self._headers_with_sites(message, client, batch.updated.get(index, []))
             if audience is None or audience.is_empty:
                 audience = _ONLY_HERE if name in unwanted else None
             if audience is None and not message.retain:
                 continue
             if start < index or self.plain.is_busy:
-                await self._publish_plainly(batch, headers, slice(start, index))
+                await self._publish_plainly(batch, headers, slice(start, index), client)
                 await self.plain.flush()
+            if client in self._order.gossiped and audience is not None:
+                headers[index] = self._after_gossip(headers[index], client, audience)
             start, send = index + 1, partial(self._send, batch, index, audience, appended)
             try:
                 await (self._retain(name, message, headers[index], send) if message.retain else send(headers[index]))
@@ -173,8 +187,31 @@ class RealmPublisher:
             if index in appended:
                 self._order.note(client, appended[index] if is_kept else appended.pop(index))
                 follows = follows or None
-        await self._publish_plainly(batch, headers, slice(start, len(names)))
+            else:
+                self._note_gossip(client, [message])
+        await self._publish_plainly(batch, headers, slice(start, len(names)), client)
         await self._wait_for_disk(batch, appended, unflushed)
+
+    def _may_log_value(self, name: str, message: MqttMessage) -> bool:
+        """Whether a retained message of QoS 0 can reach all its sites by the log, and be their value too."""
+        sites, has_lanes = self._dispatch.table.route(message.topic).sites, self._dispatch.realm.has_lanes
+        if not sites or not all(self._is_reachable(each.peer) and has_lanes(each.peer) for each in sites):
+            return False
+        is_short = all(all(map(lt, self.backlog_of(each.peer), _VALUES_BACKLOG_MAX)) for each in sites)
+        return is_short and not self._pubsub.hubs.watch(name, Extent.ALL)  # the client must not wait for a hub
+
+    def _note_gossip(self, client: str, messages: list[MqttMessage]) -> None:
+        seqnos: dict[PeerId, int] = {}
+        for topic in dict.fromkeys([each.topic for each in reversed(messages) if not each.qos]) if self._sites else ():
+            route = self._dispatch.table.route(topic)
+            if peers := [each.peer for each in route.sites if each.peer not in seqnos and each.is_up]:
+                seqnos |= dict.fromkeys(peers, self._pubsub.published.last_of(route.name))
+        if seqnos:
+            self._order.note_gossip(client, seqnos)
+
+    def _after_gossip(self, headers: MessageHeaders, client: str, audience: Audience) -> MessageHeaders:
+        seqnos = self._order.take_predecessors(client, audience.readers)
+        return with_predecessors(headers, seqnos) if seqnos else headers
 
     def _headers_with_sites(self, message: MqttMessage, client: str, updated: list[PeerId] | None) -> MessageHeaders:
         sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
@@ -256,12 +293,15 @@ class RealmPublisher:
         lanes = [each for each in self._log.lanes_of(peer) if each.lane == CLIENT_LANE]
         return sum(each.backlog for each in lanes), sum(each.size_bytes + each.tail.size_bytes for each in lanes)
 
-    async def _publish_plainly(self, batch: Publications, headers: list[MessageHeaders], part: slice) -> None:
+    async def _publish_plainly(
+        self, batch: Publications, headers: list[MessageHeaders], part: slice, client: str
+    ) -> None:
         if bodies := [each.payload for each in batch.messages[part]]:
             may_linger = all(each.qos for each in batch.messages[part])
             failed = await self.plain.publish((batch.names[part], bodies, headers[part]), may_linger=may_linger)
             for index, error in failed.items():
                 self._failed(batch, [part.start + index], error)
+            self._note_gossip(client, batch.messages[part])
 
     async def _send(
         self,

@@ -214,11 +214,13 @@ class RealmBroker:
         headers, author, is_skipped, is_native = None, None, False, False
         # Where a program subscribes too, its handler confirms the message.
         read = set(filter(self._joined.pubsub.logged.programs, {each.topic for each in messages}))
+        gossip, sites = self._reader.gossip, self.broker.federation.sites
+        gossip.hear({each.sender: each.seqno or 0 for each in messages if each.sender in sites})
         for each in messages:
             if each.headers is not headers or each.sender != author:
                 headers, author = each.headers, each.sender
                 # A native program may forward a client's message with all its headers.
-                is_site = author == self.own or author in self.broker.federation.sites
+                is_site = author == self.own or author in sites
                 is_native = not is_site or OwnHeader.MQTT_QOS not in headers.own
                 is_skipped = comes_by_link(headers) if is_site else leaves_out(headers, author, self.own)
             if (is_skipped or is_native) and each.topic not in read and len(self._unconfirmed) < _UNCONFIRMED_MAX:
@@ -231,7 +233,9 @@ class RealmBroker:
             except MqttError:  # this node allows longer names than MQTT clients can use
                 continue
             is_stale = message.retain and not is_native and self._winners.is_overtaken(each)
-            if not (route.is_local or is_stale):
+            if gossip.overtaken and not (is_native or message.retain) and gossip.is_overtaken(each):
+                self.broker.space.counts["messages_dropped_overtaken"] += 1
+            elif not (route.is_local or is_stale):
                 self._traced.message_id = each.id
                 dispatch.to_sessions(route, message, None, now)
                 if message.retain:

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dep2p.config.mqtt import MqttConfig
+from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.listeners import mqtt_certificate
 from dep2p.errors import ConfigError
 from dep2p.testing import MemoryNetwork
@@ -58,14 +59,15 @@ async def test_a_program_beside_many_filters_gets_its_topics(autojump_clock, qos
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_a_retained_message_crosses_once_for_each_site(autojump_clock, count):
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_a_retained_message_crosses_once_for_each_site(autojump_clock, count, qos):
     network = MemoryNetwork()
     async with open_sites(count, network=network) as sites:
         readers = [await each.subscriber("camera") for each in sites]
         await readers[0].publish("first", b"x", 1, retain=True)
         await trio.sleep(10)
         with images_crossing(network, count - 1):
-            await readers[0].publish("camera", IMAGE, 1, retain=True)
+            await readers[0].publish("camera", IMAGE, qos, retain=True)
             await trio.sleep(10)
         for each in [*readers, await sites[-1].subscriber("camera")]:
             assert await each.payloads() == [IMAGE]
@@ -102,3 +104,18 @@ async def test_each_site_has_its_own_messages_and_values_on_local_topics(autojum
 def test_a_wrong_local_topic_is_refused(tmp_path, text):
     with pytest.raises(ConfigError, match="local_topics"):
         mqtt_certificate(MqttConfig(local_topics=(text,)), tmp_path)
+
+
+@pytest.mark.parametrize(("delay_s", "expected"), [(1, [b"first", b"second"]), (5, [b"second"])])
+async def test_qos_1_does_not_overtake_qos_0(autojump_clock, monkeypatch, delay_s, expected):
+    held, pass_on = [], RealmFeed._on_messages
+    monkeypatch.setattr(RealmFeed, "_on_messages", lambda *arguments: held.append(arguments))
+    async with open_sites(2) as (one, other):
+        reader, writer = await other.subscriber("a/+"), await one.connect()
+        await writer.send(writer.publish_packet("a/0", b"first") + writer.publish_packet("unwanted", b""))
+        await writer.publish("a/1", b"second", 1)
+        await trio.sleep(delay_s)
+        for each in held:
+            pass_on(*each)
+        assert await reader.payloads() == expected
+        assert other.server.counts["messages_dropped_overtaken"] == 2 - len(expected)
