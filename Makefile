@@ -11,7 +11,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-node wine services run test test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
+.PHONY: help setup setup-node wine home-assistant services run test test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -33,7 +33,7 @@ test: test-tools  ## set up, then everything that CI runs, the fast tests first
 test-spark: spark  ## the tests of trace analysis, which share one Spark session
 	$(PYTEST) -m "spark and not long" $(SPARK_TESTS)
 
-test-long: test-tools wine  ## the matrices, soaks and benchmark runs that `make test` leaves out
+test-long: test-tools wine home-assistant  ## the matrices, soaks and benchmark runs that `make test` leaves out
 	$(PYTEST) -n 2 -m "long and not spark"
 	$(PYTEST) -m "long and spark" $(SPARK_TESTS)
 
@@ -78,6 +78,9 @@ services:  ## PostgreSQL, MariaDB, Redis, Chromium and Prometheus for the tests
 
 wine: setup services  ## Wine and a Python for Windows in build/wine, for tests/platforms
 	@tests/platforms/wine/install.sh
+
+home-assistant:  ## Home Assistant in build/home-assistant, for its long test
+	@tests/interop/home_assistant/install.sh
 
 interop-peer: setup  ## install the peers of the interop tests: js-libp2p, go-libp2p, NSQ clients
 	@tests/interop/install.sh

@@ -184,7 +184,7 @@ class _Outages:
         site.close()
         self.counts["kills"] += 1
         self._work(self._random.uniform(0, 4))
-        _start(site)
+        start_site(site)
         _wait("reconnecting", lambda: all(each.client.is_connected() for each in self._devices), self._publish)
 
     def _partition(self, longest_s: float) -> None:
@@ -225,23 +225,29 @@ class _Outages:
         return not (self.counts["retained_lost"] or self.counts["retained_different"])
 
 
-def _start(site: LabDaemon, *options: str) -> None:
+def start_site(site: LabDaemon, *options: str) -> None:
+    """Start a site, or start it again."""
     site.start("--mqtt", "--set", "node.port_mapping=off", *options)
+
+
+def start_sites(lab: Lab, stack: ExitStack, root: Path, count: int) -> list[LabDaemon]:
+    """Start the sites of a new realm, each on a machine of its own."""
+    switch, realm = lab.switch("lan"), Realm.generate("bench")
+    hosts = [lab.host(f"s{number}", [f"192.0.2.{number + 1}/24"], switch) for number in range(count)]
+    sites = stack.enter_context(daemons_on(root, *hosts))
+    for site in sites:
+        (site.data_dir / "realms").mkdir(mode=0o700)
+        realm.save(site.data_dir / "realms" / "bench.realm")
+    start_site(sites[0])
+    sites[0].wait_started()
+    for site in sites[1:]:
+        start_site(site, "--bootstrap", f"/ip4/192.0.2.1/tcp/4001/p2p/{sites[0].peer_id}")
+    return sites
 
 
 def _run(root: Path, seconds: float, seed: int) -> None:
     with Lab() as lab, ExitStack() as stack:
-        switch, realm = lab.switch("lan"), Realm.generate("bench")
-        hosts = [lab.host(f"s{number}", [f"192.0.2.{number + 1}/24"], switch) for number in range(_SITES)]
-        sites = stack.enter_context(daemons_on(root, *hosts))
-        for site in sites:
-            (site.data_dir / "realms").mkdir(mode=0o700)
-            realm.save(site.data_dir / "realms" / "bench.realm")
-        _start(sites[0])
-        sites[0].wait_started()
-        address = f"/ip4/192.0.2.1/tcp/4001/p2p/{sites[0].peer_id}"
-        for site in sites[1:]:
-            _start(site, "--bootstrap", address)
+        sites = start_sites(lab, stack, root, _SITES)
         versions = (MQTTProtocolVersion.MQTTv311, MQTTProtocolVersion.MQTTv5)
         devices = [stack.enter_context(closing(_Device(site, each))) for site in sites for each in versions]
         outages = _Outages(lab, sites, devices, seed)

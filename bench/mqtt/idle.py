@@ -32,7 +32,7 @@ from dep2p.protocols.mqtt.fields import prefixed
 from dep2p.storage.memory import MemoryStore
 
 _MB_MAX: Final = 1.5
-_SETTLE_S: Final = 120.0
+_SETTLE_S: Final = 40.0
 _WINDOW_S: Final = 120.0
 _LIMITS: Final = Limits(link_idle_timeout_s=10)
 
@@ -99,7 +99,7 @@ async def _start_site(nursery: trio.Nursery, node: Node, place: Path, wanted: st
     nursery.start_soon(server.run)
     with trio.move_on_after(_SETTLE_S):
         while server.site is None:  # noqa: ASYNC110  (once for a site)
-            await trio.sleep(1)
+            await trio.sleep(0.01)
     client, served = trio.testing.memory_stream_pair()
     nursery.start_soon(partial(server.serve, served, "device", "listen", needs_token=False))
     status = prefixed(f"status/{place.name}")

@@ -38,6 +38,7 @@ _ADVICE: Final = {
     "(remote_)?password": "put the password in a file, and name that in bridge_password_file",
     "(auth_)?plugin.*|auth_opt_.*": "plugins are not supported, so their logins and rules do not apply",
     "max_queued_messages": "backlog_bytes_max limits a backlog in bytes",
+    "mount_point": "the setting prefix does this for all listeners of a daemon",
     "tls_version": "every TLS listener accepts both TLS 1.2 and 1.3",
     "message_size_limit": "packet_bytes_max limits the whole packet",
 }

@@ -50,7 +50,8 @@ class MqttConfig:
     backlog_bytes_max: int = 67_108_864
     """Bytes of the messages that wait for one session, one shared subscription or one site; more are dropped."""
     memory_bytes_max: int = 536_870_912
-    """Memory for all backlogs, subscriptions and unread packets. Incomplete packets may take a quarter more."""
+    """Bytes of all backlogs, also on disk, and of subscriptions and unread packets.
+    Incomplete packets may take a quarter more."""
     session_expiry_max_s: float = 2_592_000.0
     """Seconds for which a persistent session, or the backlog of another site, is kept while it is away."""
     site_timeout_s: float = 10.0

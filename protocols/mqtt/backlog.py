@@ -1,4 +1,4 @@
-"""The messages that wait for one session or one other site, in order."""
+"""The messages that wait for one session or one other site, in order. Those of an absent client are only on disk."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
@@ -23,6 +23,9 @@ _SHARED_META: Final = b"\x02"
 PAYLOAD_KEY: Final = "payload:"
 SHARED_BYTES_MIN: Final = 1_024
 """A smaller payload is cheaper to repeat than to refer to."""
+RESIDENT_BYTES: Final = 16_384
+"""So much of an absent client's backlog stays in memory."""
+PAGE_BYTES: Final = 262_144
 
 
 class BacklogEntry(Struct, array_like=True, gc=False):
@@ -45,8 +48,11 @@ class BacklogEntry(Struct, array_like=True, gc=False):
 class SharedPayload(Struct, eq=False):
     """A payload for several sessions. It takes memory and disk once, until the last of them is done with it."""
 
-    data: bytes
+    size_bytes: int
     partition: int = 0
+    data: bytes = b""
+    residents: int = 0
+    """The entries in memory that have it. Without any, ``data`` is empty."""
     holders: int = 0
     token: str = ""
     """Whose share of the memory it uses."""
@@ -62,6 +68,8 @@ class BrokerSpace:
         self.on_dropped: Callable[[str, MqttMessage, str], None] = lambda _client_id, _message, _reason: None
         self.on_room: Callable[[str, float], None] = lambda _share, _now: None
         """Called with a shared subscription and the time, when one of its workers may have room again."""
+        self.on_unread: Callable[[str], None] = lambda _client_id: None
+        """Asks for the next page of a session's backlog."""
         self.backlog_bytes_max = backlog_bytes_max
         self.free_bytes: int = bytes_max
         self.held_jobs: Counter[int] = Counter()
@@ -76,22 +84,22 @@ class BrokerSpace:
         elif token and size_bytes:
             self._tokens.release(token, -size_bytes)
 
-    def hold(self, shared: SharedPayload, token: str, *, is_stored: bool) -> None:
+    def hold(self, shared: SharedPayload, data: bytes, token: str, *, is_stored: bool) -> None:
         """Count one more session that needs a payload."""
         if not shared.holders:
             shared.token = token
-            self.charge(len(shared.data), token)
+            self.charge(shared.size_bytes, token)
         shared.holders += 1
         if is_stored and not shared.partition:
             partition = shared.partition = self.journal.new_partition()
             self.journal.put(f"{PAYLOAD_KEY}{partition}", lambda: {"partition": partition})
-            self.journal.append(MessageRow(partition, 1, _META, shared.data))
+            self.journal.append(MessageRow(partition, 1, _META, data))
 
     def release(self, shared: SharedPayload) -> None:
         """Undo `hold`."""
         shared.holders -= 1
         if not shared.holders:
-            self.charge(-len(shared.data), shared.token)
+            self.charge(-shared.size_bytes, shared.token)
             if shared.partition:
                 self.journal.put(f"{PAYLOAD_KEY}{shared.partition}", None, is_urgent=False)
                 self.journal.remove(shared.partition)
@@ -103,10 +111,47 @@ class BrokerSpace:
         return held_bytes < self.backlog_bytes_max and held_bytes + more_bytes <= self.free_bytes - for_others
 
 
-class MqttBacklog:
-    """Numbered entries. With a partition they are also on disk."""
+class StoredBacklog(Struct):
+    """A partition as the start has found it."""
 
-    __slots__ = ("_space", "_token", "entries", "floor", "holes", "last", "partition", "shared", "size_bytes")
+    floor: int
+    last: int
+    entries: dict[int, BacklogEntry] = {}
+    """Those that belong in memory. A shared payload is left out."""
+    shared: dict[int, int] = {}
+    """The partition of each shared payload, by the entry's number."""
+    gone: list[int] = []
+    unread: int = 0
+    unread_bytes: int = 0
+    damaged: int = 0
+
+
+def stored_entry(row: MessageRow) -> tuple[BacklogEntry | None, int]:
+    """Return a row's entry unless it is damaged, and the partition of its shared payload or 0."""
+    if row.meta not in (_META, _SHARED_META):
+        return None, 0
+    entry, partition = msgspec.msgpack.decode(row.body, type=BacklogEntry), 0
+    if row.meta == _SHARED_META:
+        partition, entry.message.payload = int(entry.message.payload), b""
+    return entry, partition
+
+
+class MqttBacklog:
+    """Numbered entries. With a partition they are on disk, and the limits count them also if they are only there."""
+
+    __slots__ = (
+        "_space",
+        "_token",
+        "_unread_bytes",
+        "entries",
+        "floor",
+        "holes",
+        "last",
+        "partition",
+        "shared",
+        "size_bytes",
+        "unread",
+    )
 
     def __init__(self, space: BrokerSpace, partition: int, token: str = "") -> None:
         self._space = space
@@ -120,6 +165,19 @@ class MqttBacklog:
         self.last: int = 0
         self.size_bytes: int = 0
         self.shared: dict[int, SharedPayload] = {}
+        self.unread: int = 0
+        """The number of entries that are only on disk."""
+        self._unread_bytes = 0
+        """Their size without shared payloads."""
+
+    @property
+    def count(self) -> int:
+        """The number of entries, in memory or not."""
+        return len(self.entries) + self.unread
+
+    def is_unread(self, seq: int) -> bool:
+        """Whether an entry is only on disk."""
+        return bool(self.unread) and self.floor < seq <= self.last and seq not in self.entries and seq not in self.holes
 
     @property
     def finished(self) -> int:
@@ -130,12 +188,18 @@ class MqttBacklog:
         """Whether it may take so much more memory."""
         return self._space.has_room(self.size_bytes, size_bytes, self._token)
 
-    def add(self, entry: BacklogEntry, shared: SharedPayload | None = None) -> bool:
+    def add(self, entry: BacklogEntry, shared: SharedPayload | None = None, is_absent: bool = False) -> bool:
         """Append an entry, unless there is no room."""
         if not self._space.has_room(self.size_bytes, entry.size_bytes, self._token):
             return False
         self.last += 1
-        self._keep(self.last, entry, shared)
+        if shared is not None:
+            self._hold(self.last, shared, entry.message.payload)
+        may_leave = is_absent and self.partition and not (entry.share or self._space.journal.is_full)
+        if may_leave and self.size_bytes + entry.size_bytes > RESIDENT_BYTES:
+            self._count_unread(1, entry.size_bytes - (0 if shared is None else shared.size_bytes))
+        else:
+            self._keep(self.last, entry, shared)
         if self.partition:
             if shared is not None:
                 entry = replace(entry, message=replace(entry.message, payload=b"%d" % shared.partition))
@@ -143,14 +207,32 @@ class MqttBacklog:
             self._space.journal.append(MessageRow(self.partition, self.last, meta, encode_record(entry)))
         return True
 
+    def _hold(self, seq: int, shared: SharedPayload, data: bytes) -> None:
+        self.shared[seq] = shared
+        self.size_bytes += shared.size_bytes
+        self._space.hold(shared, data, self._token, is_stored=bool(self.partition))
+
+    def _release(self, seq: int) -> None:
+        if (shared := self.shared.pop(seq, None)) is not None:
+            self.size_bytes -= shared.size_bytes
+            self._space.release(shared)
+
+    def _count_unread(self, count: int, size_bytes: int) -> None:
+        self.unread += count
+        if not self.unread:  # the size of a damaged entry is not known
+            size_bytes = -self._unread_bytes
+        self._unread_bytes += size_bytes
+        self.size_bytes += size_bytes
+        self._space.charge(size_bytes, self._token)
+
     def _keep(self, seq: int, entry: BacklogEntry, shared: SharedPayload | None) -> None:
         self.entries[seq], size = entry, entry.size_bytes
-        self.size_bytes += size
         if job_id := entry.message.job_id:
             self._space.held_jobs[job_id] += 1
         if shared is not None:
-            self.shared[seq], size = shared, size - len(shared.data)
-            self._space.hold(shared, self._token, is_stored=bool(self.partition))
+            shared.data, size = entry.message.payload, size - shared.size_bytes
+            shared.residents += 1
+        self.size_bytes += size
         self._space.charge(size, self._token)
 
     def _forget(self, seq: int) -> None:
@@ -158,11 +240,37 @@ class MqttBacklog:
         if (job_id := entry.message.job_id) and (left := held.pop(job_id) - 1):
             held[job_id] = left
         size = entry.size_bytes
+        if self.shared and (shared := self.shared.get(seq)) is not None:
+            size -= shared.size_bytes
+            shared.residents -= 1
+            if not shared.residents:
+                shared.data = b""
+            self._release(seq)
         self.size_bytes -= size
-        if self.shared and (shared := self.shared.pop(seq, None)) is not None:
-            size -= len(shared.data)
-            self._space.release(shared)
         self._space.charge(-size, self._token)
+
+    def page_from(self, first: int) -> tuple[range, list[int]]:
+        """Return the numbers of the next page, and the partitions of its shared payloads."""
+        end, size, partitions = first, 0, list[int]()
+        while self.is_unread(end) and size < PAGE_BYTES:
+            if (shared := self.shared.get(end)) is not None:
+                size += shared.size_bytes
+                partitions.append(shared.partition)
+            end, size = end + 1, size + _ENTRY_BYTES
+        return range(first, end), partitions
+
+    def load(self, seq: int, entry: BacklogEntry | None, payloads: Mapping[int, bytes]) -> None:
+        """Take an unread entry from the store; None if it is damaged."""
+        self._count_unread(-1, 0 if entry is None else -entry.size_bytes)
+        if entry is not None and (shared := self.shared.get(seq)) is not None:
+            entry.message.payload = shared.data or payloads[shared.partition]
+            entry = entry if entry.message.payload else None
+        if entry is None:
+            self._space.counts["messages_dropped_damaged"] += 1
+            self._release(seq)
+            self.finish(seq)
+        else:
+            self._keep(seq, entry, self.shared.get(seq))
 
     def finish(self, seq: int) -> None:
         """Remove an entry above the floor."""
@@ -180,44 +288,33 @@ class MqttBacklog:
         if self.partition:
             self._space.journal.trim(self.partition, seq)
 
-    def restore(
-        self,
-        floor: int,
-        last: int,
-        rows: Iterable[MessageRow],
-        holes: Iterable[int] = (),
-        payloads: Mapping[int, SharedPayload] | None = None,
-    ) -> None:
+    def restore(self, stored: StoredBacklog, payloads: Mapping[int, SharedPayload]) -> None:
         """Take what the store holds, whatever the limits are now."""
-        self.floor, self.last, finished = floor, last, set(holes)
-        for row in rows:
-            if row.seq not in finished and not self._restore_row(row, payloads or {}):
-                self._space.counts["messages_dropped_damaged"] += 1
-        for seq in range(floor + 1, last + 1):
-            if seq not in self.entries:
-                self.finish(seq)
-
-    def _restore_row(self, row: MessageRow, payloads: Mapping[int, SharedPayload]) -> bool:
-        if row.meta not in (_META, _SHARED_META):
-            return False
-        entry, shared = msgspec.msgpack.decode(row.body, type=BacklogEntry), None
-        if row.meta == _SHARED_META:
-            if (shared := payloads.get(int(entry.message.payload))) is None:
-                return False
-            entry.message.payload = shared.data
-        self._keep(row.seq, entry, shared)
-        return True
+        self.floor, self.last = stored.floor, stored.last
+        self._space.counts["messages_dropped_damaged"] += stored.damaged
+        self._count_unread(stored.unread, stored.unread_bytes)
+        for seq, partition in stored.shared.items():
+            self._hold(seq, payloads[partition], b"")
+        for seq, entry in stored.entries.items():
+            if (shared := self.shared.get(seq)) is not None:
+                entry.message.payload = shared.data
+            self._keep(seq, entry, shared)
+        for seq in stored.gone:
+            self.finish(seq)
 
     def discard(self) -> None:
         """Remove everything for good."""
         for seq in list(self.entries):
             self._forget(seq)
+        for seq in list(self.shared):
+            self._release(seq)
+        self._count_unread(-self.unread, 0)
         self.entries, self.floor = {}, self.last
         if self.partition:
             self._space.journal.remove(self.partition)
             self.partition = 0
 
 
-def stored_payload(partition: int, rows: Iterable[MessageRow]) -> SharedPayload | None:
-    """Return the payload of a partition, unless it is damaged."""
-    return next((SharedPayload(row.body, partition) for row in rows if row.meta == _META), None)
+def stored_payload(rows: Iterable[MessageRow]) -> bytes:
+    """Return the payload of a partition; nothing if it is damaged."""
+    return next((row.body for row in rows if row.meta == _META), b"")

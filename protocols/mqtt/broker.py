@@ -1,6 +1,6 @@
 """The sessions of one daemon: their start and end, their subscriptions and their wills."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dep2p.protocols.fairness.shares import SHARE_OF_FREE
 from dep2p.protocols.mqtt.acl import AclRights
-from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
+from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, stored_entry
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
 from dep2p.protocols.mqtt.failover import Failover
 from dep2p.protocols.mqtt.federation import Federation, counted_from, random_id
@@ -18,6 +18,7 @@ from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.mqtt.session import MqttSession, SessionRecord
 from dep2p.protocols.mqtt.site import SHARES_MAX, MqttSite
 from dep2p.protocols.mqtt.topics import TopicFilter, is_hidden, is_local, parse_filter
+from dep2p.protocols.queues.records import MessageRow
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind, RightSet, denial_text, includes
 from dep2p.types import Rng
 
@@ -122,7 +123,7 @@ class MqttBroker:
     def _end_revoked(self, now: float) -> None:
         for token in [each for each in self._by_token if self.rights_of(each) is None]:
             for session in [each for each in self._by_token[token] if each.outlet is None]:
-                self.space.counts["messages_dropped_denied"] += len(session.backlog.entries)
+                self.space.counts["messages_dropped_denied"] += session.backlog.count
                 self.end(session, now)
 
     def add(self, client_id: str, record: SessionRecord, rights: RightSet) -> MqttSession:
@@ -156,8 +157,23 @@ class MqttBroker:
         self._table.forget_routes()
         for text in [text for text in session.record.filters if not _may_subscribe(rights, parse_filter(text))]:
             self.unsubscribe(session, text)
-        for seq, entry in list(session.backlog.entries.items()):
-            if not session.may_read(self._table.route(entry.message.topic).name):
+        self._drop_denied(session, list(session.backlog.entries))
+
+    def take_page(
+        self, session: MqttSession, seqs: range, rows: Iterable[MessageRow], payloads: Mapping[int, bytes], now: float
+    ) -> None:
+        """Send entries that were only on disk. The client's rights may have changed meanwhile."""
+        entries = {row.seq: stored_entry(row)[0] for row in rows}
+        loaded = list(filter(session.backlog.is_unread, seqs))
+        for seq in loaded:
+            session.backlog.load(seq, entries.get(seq), payloads)
+        self._drop_denied(session, loaded)
+        session.send_backlog(now)
+
+    def _drop_denied(self, session: MqttSession, seqs: list[int]) -> None:
+        for seq in seqs:
+            entry = session.backlog.entries.get(seq)
+            if entry is not None and not session.may_read(self._table.route(entry.message.topic).name):
                 self.space.counts["messages_dropped_denied"] += 1
                 session.finish(seq)
 
@@ -195,7 +211,7 @@ class MqttBroker:
     def _end_moved(self, session: MqttSession, now: float) -> None:
         self._dismiss(session, MqttError(ReasonCode.SESSION_TAKEN_OVER, "the client has moved to another site"), now)
         if not session.is_over:
-            self.space.counts["messages_dropped_session_expired"] += len(session.backlog.entries)
+            self.space.counts["messages_dropped_session_expired"] += session.backlog.count
             self.end(session, now)
 
     def _presence_changed(self, session: MqttSession, now: float) -> None:
@@ -215,7 +231,7 @@ class MqttBroker:
         record = session.record
         left_at_s = record.left_at_s = counted_from(record.left_at_s, now)
         if now >= left_at_s + record.expiry_s:
-            self.space.counts["messages_dropped_session_expired"] += record.expiry_s and len(session.backlog.entries)
+            self.space.counts["messages_dropped_session_expired"] += record.expiry_s and session.backlog.count
             self.end(session, now)
             return
         if record.will is not None and now >= left_at_s + record.will.delay_s:

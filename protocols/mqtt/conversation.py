@@ -16,7 +16,7 @@ from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import AckPacket, MqttMessage, PublishPacket
 from dep2p.protocols.mqtt.reasons import FIRST_FAILURE, MqttError, ReasonCode, violation
 from dep2p.protocols.mqtt.routing import TopicRoute
-from dep2p.protocols.mqtt.session import IN_FLIGHT_MAX, MqttSession, message_bytes
+from dep2p.protocols.mqtt.session import IN_FLIGHT_MAX, MqttSession, digest_of, message_bytes
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import SHARE_PREFIX
 from dep2p.protocols.rights.right_set import RightKind, RightSet, denial_text
@@ -253,7 +253,7 @@ class MqttConversation:
                 pending.acks.append((AckPacket(kind, packet.packet_id, error.reason), -1))
             return
         if message.qos:
-            if message.qos == 2 and not self._note_received(session, packet.packet_id):
+            if message.qos == 2 and not self._note_received(session, packet):
                 _repeat(session, packet, route, self._dispatch.updated_sites(route), pending)
                 self.kept_ticket = journal.ticket
                 return
@@ -274,16 +274,22 @@ class MqttConversation:
         self._counts[counter] += 1
         self.refusal = error
 
-    def _note_received(self, session: MqttSession, packet_id: int) -> bool:
+    def _note_received(self, session: MqttSession, packet: PublishPacket) -> bool:
         """Remember the id of a QoS 2 message, and return whether it is new."""
-        received = session.progress.received
+        received, packet_id, digest = session.progress.received, packet.packet_id, digest_of(packet.message)
+        if packet_id in session.stored_ids:  # the store may be a snapshot, whose exchange has long ended
+            if session.progress.digests.get(packet_id, digest) != digest:
+                session.release_id(packet_id)
+            elif not packet.is_duplicate:
+                why = "a QoS 2 message without DUP equals one from before the start, and counts as its repetition"
+                self._refused("publishes_refused", MqttError(ReasonCode.UNSPECIFIED_ERROR, why))
         if packet_id in received:
             return False
         if self.outlet.is_v5 and len(received) >= IN_FLIGHT_MAX:
             raise MqttError(ReasonCode.RECEIVE_MAXIMUM_EXCEEDED, f"more than {IN_FLIGHT_MAX} messages await PUBREL")
         if received and not session.has_room(0):
             raise MqttError(ReasonCode.QUOTA_EXCEEDED, "too many messages await PUBREL: raise mqtt.memory_bytes_max")
-        received[packet_id] = False
+        received[packet_id], session.progress.digests[packet_id] = False, digest
         session.count_state()
         session.save_progress()
         return True

@@ -123,7 +123,7 @@ class MqttDecoder:
             else:
                 at += 1
         message = MqttMessage(topic, data[at:end], qos, first & 1 == 1, properties.forwarded)
-        return PublishPacket(message, packet_id, properties)
+        return PublishPacket(message, packet_id, properties, first & packets.DUP != 0)
 
     def _other(self, first: int, body: bytes) -> ClientPacket:
         if len(body) == 2 and first in _ACKS and (packet_id := int.from_bytes(body)):

@@ -133,7 +133,7 @@ class MqttDispatch:
         if message.retain:
             self.on_retained(route, message, author)
         is_shared = len(route.targets) > 1 and message.qos and len(message.payload) >= SHARED_BYTES_MIN
-        shared = SharedPayload(message.payload) if is_shared else None
+        shared = SharedPayload(len(message.payload)) if is_shared else None
         for each in route.targets:
             target = each.for_own if each.session is author else each
             if target is not None:

@@ -48,6 +48,7 @@ class Federation:
         self._space = dispatch.space
         self._rng = rng
         self._number = 0
+        self._hub_lacks_interest = False
         self._wills: dict[int, Will] = {}
         self.sites: dict[PeerId, MqttSite] = {}
         self.directory: SiteDirectory = SiteDirectory(self._realm, self.sites)
@@ -102,8 +103,15 @@ class Federation:
 
     def interest_changed(self) -> None:
         """Tell all sites the local subscriptions again."""
+        self._hub_lacks_interest = True
         for site in self.sites.values():
             site.lacks_interest = True
+            self._realm.wake(site)
+
+    def bypass_hub(self) -> None:
+        """Tell other leaves directly what this leaf cannot tell its hub. They may be on the same network."""
+        for site in self.sites.values() if self._hub_lacks_interest else ():
+            site.is_hub_bypassed = True
             self._realm.wake(site)
 
     def use_hub(self, hub: PeerId) -> None:
@@ -144,6 +152,10 @@ class Federation:
             if entry.message.job_id and seq in site.backlog.entries and copies.has_room(entry.size_bytes):
                 copies.keep(JobCopy(site.peer, entry.share, entry.message, is_taken=True), now)
         site.confirmed(update)
+        if site.peer == self.directory.hub and self._hub_lacks_interest and not site.lacks_interest:
+            self._hub_lacks_interest = False
+            for each in self.sites.values():
+                each.is_hub_bypassed = False
         self._hand_out(site, now)
 
     def _hand_out(self, site: MqttSite, now: float) -> None:

@@ -72,6 +72,7 @@ class PublishPacket(Struct, gc=False):
     message: MqttMessage
     packet_id: int
     properties: Properties
+    is_duplicate: bool = False
 
 
 class AckPacket(Struct, gc=False):

@@ -1,10 +1,20 @@
 """Rebuilds a broker from its store."""
 
+from collections.abc import Callable, Iterable
+
 from msgspec import Struct
 from msgspec.msgpack import decode
 from msgspec.structs import replace
 
-from dep2p.protocols.mqtt.backlog import PAYLOAD_KEY, MqttBacklog, stored_payload
+from dep2p.protocols.mqtt.backlog import (
+    PAYLOAD_KEY,
+    RESIDENT_BYTES,
+    MqttBacklog,
+    SharedPayload,
+    StoredBacklog,
+    stored_entry,
+    stored_payload,
+)
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.federation import LANE_KEY
@@ -19,7 +29,7 @@ from dep2p.protocols.queues.records import MessageRow
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
 from dep2p.types import PeerId
 
-StoredLog = tuple[int, int, list[MessageRow]]
+StoredLog = tuple[int, int, Iterable[MessageRow]]
 """The last trimmed number of a partition, its last number, and its messages."""
 
 
@@ -52,11 +62,60 @@ def renewed_records(definitions: dict[str, bytes]) -> dict[str, bytes]:
     return {key: encode_record(record) for key, record in renewed.items()}
 
 
-def _restore_jobs(broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredLog], now: float) -> None:
+class StoredBroker:
+    """What a broker needs of its store. Of a long backlog, it keeps only the size."""
+
+    def __init__(self, definitions: dict[str, bytes], read: Callable[[int], StoredLog]) -> None:
+        """Raises ``msgspec.DecodeError``."""
+        self.definitions = definitions
+        self.backlogs: dict[int, StoredBacklog] = {}
+        self.payloads: dict[int, SharedPayload] = {}
+        for each in (int(key.removeprefix(PAYLOAD_KEY)) for key in definitions if key.startswith(PAYLOAD_KEY)):
+            self.payloads[each] = SharedPayload(len(stored_payload(read(each)[2])), each)
+        for key, value in definitions.items():
+            if key.startswith((SESSION_KEY, SITE_KEY, JOBS_KEY)) and (
+                each := decode(value, type=_HasPartition).partition
+            ):
+                progress = self.progress_of(key.removeprefix(SESSION_KEY)) if key.startswith(SESSION_KEY) else None
+                backlog = self.backlogs[each] = self._backlog(read(each), progress)
+                for shared in (self.payloads[backlog.shared[seq]] for seq in backlog.entries if seq in backlog.shared):
+                    shared.data = shared.data or stored_payload(read(shared.partition)[2])
+
+    def progress_of(self, client_id: str) -> SessionProgress:
+        """Return the progress of a session."""
+        stored = self.definitions.get(PROGRESS_KEY + client_id)
+        return decode(stored, type=SessionProgress) if stored else SessionProgress()
+
+    def _backlog(self, log: StoredLog, progress: SessionProgress | None) -> StoredBacklog:
+        seq, last, rows = log
+        progress, size = progress or SessionProgress(sent=last), 0
+        found = StoredBacklog(seq, max(last, progress.sent, *progress.holes))  # on a full disk, progress runs ahead
+        for row in (each for each in rows if each.seq not in progress.holes):
+            entry, partition = stored_entry(row)
+            shared_bytes = self.payloads[partition].size_bytes if partition in self.payloads else 0
+            if entry is None or (partition and not shared_bytes):
+                found.damaged += 1
+                continue
+            found.gone += range(seq + 1, row.seq)
+            seq, size = row.seq, size + entry.size_bytes + shared_bytes
+            if partition:
+                found.shared[seq] = partition
+            if seq <= progress.sent or entry.share or size <= RESIDENT_BYTES:
+                found.entries[seq] = entry
+            else:
+                found.unread += 1
+                found.unread_bytes += entry.size_bytes
+        found.gone += range(seq + 1, found.last + 1)
+        return found
+
+
+def _restore_jobs(
+    broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredBacklog], now: float
+) -> None:
     for key, value in definitions.items():
         if key.startswith(JOBS_KEY):
             backlog = MqttBacklog(broker.space, decode(value, type=_HasPartition).partition)
-            backlog.restore(*logs[backlog.partition])
+            backlog.restore(logs[backlog.partition], {})
             broker.dispatch.jobs.backlogs[key.removeprefix(JOBS_KEY)] = backlog
         elif key.startswith(COPY_KEY):
             broker.dispatch.copies.keep(decode(value, type=JobCopy), now)
@@ -70,10 +129,9 @@ def _restore_values(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
             broker.dispatch.local_values.restore(name, message)
 
 
-def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredLog], now: float) -> None:
+def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None:
     """Load sites and sessions, and publish the wills of clients that were connected. Raises ``msgspec.DecodeError``."""
-    partitions = [int(key.removeprefix(PAYLOAD_KEY)) for key in definitions if key.startswith(PAYLOAD_KEY)]
-    payloads = {each: found for each in partitions if (found := stored_payload(each, logs[each][2])) is not None}
+    definitions, logs, payloads = stored.definitions, stored.backlogs, stored.payloads
     for key, value in definitions.items():
         name = key.partition(":")[2]
         if key == LAST_PARTITION_KEY:
@@ -85,7 +143,7 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
             broker.dispatch.realm.publish_soon(broker.dispatch.table.route(will.topic).name, will, updated)
         elif key.startswith(SITE_KEY):
             site = broker.federation.add(PeerId(name), decode(value, type=SiteRecord))
-            site.backlog.restore(*logs[site.record.partition])
+            site.backlog.restore(logs[site.record.partition], {})
             site.last_unshared = max((seq for seq, each in site.backlog.entries.items() if not each.share), default=0)
             if position := definitions.get(POSITION_KEY + name):
                 site.position = decode(position, type=tuple[int, int])
@@ -96,14 +154,12 @@ def restore_broker(broker: MqttBroker, definitions: dict[str, bytes], logs: dict
                 rights = broker.rights_of(record.token, name) or rights
             session = broker.add(name, record, rights)
             session.is_stored = True
-            if progress := definitions.get(PROGRESS_KEY + name):
-                session.progress = decode(progress, type=SessionProgress)
+            session.progress = stored.progress_of(name)
+            session.stored_ids = frozenset(session.progress.received)
             session.count_state()
             if record.partition:
-                floor, last, rows = logs[record.partition]
-                last = max(last, session.progress.sent, *session.progress.holes)  # on a full disk, progress runs ahead
-                session.backlog.restore(floor, last, rows, session.progress.holes, payloads)
-    for partition in [each for each in partitions if each not in payloads or not payloads[each].holders]:
+                session.backlog.restore(logs[record.partition], payloads)
+    for partition in [each for each, shared in payloads.items() if not shared.holders]:
         broker.space.journal.put(f"{PAYLOAD_KEY}{partition}", None)
         broker.space.journal.remove(partition)
     _restore_jobs(broker, definitions, logs, now)

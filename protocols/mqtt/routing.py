@@ -29,7 +29,7 @@ class PatternIndex(Protocol):
 
 def _has_room(session: MqttSession) -> bool:
     most = 0 if session.outlet is None else session.outlet.receive_max
-    return len(session.backlog.entries) < (_WORKER_JOBS if most == IN_FLIGHT_MAX else most)
+    return session.backlog.count < (_WORKER_JOBS if most == IN_FLIGHT_MAX else most)
 
 
 class SharedGroup:

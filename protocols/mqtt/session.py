@@ -4,6 +4,7 @@ A packet id follows from the entry's number, so a message that is resent after a
 """
 
 from typing import Final
+from zlib import crc32
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -34,6 +35,12 @@ _UNWRITTEN_BYTES_MAX: Final = 262_144
 _BORROWED_BYTES_MIN: Final = 16_384
 """A shared payload of this size is written from the backlog, which costs a write and saves a copy."""
 _RECEIVED_ID_BYTES: Final = 64
+_NO_IDS: Final = frozenset[int]()
+
+
+def digest_of(message: MqttMessage) -> int:
+    """Return what tells a new message from an old one with the same id, as a snapshot that was put back may have."""
+    return crc32(message.payload, crc32(message.topic))
 
 
 def message_bytes(message: MqttMessage | None) -> int:
@@ -73,6 +80,8 @@ class SessionProgress(Struct):
     received: dict[int, bool] = {}
     """The ids of the client's QoS 2 messages that await PUBREL, and whether the realm has each. The retained value
     and the outbox are in other stores, so a crash can leave a message with the sessions alone."""
+    digests: dict[int, int] = {}
+    """The `digest_of` each of those messages."""
 
 
 class MqttSession:
@@ -96,6 +105,8 @@ class MqttSession:
         """The client's last retained message on the topic of its will."""
         self.is_stored: bool = False
         self.is_over = False
+        self.stored_ids: frozenset[int] = _NO_IDS
+        """The received ids from before this start."""
         self._cursor = 0
         self._state_bytes = 0
 
@@ -120,6 +131,8 @@ class MqttSession:
     def release_id(self, packet_id: int) -> None:
         """Forget the id of one of the client's QoS 2 messages."""
         self.progress.received.pop(packet_id, None)
+        self.progress.digests.pop(packet_id, None)
+        self.stored_ids -= {packet_id}
         self.count_state()
         self.save_progress()
 
@@ -143,7 +156,7 @@ class MqttSession:
 
     def _progress(self) -> SessionProgress:
         self.progress.holes = self.backlog.holes
-        return replace(self.progress, received={}) if self._space.journal.omits_messages else self.progress
+        return replace(self.progress, received={}, digests={}) if self._space.journal.omits_messages else self.progress
 
     def discard(self) -> None:
         """Remove the session from memory and from the store."""
@@ -163,7 +176,7 @@ class MqttSession:
             if outlet is not None and (reason := outlet.offer(entry.message, entry.retain, entry.identifiers, now)):
                 self._space.on_dropped(self.client_id, entry.message, reason)
                 self.dropped += 1
-        elif not self.backlog.add(entry, shared):
+        elif not self.backlog.add(entry, shared, self.outlet is None):
             self.dropped += 1
             self._space.counts["messages_dropped_backlog_full"] += 1
             self._space.on_dropped(self.client_id, entry.message, "buffer full")
@@ -191,9 +204,16 @@ class MqttSession:
             seq = max(self._cursor, backlog.floor) + 1
             if seq > backlog.last or seq - backlog.floor > PACKET_ID_MAX:
                 return
+            if backlog.unread and backlog.is_unread(seq):
+                self._space.on_unread(self.client_id)
+                return
             self._cursor = seq
             if (entry := backlog.entries.get(seq)) is not None:
                 self._send(outlet, seq, entry, now)
+
+    def next_page(self) -> tuple[range, list[int]]:
+        """Return the `MqttBacklog.page_from` at which sending has stopped."""
+        return self.backlog.page_from(max(self._cursor, self.backlog.floor) + 1)
 
     def resend_releases(self, now: float) -> None:
         """After a reconnection, send the PUBRELs that lie beyond the window. Flow control is only for PUBLISH."""

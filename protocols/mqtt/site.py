@@ -139,6 +139,7 @@ class MqttSite:
         self.lacks_sites: dict[PeerId, None] = {}
         self.is_indirect: bool = False
         """Whether both are leaves, and its hub tells it about this one."""
+        self.is_hub_bypassed: bool = False
         self.follows_room: bool = False
         """Whether it has sent jobs, or was told that there is no room for them. Other sites need not be dialed."""
         self.lacks_room: bool = False
@@ -154,7 +155,7 @@ class MqttSite:
     @property
     def awaits_interest(self) -> bool:
         """Whether it has yet to hear from this site itself what the clients here subscribe to."""
-        return self.lacks_interest and (self.follows_room or not self.is_indirect)
+        return self.lacks_interest and (self.follows_room or self.is_hub_bypassed or not self.is_indirect)
 
     @property
     def has_news(self) -> bool:

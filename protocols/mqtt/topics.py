@@ -53,6 +53,15 @@ def native_filter(text: str) -> str:
     return ".".join({"+": "*", "#": ">"}.get(level) or native_name(level) for level in text.split("/"))
 
 
+def mqtt_filter(name: str) -> str:
+    """Return the MQTT filter of a native pattern or name.
+
+    >>> mqtt_filter("v1/0.*.%2A.>")
+    'v1.0/+/*/#'
+    """
+    return "/".join({"*": "+", ">": "#"}.get(level) or mqtt_name(level) for level in name.split("."))
+
+
 def checked_name(topic: bytes) -> str:
     """Return the native name of a topic that a client publishes to. Raises MqttError."""
     text = checked_text(topic)

@@ -119,6 +119,8 @@ class TopicRow(MonitorRow, frozen=True, kw_only=True, tag="topic"):
     """A joined topic; ``realm`` is empty on the public network."""
 
     name: Annotated[str, _column("Topic")]
+    mqtt_name: str = ""
+    """The name as MQTT spells it, if the daemon has a listener."""
     realm: Annotated[str, _column("Realm")]
     in_per_s: Annotated[float | None, _column("In/s", "number")]
     out_per_s: Annotated[float | None, _column("Out/s", "number")]

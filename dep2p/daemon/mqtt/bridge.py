@@ -159,7 +159,7 @@ class MqttBridge:
             retry_s = 1.0 if trio.current_time() - started_at > _RETRY_MAX_S else min(2 * retry_s, _RETRY_MAX_S)
             await trio.sleep(retry_s)
         if (old := broker.sessions.get(BRIDGE_CLIENT_ID)) is not None and old.record.token == BRIDGE_LOGIN:
-            broker.space.counts["messages_dropped_session_expired"] += len(old.backlog.entries)
+            broker.space.counts["messages_dropped_session_expired"] += old.backlog.count
             broker.end(old, self._site.clock())
 
     def _subscribe(self, access: ClientAccess) -> None:
@@ -208,6 +208,8 @@ class MqttBridge:
     def _connected(self, nursery: trio.Nursery, stream: _BridgeStream) -> None:
         self._failure = ""
         _logger.info("the MQTT bridge to %s is up", self._config.bridge)
+        if self._config.bridge_version != "5" and self._filters:
+            _logger.warning('MQTT 3.1.1 cannot report messages that the other broker denies: prefer bridge_version "5"')
         nursery.start_soon(stream.keep_alive)
         self._send_states()
 

@@ -21,6 +21,7 @@ from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import ConnectPacket
 from dep2p.protocols.mqtt.passwords import USER_PREFIX, PasswordHash
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
+from dep2p.types import PeerId
 
 READ_BYTES: Final = 65_536
 BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
@@ -44,6 +45,8 @@ class ListenerParts(Struct, frozen=True):
     """The memory of incomplete packets."""
     on_refusal: Callable[[str, MqttError], None]
     """Logs a client's name and its error."""
+    on_unaware: Callable[[str, list[PeerId]], None]
+    """Logs a client's name and the sites that may not know its new subscription."""
 
 
 class MqttConnection:
@@ -242,7 +245,8 @@ class MqttConnection:
             while (chunk := self._outlet.take()) is not None:
                 if self._conversation.has_subscribed:
                     self._conversation.has_subscribed = False
-                    await self._site.interest.wait()
+                    if unaware := await self._site.interest.wait():
+                        self._parts.on_unaware(self.name, unaware)
                 await self._site.store.wait(chunk[0], min(chunk[0], self._conversation.kept_ticket))
                 await self._write(chunk[1])
                 self._conversation.resume(self._site.clock())

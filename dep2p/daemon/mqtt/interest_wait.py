@@ -30,8 +30,8 @@ class InterestWait:
         self._silent = {each for each in self._sites.values() if each is site or each in self._silent}
         self._waiting.wake_all()
 
-    async def wait(self) -> None:
-        """Return when the sites have the subscriptions of this moment."""
+    async def wait(self) -> list[PeerId]:
+        """Wait until the sites have the subscriptions of this moment, and return those that lack them."""
         needed = {
             each: each.interests_sent + bool(each.awaits_interest or each.lacks_sites) for each in self._sites.values()
         }
@@ -45,3 +45,8 @@ class InterestWait:
                 await self._waiting.wait()
         for site in lagging():
             self.failed(site)
+        return [
+            each.peer
+            for each, count in needed.items()
+            if each.interests_confirmed < count or (each.is_indirect and not each.is_up)
+        ]

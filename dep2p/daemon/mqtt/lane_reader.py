@@ -172,7 +172,7 @@ class LaneReader:
         size = message_bytes(message)
         for target in route.targets:
             session, backlog = target.session, target.session.backlog
-            if target.qos and session.outlet is not None and backlog.entries and not backlog.has_room(size):
+            if target.qos and session.outlet is not None and backlog.count and not backlog.has_room(size):
                 if self._stuck.get(session) != backlog.finished:
                     return session
         return None

@@ -35,6 +35,7 @@ _SILENT_S: Final = 5.0
 """After this long without a listener, a member no longer reports what its programs subscribe to."""
 _GATHER_S: Final = 0.1
 """A hub collects the changes of sites for this long, since each goes to all leaves."""
+_NO_HUB_S: Final = 15.0
 _HUB_S: Final = 3.0
 """How long a leaf waits for its hub to announce a listener, before it looks for the other sites itself."""
 _WITHDRAWN_S: Final = 600.0
@@ -65,6 +66,7 @@ class SiteLinks:
         self._directory = broker.federation.directory
         self._ask_at_s = trio.current_time() + _HUB_S
         self._has_asked = False
+        self._had_hub_at_s = trio.current_time()
         self._choice_left_s = _TIMEOUT_S / 3 if joined.membership.topology.is_leaf else 0.0
         self._federation = broker.federation
         self._store = store
@@ -119,8 +121,11 @@ class SiteLinks:
         """Have this leaf's hub list the sites. If that is no site, link to each of those that it names."""
         hub, now = next(iter(self._membership.topology.hubs()), None), trio.current_time()
         if hub is None:
+            if now > self._had_hub_at_s + _NO_HUB_S:
+                self._federation.bypass_hub()
             self._ask_at_s = now + _HUB_S
             return
+        self._had_hub_at_s = now
         if (hub in self._announced or hub in self._federation.sites) and self._readers.has_lanes(hub):
             self._ask_at_s = now + _HUB_S
             self._federation.use_hub(hub)

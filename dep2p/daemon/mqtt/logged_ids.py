@@ -6,12 +6,12 @@ commits the packet id with the message, and takes a repeated PUBLISH only if it 
 
 from collections.abc import Container, Iterable
 from typing import Final
-from zlib import crc32
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.entry import LogEntry
 from dep2p.errors import StoreError
 from dep2p.protocols.mqtt.packets import MqttMessage
+from dep2p.protocols.mqtt.session import digest_of
 
 _NOTE: Final = "packet "
 
@@ -24,8 +24,7 @@ def _key(packet: SessionPacket) -> str:
 
 
 def _digest(message: MqttMessage) -> bytes:
-    """It tells a new message from an old one with the same id, as a snapshot that was put back may have."""
-    return crc32(message.payload, crc32(message.topic)).to_bytes(4)
+    return digest_of(message).to_bytes(4)
 
 
 class LoggedIds:

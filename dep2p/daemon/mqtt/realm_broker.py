@@ -90,6 +90,7 @@ class RealmBroker:
         self._traced = TracedClients(joined.pubsub.router_trace, self.broker.dispatch.table)
         self.broker.dispatch.table.on_reader, space.on_dropped = self._traced.changed, self._traced.dropped
         self.store: BrokerStore = BrokerStore(store, space.journal, restored_mark)
+        space.on_unread = self.store.want_page
         self.publisher: RealmPublisher = RealmPublisher(joined, self.broker, self.clock)
         self._feed = RealmFeed(joined.pubsub, self._rights, self._topics.program_filters, self.publisher, self._take)
         self._feed.on_change = self._on_cover
@@ -141,6 +142,7 @@ class RealmBroker:
             async with trio.open_nursery() as nursery:
                 for task in (self.store.commit.run, self.publisher.run, self.publisher.plain.run, self._confirm):
                     nursery.start_soon(task)
+                nursery.start_soon(self.store.read_pages, self.broker, self.clock)
                 await nursery.start(self._links.run)
                 task_status.started()
                 await self._keep_time()

@@ -41,6 +41,7 @@ from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
 from dep2p.storage.kinds import MQTT_STORE
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.sqlite.integrity import restored_mark
+from dep2p.types import PeerId
 
 _logger = logging.getLogger("dep2p.daemon.mqtt")
 _CONNECT_TIMEOUT_S: Final = 10.0
@@ -75,6 +76,7 @@ class MqttServer:
             SharedPool(config.connections_max),
             SharedPool(max(1, config.memory_bytes_max // 4)),
             self._log,
+            self._log_unaware,
         )
         self._bridge_rights = bridge_rights(config)
         self._origins = [each.lower().rstrip("/") for each in config.origins]
@@ -114,7 +116,7 @@ class MqttServer:
             problem=self._problem if self.site is None else "",
             connections=len(self.connections),
             sessions=len(sessions),
-            backlog=sum(len(each.backlog.entries) for each in sessions),
+            backlog=sum(each.backlog.count for each in sessions),
             sites_backlog=sum(each.backlog for each in self.sites()),
         )
 
@@ -322,6 +324,13 @@ class MqttServer:
 
     def _log(self, client: str, error: MqttError, kind: str = "errors") -> None:
         self._log_line(kind, f"the MQTT client {client!r} got {error.reason.name!r}: {str(error)!r}")
+
+    def _log_unaware(self, client: str, sites: list[PeerId]) -> None:
+        self._log_line(
+            "errors",
+            f"the MQTT client {client!r} has subscribed while {len(sites)} of the sites, such as {sites[0]}, do not "
+            "answer: until they do, they keep no messages for a new filter",
+        )
 
     def _log_line(self, kind: str, text: str) -> None:
         if self._lines[kind].take(trio.current_time()):

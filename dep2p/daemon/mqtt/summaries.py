@@ -17,7 +17,7 @@ def client_summary(session: MqttSession) -> MqttClientSummary:
         persistent=bool(record.expiry_s),
         expires_at_s=None if record.left_at_s is None else record.left_at_s + record.expiry_s,
         subscriptions=tuple(record.filters),
-        backlog=len(session.backlog.entries),
+        backlog=session.backlog.count,
         backlog_bytes=session.backlog.size_bytes,
         in_flight=len(session.in_flight),
         dropped=session.dropped,
@@ -30,7 +30,7 @@ def site_summary(site: MqttSite, logged: int, logged_bytes: int) -> MqttSiteSumm
         peer=site.peer,
         reachable=site.is_up,
         subscriptions=tuple(site.record.interest.names),
-        backlog=len(site.backlog.entries) + logged,
+        backlog=site.backlog.count + logged,
         backlog_bytes=site.backlog.size_bytes + logged_bytes,
         dropped=site.dropped,
     )

@@ -22,7 +22,7 @@ def _figures(broker: MqttBroker, uptime_s: int) -> dict[str, object]:
         "clients/disconnected": len(sessions) - connected,
         "clients/total": len(sessions),
         "subscriptions/count": sum(len(each.record.filters) for each in sessions),
-        "store/messages/count": sum(len(each.backlog.entries) for each in sessions),
+        "store/messages/count": sum(each.backlog.count for each in sessions),
         "bytes/received": counts["bytes_received"],
         "bytes/sent": counts["bytes_sent"],
         "messages/received": counts["messages_published"],

@@ -18,8 +18,13 @@ from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Error, Locator, Page, expect
 
 from bench.dashboard.browser import CHROMIUM, chromium
+from bench.harness.servers import free_port
+from bench.messaging.daemon import directory_in
+from dep2p import Realm
 from tests.daemon.dashboard.scene import MARKUP, WAIT_S, Scene, live_scene, until
 from tests.daemon.dashboard.views import screens_of_top, show
+from tests.daemon.mqtt.world import connect_packet, packet, string
+from tests.daemon.processes import DaemonProcess
 from tests.services.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
@@ -394,3 +399,20 @@ def test_the_page_says_that_its_daemon_is_dead_and_goes_on_after_the_restart(sce
     expect(connection(page)).to_have_text("live")
     expect(page.get_by_role("row").filter(has_text="invoices")).to_contain_text("1,284")
     until(lambda: scene.state_of("bob") == "up", "ann is back in the realm")
+
+
+def test_mqtt_clients_and_their_topics_are_shown_in_mqtts_spelling(browser: Browser) -> None:
+    port = free_port()
+    with (
+        directory_in(Realm.generate("farm")) as place,
+        closing(DaemonProcess(Path(place), "--set", f"mqtt.listen=127.0.0.1:{port}")) as daemon,
+        closing(browser.new_page()) as page,
+    ):
+        page.goto(daemon.wait_ready().post("/v1/dashboard/logins", {})["url"])
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            client.sendall(connect_packet(MARKUP) + packet(0x82, b"\0\1\0" + string("v1.0/+/temp") + b"\1"))
+            expect(page.get_by_text("MQTT clients: 1 of 1 connected")).to_be_visible()
+            expect(page.get_by_role("row").filter(has_text=MARKUP)).to_contain_text("v1.0/+/temp")
+            assert not findings(page, "overview-with-mqtt")
+            page.get_by_role("navigation").get_by_role("link", name="Topics", exact=True).click()
+            expect(page.get_by_text("(MQTT: v1.0/+/temp)")).to_be_visible()

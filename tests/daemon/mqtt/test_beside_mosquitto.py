@@ -14,6 +14,7 @@ import trio
 
 from bench.harness.servers import free_port
 from dep2p.cli.commands.mosquitto_conf import import_mosquitto
+from tests.daemon.mqtt.test_logins import password_line
 from tests.daemon.mqtt.world import RawClient, connect_packet, open_sites, packet, string
 
 MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
@@ -190,3 +191,24 @@ async def test_a_bridge_does_not_trust_an_unknown_certificate(tmp_path, caplog):
         async with open_sites(bridge=f"127.0.0.1:{port}", bridge_out=("#",)) as (site,):
             await until(lambda: "CERTIFICATE_VERIFY_FAILED" in caplog.text)
             assert not site.server.clients()[0].connected
+
+
+@pytest.mark.parametrize("version", ["5", "3.1.1"])
+async def test_a_bridge_logs_in_once_its_password_file_is_right(tmp_path, caplog, version):
+    port, secret = free_port(), tmp_path / "secret"
+    (tmp_path / "users").write_text(password_line("farm", "pass wörd"))
+    secret.write_text("hunter2")
+    bridge = {"out": ("#",), "tls": False, "user": "farm", "password_file": str(secret), "version": version}
+    settings = {f"bridge_{key}": value for key, value in bridge.items()}
+    async with (
+        mosquitto(tmp_path / "conf", f"listener {port} 127.0.0.1\npassword_file {tmp_path}/users\n"),
+        await dial(port) as stream,
+        open_sites(bridge=f"127.0.0.1:{port}", prefix="barn/", **settings) as (site,),
+    ):
+        far = await log_in(stream, "far", "#", user="farm", password="pass wörd")
+        await until(lambda: "NOT_AUTHORIZED" in caplog.text)
+        await publish(await log_in(site.open(), "sensor"), ["temp"])
+        secret.write_bytes("pass wörd\r\n".encode("utf-8-sig"))
+        assert far.parse(*await far.read(3, wait_s=WAIT_S)).topic == "temp"
+    assert "hunter2" not in caplog.text
+    assert ("cannot report" in caplog.text) == (version != "5")

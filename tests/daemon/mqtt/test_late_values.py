@@ -1,4 +1,4 @@
-"""A retained message reaches another site twice: live, and as a value."""
+"""Retained values that reach another site apart from their live messages."""
 
 import pytest
 import trio
@@ -12,6 +12,8 @@ from tests.daemon.mqtt.world import PERSISTENT, open_sites
 @pytest.mark.parametrize("qos", [0, 2])
 async def test_a_client_that_subscribes_between_the_two_gets_it_once(autojump_clock, monkeypatch, qos):
     perform, subscribed = RetainedValues._perform, trio.Event()
+
+    monkeypatch.setattr("dep2p.daemon.mqtt.headers._TAGGED_SITES_MAX", 0)  # as among very many sites
 
     async def delayed(*arguments):
         await subscribed.wait()

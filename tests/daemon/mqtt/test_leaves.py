@@ -77,3 +77,15 @@ async def test_the_hub_publishes_a_lost_leafs_will_once(autojump_clock, has_cras
         assert set(await watcher.payloads(wait_s=90)) == (set() if has_crashed else {b"online"})
         await device.drop()
         assert (await watcher.payloads(wait_s=1), await worker.payloads()) == ([] if has_crashed else [b"offline"], [])
+
+
+async def test_leaves_that_can_reach_each_other_go_on_without_their_hub(autojump_clock):
+    network = MemoryNetwork()
+    async with hub_and_leaves(2, network) as sites:
+        hub, one, other = sites
+        await one.node.connect(other.node.listen_addrs()[0])
+        isolate(network, hub, sites)
+        reader = await other.subscriber("a")
+        await trio.sleep(60)
+        await publish_all(await one.connect(), "a", 1)
+        assert await reader.payloads(wait_s=60) == NUMBERS

@@ -135,3 +135,40 @@ async def test_pubacks_in_order_are_stored_without_a_commit_each(autojump_clock)
         assert site.store.statistics().commits - before <= 2
         await site.restart()
         assert await (await site.connect("r", **PERSISTENT)).payloads() == [b"9"]
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+async def test_an_absent_clients_backlog_is_read_from_disk_in_pages(autojump_clock, has_restarted):
+    payloads = [b"%d" % each + bytes(900 if each % 3 else 20_000) for each in range(300)]
+    async with open_sites() as (site,):
+        for name in "abc":
+            await (await site.subscriber("a", name, **PERSISTENT)).drop()
+        free_bytes, writer = site.server.site.broker.space.free_bytes, await site.connect()
+        for each in payloads:
+            await writer.publish("a", each, 1)
+        if has_restarted:
+            await site.restart()
+        broker = site.server.site.broker
+        backlog = broker.sessions["a"].backlog
+        assert not backlog.entries
+        assert not any(each.data for each in backlog.shared.values())
+        assert site.server.status().backlog == 900
+        slow = await site.connect("a", clean=False, properties=PERSISTENT["properties"] + b"\x21\0\1")
+        assert await slow.payloads(ack=False) == payloads[:1]
+        assert len(backlog.entries) < 50
+        await site.subscriber("a", "c")
+        for name in "ab":
+            assert await (await site.connect(name, **PERSISTENT)).payloads() == payloads
+        assert broker.space.free_bytes == free_bytes
+
+
+async def test_a_stored_qos_2_id_hides_no_other_message(autojump_clock):
+    async with open_sites() as (site,):
+        await site.subscriber("a", "r", **PERSISTENT)
+        for payload in (b"in the snapshot", b"new", b"new"):
+            await site.restart()
+            writer = await site.connect("w", **PERSISTENT)
+            await writer.send(writer.publish_packet("a", payload, 2))
+            assert await writer.read(5)
+        assert await (await site.connect("r", **PERSISTENT)).payloads() == [b"in the snapshot", b"new"]
+        assert site.server.counts["publishes_refused"] == 1

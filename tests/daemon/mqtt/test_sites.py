@@ -261,10 +261,12 @@ async def test_a_message_that_is_published_at_another_site_right_after_suback_ar
         assert await reader.payloads() == [b"x"]
 
 
-async def test_a_site_that_does_not_answer_delays_only_the_first_suback(autojump_clock):
+async def test_a_site_that_does_not_answer_delays_only_the_first_suback(autojump_clock, caplog):
+    caplog.set_level("INFO")
     network = MemoryNetwork()
     async with open_sites(2, network=network) as sites:
         isolate(network, sites[0], sites, is_noticed=False)
         reader = await sites[0].subscriber("a")
+        assert f"{sites[1].node.peer_id}, do not answer" in caplog.text
         await reader.send(packet(0x82, b"\0\7\0" + string("b") + b"\1"))
         assert await reader.read(9)

@@ -488,6 +488,11 @@ SHOWN: Final = (
         "Raise the client's session expiry, or mqtt.session_expiry_max_s.",
     ),
     ShownCounters(
+        "mqtt_messages_dropped_overtaken", "drops", "topics",
+        "MQTT messages of QoS 0 from another site were dropped, because later ones had arrived long before",
+        "The link to that site is overloaded. Publish with QoS 1 to keep such messages.",
+    ),
+    ShownCounters(
         "mqtt_messages_dropped_too_large", "drops", "topics",
         "Messages were larger than their MQTT clients accept",
         "Raise the clients' maximum packet size.",

@@ -167,6 +167,7 @@ def _topics(at: TableReading) -> Iterator[AnyRow]:
         key = f"{topic.realm_id}/{topic.topic}"
         yield rows.TopicRow(
             key=key,
+            mqtt_name="" if at.control.mqtt is None or not topic.realm else _in_mqtt(topic.topic),
             name=topic.topic,
             realm=topic.realm or "",
             in_per_s=at.rates.per_s(("topic in", key), shared.activity.received, at.now),
@@ -390,6 +391,12 @@ def _events(at: TableReading) -> Iterator[AnyRow]:
         )
 
 
+def _in_mqtt(name: str) -> str:
+    from dep2p.protocols.mqtt.topics import mqtt_filter  # only a daemon with a listener loads that package
+
+    return mqtt_filter(name)
+
+
 def _mqtt_clients(at: TableReading) -> Iterator[AnyRow]:
     for each in () if at.control.mqtt is None else at.control.mqtt.clients():
         yield rows.MqttClientRow(
@@ -413,7 +420,7 @@ def _mqtt_sites(at: TableReading) -> Iterator[AnyRow]:
             peer=each.peer,
             peer_name=at.names.get(each.peer, ""),
             state="up" if each.reachable else "down",
-            subscriptions=filters_text(each.subscriptions),
+            subscriptions=filters_text(tuple(map(_in_mqtt, each.subscriptions))),
             backlog=each.backlog,
             backlog_bytes=each.backlog_bytes,
             dropped=each.dropped,

@@ -13,7 +13,9 @@ const NODES_DRAWN = 16;
 const isPattern = (name, realm) => Boolean(realm) && /(^|\.)[*>](\.|$)/.test(name);
 
 const topicCells = {
-  name: ({ name, realm }) => html`<a href=${href("topic", { realm, name })}>${plain(name)}</a>`,
+  name: ({ name, realm, mqtt_name }) =>
+    html`<a href=${href("topic", { realm, name })}>${plain(name)}</a>
+      ${mqtt_name && mqtt_name !== name && ` (MQTT: ${plain(mqtt_name)})`}`,
   realm: ({ realm }) => plain(realm) || "public network",
 };
 
