@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.errors import Dep2pError, HandlerError
 from dep2p.gossipsub.patterns import PatternSet, has_wildcard, matches, pattern_tokens
@@ -72,7 +73,7 @@ class _Viewers:
         self._pubsub = pubsub
         self._membership = membership
         self._names: Counter[str] = Counter()
-        self._answers: dict[tuple[PeerId, str], _ViewerAnswer] = {}
+        self._answers: FIFOCache[tuple[PeerId, str], _ViewerAnswer] = FIFOCache(_ANSWERS_MAX)
 
     @asynccontextmanager
     async def viewing(self, name: str) -> AsyncGenerator[None, None]:
@@ -118,8 +119,6 @@ class _Viewers:
 
     async def _only_views(self, peer: PeerId, topic: str) -> bool:
         began_at, answer = trio.current_time(), self._answers.setdefault((peer, topic), _ViewerAnswer())
-        if len(self._answers) > _ANSWERS_MAX:
-            del self._answers[next(iter(self._answers))]
         async with answer.turn:  # concurrent publishes share a question, and keep their order
             if began_at > answer.valid_until:
                 asked_at, said = trio.current_time(), b""

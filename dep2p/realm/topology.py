@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.errors import PeerNotFoundError
 from dep2p.host.connection_interest import ConnectionInterest
@@ -98,7 +99,7 @@ class Topology:
         self._spares_at = 0.0
         self._created_at = math.inf
         self._started_at = math.inf
-        self._missed: dict[PeerId, float] = {}
+        self._missed: FIFOCache[PeerId, float] = FIFOCache(_MISSED_MAX)
         """When the last dial of each member failed."""
 
     @property
@@ -244,10 +245,7 @@ class Topology:
 
         A member is up before it has a reservation at a relay, so this also dials an address that arrives meanwhile.
         """
-        self._missed.pop(peer, None)
         self._missed[peer] = trio.current_time()
-        if len(self._missed) > _MISSED_MAX:
-            del self._missed[next(iter(self._missed))]
         may_be_called = bool(self._host.listen_addrs())
         if self._overlay.counts_as_up(peer) and (may_be_called or not tried):
             if may_be_called:

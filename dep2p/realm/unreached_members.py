@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.errors import PeerNotFoundError
 from dep2p.protocols.realm.marks import CHAINS_FEATURE
@@ -23,7 +24,7 @@ class UnreachedMembers:
 
     def __init__(self, table: MemberTable) -> None:
         self._table = table
-        self._failed_at: dict[PeerId, float] = {}
+        self._failed_at: FIFOCache[PeerId, float] = FIFOCache(_MEMBERS_MAX)
 
     @contextmanager
     def dialing(self, peer: PeerId) -> Generator[None]:
@@ -35,8 +36,6 @@ class UnreachedMembers:
             now = trio.current_time()
             if (isinstance(error, PeerNotFoundError) or now - began_at >= _HANGING_S) and self._lacks_relay(peer):
                 self._failed_at[peer] = now
-                if len(self._failed_at) > _MEMBERS_MAX:
-                    del self._failed_at[next(iter(self._failed_at))]
             raise
 
     def forget(self, peer: PeerId) -> None:

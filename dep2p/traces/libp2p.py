@@ -10,7 +10,6 @@ import gzip
 import json
 import re
 import zlib
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Final, NamedTuple, TypeGuard
 
 import base58
 import zstandard
+from cachetools import FIFOCache
 
 from dep2p.base.encoding.protobuf import LENGTH, VARINT, ProtoReader
 from dep2p.base.encoding.varint import find_varint
@@ -151,7 +151,7 @@ class _MessageMemory:
     """The topic and first sender of the latest messages: tracers before 2021 name them only in publishes and RPCs."""
 
     def __init__(self) -> None:
-        self._first: OrderedDict[tuple[str, bytes], tuple[str, str | None]] = OrderedDict()
+        self._first: FIFOCache[tuple[str, bytes], tuple[str, str | None]] = FIFOCache(_REMEMBERED_MAX)
 
     def complete(self, event: schema.TraceEvent) -> None:
         if isinstance(event, schema.PublishEvent):
@@ -163,8 +163,6 @@ class _MessageMemory:
             topic, sender = self._first.setdefault((event.node, event.msg), (event.topic, event.peer))
             event.topic = event.topic or topic
             event.peer = sender if event.peer == UNKNOWN_PEER else event.peer
-        while len(self._first) > _REMEMBERED_MAX:
-            self._first.popitem(last=False)
 
 
 # Events ---------------------------------------------------------------------------------------------------------------

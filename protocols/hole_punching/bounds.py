@@ -1,7 +1,8 @@
 """Bounds of the dials that peers can make a node do by hole punching. Pure."""
 
-from collections import OrderedDict
 from typing import Final, Literal
+
+from cachetools import LRUCache
 
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.types import PeerId
@@ -28,7 +29,7 @@ class PunchBounds:
 
     def __init__(self) -> None:
         self._under_way: dict[PeerId, None] = {}
-        self._buckets: OrderedDict[PeerId, TokenBucket] = OrderedDict()
+        self._buckets: LRUCache[PeerId, TokenBucket] = LRUCache(_PEERS_MAX)
         self._unproven = TokenBucket(UNPROVEN_PER_S, UNPROVEN_BURST)
 
     def begin(self, peer: PeerId, *, is_member: bool, now_s: float) -> RefusedPunch | None:
@@ -55,10 +56,7 @@ class PunchBounds:
     def _bucket(self, peer: PeerId) -> TokenBucket:
         bucket = self._buckets.get(peer)
         if bucket is None:
-            if len(self._buckets) >= _PEERS_MAX:
-                self._buckets.popitem(last=False)
             bucket = self._buckets[peer] = TokenBucket(PER_PEER_PER_S, PER_PEER_BURST)
-        self._buckets.move_to_end(peer)
         return bucket
 
 

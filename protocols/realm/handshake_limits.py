@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from cachetools import FIFOCache
+
 from dep2p.types import PeerId
 
 _WINDOW_S: Final = 60.0
@@ -47,7 +49,7 @@ class FailureLimit:
     def __init__(self, per_min: int) -> None:
         """``per_min``: a peer with this many failures in a minute is refused; 0 means no limit."""
         self._per_min = per_min
-        self._failures: dict[PeerId, list[float]] = {}
+        self._failures: FIFOCache[PeerId, list[float]] = FIFOCache(_PEERS_MAX)
 
     def __len__(self) -> int:
         """Peers remembered."""
@@ -67,6 +69,4 @@ class FailureLimit:
         times = self._failures.pop(peer, None)
         if times is None:
             times = []
-            if len(self._failures) >= _PEERS_MAX:
-                del self._failures[next(iter(self._failures))]
         self._failures[peer] = [*times, now][-self._per_min :]

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from cachetools import FIFOCache
 from msgspec import Struct
 
 from dep2p.protocols.addresses.dialable import DialTarget, dial_target
@@ -102,7 +103,7 @@ class PeerSelection:
         self._candidates: dict[PeerId, _Candidate] = {}
         self._kept: dict[PeerId, None] = {}
         self._probes: dict[PeerId, _ActiveProbe] = {}
-        self._targets: dict[DialTarget, _TargetHistory] = {}
+        self._targets: FIFOCache[DialTarget, _TargetHistory] = FIFOCache(TARGETS_MAX)
         self._next_check: float | None = None
         """When to look for candidates to probe; None when none waits."""
         self._checked_at = 0.0
@@ -290,8 +291,6 @@ class PeerSelection:
         """Count a dial as failed until a member proves itself there."""
         history = self._targets.pop(target, None) or _TargetHistory()
         self._targets[target] = history
-        if len(self._targets) > TARGETS_MAX:
-            del self._targets[next(iter(self._targets))]
         history.failures += 1
         excess = history.failures - (GOOD_TARGET_FAILURES_MAX if history.was_good else 0)
         if excess > 0:

@@ -1,5 +1,6 @@
 """Bounds of a relay, and the peer that asks it."""
 
+from cachetools import FIFOCache
 from msgspec import Struct
 
 from dep2p.base.token_bucket import TokenBucket
@@ -82,15 +83,13 @@ class AskRates:
         self._member_factor = member_factor
         self._per_s = per_s
         self._burst = burst
-        self._buckets: dict[tuple[bool, str], TokenBucket] = {}
+        self._buckets: FIFOCache[tuple[bool, str], TokenBucket] = FIFOCache(_BUCKETS_MAX)
 
     def may_ask(self, requester: RelayRequester, now_s: float) -> bool:
         """Take a token; False when there is none."""
         key = (requester.is_member, requester.peer if requester.is_member else requester.block)
         bucket = self._buckets.get(key)
         if bucket is None:
-            if len(self._buckets) >= _BUCKETS_MAX:  # the oldest is evicted, and starts over with a full bucket
-                del self._buckets[next(iter(self._buckets))]
             factor = self._member_factor if requester.is_member else 1
             bucket = self._buckets[key] = TokenBucket(factor * self._per_s, factor * self._burst)
         return not bucket.take(now_s)

@@ -15,6 +15,7 @@ from typing import Annotated, Final
 
 import msgspec
 import trio
+from cachetools import FIFOCache
 
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_bytes
 from dep2p.base.files.checksums import checked_text, with_checksum_line
@@ -55,7 +56,7 @@ class DashboardLogins:
         self._path = path
         self._ttl_s = ttl_s
         self._clock = clock
-        self._links: dict[str, DashboardLogin] = {}
+        self._links: FIFOCache[str, DashboardLogin] = FIFOCache(LOGINS_MAX)
         self._logins: dict[str, DashboardLogin] = {}
         self._requests: dict[trio.CancelScope, str] = {}
         self._writing = trio.Lock()
@@ -79,8 +80,6 @@ class DashboardLogins:
     def new_link(self, *, read_only: bool) -> str:
         """Return the token of a new link."""
         token = entropy.token_urlsafe(24)
-        if len(self._links) >= LOGINS_MAX:
-            del self._links[next(iter(self._links))]
         self._links[_digest(token)] = DashboardLogin(_digest(token), read_only, self._clock() + LINK_TTL_S)
         return token
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.daemon.asgi import ASGIApp, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
@@ -84,7 +85,7 @@ class RemoteControl:
         self._bounds = bounds
         self._counts = counts
         self._unproven: dict[_UnprovenConnection, None] = {}
-        self._failures: dict[str, tuple[int, float]] = {}
+        self._failures: FIFOCache[str, tuple[int, float]] = FIFOCache(_BLOCKS_LOGGED_MAX)
         """Wrong tokens of an address block since its last log line, and when that was."""
 
     @property
@@ -160,8 +161,6 @@ class RemoteControl:
             )
             count, logged_s = 0, now_s
         self._failures[block] = (count, logged_s)
-        if len(self._failures) > _BLOCKS_LOGGED_MAX:
-            del self._failures[next(iter(self._failures))]
 
 
 class _Caller:

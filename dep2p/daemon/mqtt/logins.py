@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.base.files.bounded_files import read_text
 from dep2p.base.seams import threads
@@ -44,7 +45,7 @@ class MqttLogins:
         self._loaded = self._version()
         self._passwords, self._acl = self._read()
         self._hashing = trio.Lock()
-        self._failures: dict[tuple[str, int | None], TokenBucket] = {}
+        self._failures: FIFOCache[tuple[str, int | None], TokenBucket] = FIFOCache(_BUCKETS_MAX)
         self.is_used: bool = bool(config.password_file or config.acl_file or config.allow_anonymous)
         """Whether a client without a token counts as a user, and not as the daemon's owner."""
 
@@ -122,6 +123,4 @@ class MqttLogins:
 
     def _bucket(self, key: tuple[str, int | None], rate_per_s: float, burst: int) -> TokenBucket:
         bucket = self._failures[key] = self._failures.pop(key, TokenBucket(rate_per_s, burst))
-        if len(self._failures) > _BUCKETS_MAX:
-            del self._failures[next(iter(self._failures))]
         return bucket

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.counters import Counters
@@ -44,8 +45,8 @@ class SmallSegments:
 
     def __init__(self, counters: Counters) -> None:
         self._counters = counters
-        self._until_s: dict[str, float] = {}
-        self._suspect_until_s: dict[PeerId, float] = {}
+        self._until_s: FIFOCache[str, float] = FIFOCache(HOSTS_MAX)
+        self._suspect_until_s: FIFOCache[PeerId, float] = FIFOCache(HOSTS_MAX)
 
     def on_event(self, event: HostEvent) -> None:
         """Note the host of a TCP connection over which nothing has come any more."""
@@ -63,8 +64,6 @@ class SmallSegments:
             now_s = trio.current_time()
             if now_s < self._suspect_until_s.pop(connection.peer, now_s):
                 self.note(connection.remote_addr)
-            if len(self._suspect_until_s) >= HOSTS_MAX:
-                del self._suspect_until_s[next(iter(self._suspect_until_s))]
             self._suspect_until_s[connection.peer] = now_s + KEPT_S
 
     def note(self, remote_addr: str) -> None:
@@ -72,9 +71,6 @@ class SmallSegments:
         target = dial_target(remote_addr)
         if target is None or "/tcp/" not in remote_addr or "/p2p-circuit" in remote_addr:
             return
-        self._until_s.pop(target.host, None)
-        if len(self._until_s) >= HOSTS_MAX:
-            del self._until_s[next(iter(self._until_s))]
         self._until_s[target.host] = trio.current_time() + KEPT_S
         logger.debug("%s went silent: the next dials there use small segments", target.host)
 

@@ -4,11 +4,12 @@ Received messages belong to their requester (a member, or this node's programs) 
 its connection is lost. Afterwards they are redelivered. RocketMQ calls this a simple consumer; nothing here is retried.
 """
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.errors import NotInFlightError, QueueConsumerClosedError, QueueExistsError, QueueFullError
 from dep2p.protocols.queues import consumer as core
@@ -73,8 +74,8 @@ class Receiver:
         self._waiters: deque[_Waiter] = deque()
         self._spare: list[Key] = []
         """Messages that arrived while no receive was waiting, and must be released."""
-        self._attempts: OrderedDict[str, list[tuple[Key, int]]] = OrderedDict()
-        self._ended: OrderedDict[str, None] = OrderedDict()
+        self._attempts: FIFOCache[str, list[tuple[Key, int]]] = FIFOCache(_ATTEMPTS_REMEMBERED)
+        self._ended: FIFOCache[str, None] = FIFOCache(_ATTEMPTS_REMEMBERED)
         """Ids of abandoned attempts. They get no messages, even if they arrive late."""
         if isinstance(channel, ExclusiveChannel):
             channel.attach_receiver(self.core)
@@ -169,8 +170,6 @@ class Receiver:
             self._attempts[attempt_id] = [
                 ((each.delivery.partition, each.delivery.message.seq), each.delivery.attempts) for each in received
             ]
-            if len(self._attempts) > _ATTEMPTS_REMEMBERED:
-                self._attempts.popitem(last=False)
         return received
 
     def _release(self, waiter: _Waiter) -> None:
@@ -180,8 +179,6 @@ class Receiver:
     def end(self, attempt_id: str) -> None:
         """Give up a receive: release the messages that it got, or gets yet."""
         self._ended[attempt_id] = None
-        if len(self._ended) > _ATTEMPTS_REMEMBERED:
-            self._ended.popitem(last=False)
         for waiter in self._waiters:
             if waiter.attempt_id == attempt_id:
                 waiter.arrived.set()

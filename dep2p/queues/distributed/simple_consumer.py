@@ -7,11 +7,11 @@ or when the caller is gone, is given back at its node untried (`dep2p.queues.rem
 
 import contextlib
 import logging
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from dep2p.errors import (
@@ -72,9 +72,9 @@ class DistributedSimpleConsumer:
         """Set when the queue's partitions have changed."""
         self._at = at
         self._start = start
-        self._channels: OrderedDict[str, None] = OrderedDict()
+        self._channels: FIFOCache[str, None] = FIFOCache(_CHANNELS_MAX)
         """Channels that exist in all partitions."""
-        self._attempts: OrderedDict[tuple[str, str], list[ShardAnswer]] = OrderedDict()
+        self._attempts: FIFOCache[tuple[str, str], list[ShardAnswer]] = FIFOCache(_ATTEMPTS_MAX)
         self._failing: dict[str, float] = {}
         self._turn = 0
         self._checked_s = float("-inf")
@@ -161,8 +161,6 @@ class DistributedSimpleConsumer:
                     )
                 )
                 self._channels[asked.channel] = None
-                if len(self._channels) > _CHANNELS_MAX:
-                    self._channels.popitem(last=False)
             self.check_soon()
             receiving = ShardReceive(self, await self._readable(used, asked), asked, deadline_s, is_last=is_last)
             try:
@@ -187,8 +185,6 @@ class DistributedSimpleConsumer:
                     self._channels.clear()
         if asked.attempt_id and messages:
             self._attempts[asked.channel, asked.attempt_id] = receiving.taken
-            if len(self._attempts) > _ATTEMPTS_MAX:
-                self._attempts.popitem(last=False)
         return ReceivedMessages(messages=tuple(messages))
 
     async def _readable(self, used: Placement, asked: ReceiveMessages) -> Placement:

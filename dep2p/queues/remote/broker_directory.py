@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.errors import (
     Dep2pError,
@@ -167,15 +168,13 @@ class BrokerDirectory:
         self._counters = counters
         self._is_owner = is_owner
         self._allowing_for = allowing_for
-        self._broker_directory: dict[PeerId, BrokerRoute] = {}
+        self._broker_directory: FIFOCache[PeerId, BrokerRoute] = FIFOCache(_ROUTES_MAX)
         self._wake = trio.Event()
 
     def to(self, peer: PeerId) -> BrokerRoute:
         """Return the route to the member of that name."""
         broker_route = self._broker_directory.get(peer)
         if broker_route is None:
-            if len(self._broker_directory) >= _ROUTES_MAX:
-                del self._broker_directory[next(iter(self._broker_directory))]
             broker_route = self._broker_directory[peer] = BrokerRoute(
                 self._pool, self._rights, peer, self._counters, self._is_owner, self._allowing_for
             )

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final, cast
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.limits import Limits
@@ -124,7 +125,7 @@ class QueueService:
             ownership, rights, realm_id, host.peer_id, self._queues_at, self._allowing_for
         )
         """The controller of queues whose partitions are on several nodes."""
-        self._distributed: dict[tuple[PeerId, str], DistributedQueue] = {}
+        self._distributed: FIFOCache[tuple[PeerId, str], DistributedQueue] = FIFOCache(_DISTRIBUTED_MAX)
         self.receivings: Receivings = Receivings(self._counters, self._start_soon, rng)
         self._pool: LinkPool[QueueLink] = LinkPool(gate, self.protocol, limits, self._counters, self._make_link)
         self._broker_directory = BrokerDirectory(
@@ -462,8 +463,6 @@ class QueueService:
                 self.receivings,
                 self._start_soon,
             )
-            while len(self._distributed) >= _DISTRIBUTED_MAX:
-                del self._distributed[next(iter(self._distributed))]
             self._distributed[peer, name] = found
         return found
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 import trio
+from cachetools import FIFOCache
 
 import dep2p
 from dep2p.api.control.losses import MQTT_MESSAGES
@@ -118,10 +119,10 @@ class NodeMonitor:
 
     def _forget(self) -> None:
         self._rates = CountRates()
-        self._tables: dict[_Subject, _Rows] = {}
+        self._tables: FIFOCache[_Subject, _Rows] = FIFOCache(_TABLES_KEPT)
         self._names: dict[str, str] = {}
         self._history = FigureHistory(_NODE_SERIES, _READINGS)
-        self._subjects: dict[_Subject, FigureHistory] = {}
+        self._subjects: FIFOCache[_Subject, FigureHistory] = FIFOCache(_SUBJECTS_MAX)
         self._overview: tuple[NodeFigures, tuple[Attention, ...]] | None = None
         self._overview_until_s = 0.0
         self._free_bytes: int | None = None
@@ -216,8 +217,6 @@ class NodeMonitor:
             return self._history
         subject: _Subject = (query.table, query.realm or "", query.subject)
         history = self._subjects.pop(subject, None) or FigureHistory(_SUBJECT_SERIES[query.table], _READINGS)
-        if len(self._subjects) >= _SUBJECTS_MAX:
-            del self._subjects[next(iter(self._subjects))]
         self._subjects[subject] = history
         return history
 
@@ -238,8 +237,6 @@ class NodeMonitor:
                         break
                     await trio.lowlevel.cancel_shielded_checkpoint()  # the next viewer gets the rows of one that left
                 kept = _Rows(rows, now, now + _rest_s(cost_s, len(rows)))
-            if len(self._tables) >= _TABLES_KEPT:
-                del self._tables[next(iter(self._tables))]
             self._tables[key] = kept
             return kept
 
