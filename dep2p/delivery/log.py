@@ -22,7 +22,6 @@ from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.receipts import EXPENDABLE, UNSTORED, Receipt, Statuses
 from dep2p.delivery.sender import HeldParcels, LaneUploads, PeerSender, window_items
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
-from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeError, StreamClosedError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Host
@@ -38,7 +37,7 @@ from dep2p.protocols.delivery.lanes import (
 )
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
-from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus
+from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.delivery_store import InboxRow, OutboxRow, SendWindowRow
 from dep2p.types import PeerId
@@ -430,22 +429,8 @@ class MessageLog:
 
     def notify_watchers(self, message: Receipt, state: DeliveryState) -> None:
         """Report a change to those that follow all of them."""
-        status: DeliveryStatus | None = None
         for watcher in () if message.lane in _FOR_OTHERS else self.watchers:
-            if type(watcher) is TracedStatuses:
-                watcher.record(message, state, self.context.realm_id)
-                continue
-            status = status or DeliveryStatus(
-                message.id,
-                message.peer,
-                message.name,
-                state,
-                message.tries,
-                message.reason,
-                self.context.realm_id,
-                message.may_have_been_taken,
-            )
-            watcher.put(status)
+            watcher.record(message, state, self.context.realm_id)
 
 
 def _harmless_end(message: Receipt) -> str:

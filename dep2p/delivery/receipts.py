@@ -14,7 +14,7 @@ from dep2p.protocols.delivery.lanes import LANE_SPAN
 from dep2p.protocols.delivery.sender import Outgoing
 from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus, raise_unless_acknowledged
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
-from dep2p.types import PeerId
+from dep2p.types import PeerId, RealmId
 
 EXPENDABLE: Final = 1 << 8
 """A flag of a record: see `LogEntry.is_expendable`."""
@@ -150,6 +150,11 @@ class Statuses:
         """Stop taking changes; earlier ones can still be read."""
         self._watchers.pop(self, None)
         self._lot.unpark_all()
+
+    def record(self, message: Receipt, state: DeliveryState, realm: RealmId) -> None:
+        """Do `put` for a message's new state. Called by the service."""
+        outcome = message.tries, message.reason, realm, message.may_have_been_taken
+        self.put(DeliveryStatus(message.id, message.peer, message.name, state, *outcome))
 
     def put(self, status: DeliveryStatus) -> None:
         """Add a change. Called by the service."""

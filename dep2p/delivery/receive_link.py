@@ -15,7 +15,6 @@ from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.delivery.arrival import Arrival, ArrivalReader, TopicVerdict, message_of_record
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.signatures import SignedRecords
-from dep2p.delivery.trace_events import delivery_message_id
 from dep2p.errors import Dep2pError, HandlerError, ProtocolError, SealedContentError, StreamClosedError
 from dep2p.gossipsub.patterns import matches
 from dep2p.host.interface import ByteStream
@@ -24,7 +23,15 @@ from dep2p.messaging.worker_pool import restore_context
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX, decode_records
-from dep2p.protocols.delivery.wire import Ack, Hello, decode_batch, decode_hello, encode_ack, split_ack
+from dep2p.protocols.delivery.wire import (
+    Ack,
+    Hello,
+    decode_batch,
+    decode_hello,
+    delivery_message_id,
+    encode_ack,
+    split_ack,
+)
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES, is_sealed
 from dep2p.protocols.wire.frame import HEADERS, Frame, FrameType

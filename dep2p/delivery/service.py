@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 from msgspec import structs
@@ -20,7 +20,6 @@ from dep2p.delivery.log import DROPPED, MessageLog
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiver import DeliveryInbound
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.delivery.types import DeliveryStats, OutboxItem
 from dep2p.errors import StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
@@ -37,6 +36,9 @@ from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng
+
+if TYPE_CHECKING:
+    from dep2p.delivery.trace_events import TracedStatuses
 
 _IDLE_CHECK_S: Final = 60.0
 _LISTED_MIN: Final = 1_000
@@ -462,8 +464,10 @@ class ReliableDelivery:
         """Return all changes of state from now on, in one ordered stream: ``async with … as statuses``."""
         return Statuses(self._watchers, self._watched)
 
-    def traced(self, log: TraceLog) -> TracedStatuses:
+    def traced(self, log: TraceLog) -> "TracedStatuses":
         """Return the same stream for a trace."""
+        from dep2p.delivery.trace_events import TracedStatuses
+
         return TracedStatuses(
             self._watchers, self._watched, log, lambda each: self._log.lane(each.peer, each.lane).core.epoch
         )

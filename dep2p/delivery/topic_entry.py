@@ -13,10 +13,10 @@ from dep2p.delivery.programs import ProgramFeed
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.record_entry import record_receipts
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.unasked import UnaskedPublishes
 from dep2p.errors import MessageTooLargeError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.topic_types import PublishResult
+from dep2p.protocols.delivery.lanes import UNASKED_LANE
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import with_marks
@@ -36,7 +36,6 @@ class PublisherParts(Struct, frozen=True):
     pubsub: PubSub
     captures: Captures
     lanes: ReaderLanes
-    unasked: UnaskedPublishes
     programs: ProgramFeed
 
 
@@ -62,7 +61,7 @@ class TopicEntry(LogEntry):
     def lanes(self) -> list[PeerSender]:
         audience, lane = self._audience, self._parts.lanes.lane
         found = [lane(peer, self.name, audience.is_from_client) for peer in audience.readers]
-        return found if audience.served is None else [*found, self._parts.unasked.lane]
+        return found if audience.served is None else [*found, self._parts.log.lane(self._parts.own, UNASKED_LANE)]
 
     def may_skip(self, lane: PeerSender) -> bool:
         return self._parts.lanes.may_skip(self._audience, lane)

@@ -19,13 +19,12 @@ from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
 from dep2p.delivery.topic_entry import PublisherParts, TopicEntry
 from dep2p.delivery.topic_receiver import TopicReceiver
-from dep2p.delivery.unasked import UnaskedPublishes
 from dep2p.errors import AccessDeniedError, NoPeersSubscribedError, NotCapturedError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import ByteStream
-from dep2p.protocols.delivery.lanes import CLIENT_LANE
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, UNASKED_LANE
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
@@ -38,6 +37,7 @@ from dep2p.types import PeerId
 if TYPE_CHECKING:
     from dep2p.delivery.forwarding.hub import ParcelKeeper
     from dep2p.delivery.spare_copies import SpareCopies
+    from dep2p.delivery.unasked import UnaskedPublishes
 
 _OWN_HEADERS_BYTES: Final = 32
 """Bytes that the single form adds to an app's headers, without the topic's name."""
@@ -74,10 +74,7 @@ class DeliveryTopics:
         self.known: KnownReaders = KnownReaders(log.context, pubsub, membership)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs)
         self._lanes = ReaderLanes(log, self.known, membership)
-        self._unasked = UnaskedPublishes(log, pubsub, self._lanes, self._other_readers)
-        self._parts = PublisherParts(
-            self._rights.own, log, pubsub, captures, self._lanes, self._unasked, self._programs
-        )
+        self._parts = PublisherParts(self._rights.own, log, pubsub, captures, self._lanes, self._programs)
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
         self._recent: dict[tuple[object, ...], Audience] = {}
@@ -85,7 +82,7 @@ class DeliveryTopics:
         pubsub.reliable = delivery.topics = self
         delivery.inbound.topics = self.receiver
         self._host = delivery.host
-        self._tasks = [self._unasked.run]
+        self._tasks: list[Callable[[], Awaitable[None]]] = []
         log.parcels = lambda: self._parcels
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.delivery.forwarding.leaf import LeafUploads
@@ -105,6 +102,12 @@ class DeliveryTopics:
 
         return SpareCopies(self._log, self._captures.can_fetch, self._membership.topology.is_reachable)
 
+    @cached_property
+    def _unasked(self) -> "UnaskedPublishes":
+        from dep2p.delivery.unasked import UnaskedPublishes
+
+        return UnaskedPublishes(self._log, self._pubsub, self._lanes, self._other_readers)
+
     async def _accept_uploads(self, stream: ByteStream) -> None:
         if not self._log.context.start(partial(self._parcels.serve, stream)):
             stream.reset()
@@ -121,6 +124,8 @@ class DeliveryTopics:
                 self.receiver.started.set()
                 if not self._pubsub.hubs.is_leaf:
                     self._host.set_stream_handler(self._log.context.upload_protocol, self._accept_uploads)
+                if self._pubsub.hubs.is_leaf or self.stats()["unasked"]:
+                    nursery.start_soon(self._unasked.run)
                 for task in self._tasks:
                     nursery.start_soon(task)
                 task_status.started()
@@ -152,7 +157,7 @@ class DeliveryTopics:
 
     def stats(self) -> dict[str, int]:
         """Return the number of messages about whose readers this leaf has yet to ask."""
-        return {"unasked": self._unasked.lane.backlog}
+        return {"unasked": self._log.lane(self._rights.own, UNASKED_LANE).backlog}
 
     def _on_member(self, event: MemberEvent) -> None:
         is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
@@ -265,7 +270,7 @@ class DeliveryTopics:
         else:
             if self._pubsub.hubs.is_starting:
                 await self._pubsub.hubs.wait_while_starting()
-            is_asked = await self._unasked.ask(topic, _ASK_S)
+            is_asked = not self._pubsub.hubs.is_leaf or await self._unasked.ask(topic, _ASK_S)
             peers = (
                 await self._subscribers.expected(topic, ttl_s) if is_asked else self._subscribers.known(topic, ttl_s)
             )
@@ -350,7 +355,7 @@ class DeliveryTopics:
         self, topic: str, ttl_s: float, sites: Sequence[PeerId], is_left_out: Callable[[PeerId], bool]
     ) -> Audience:
         """Return the readers of a client's message: the ``sites``, all captures, and subscribers not left out."""
-        if is_asked := await self._unasked.ask(topic, _CLIENT_ASK_S):
+        if is_asked := not self._pubsub.hubs.is_leaf or await self._unasked.ask(topic, _CLIENT_ASK_S):
             await self._look_up_briefly()
         capturing, patterns = self._captures.of_topic(topic)
         known = dict.fromkeys([*sites, *self._subscribers.known(topic, ttl_s), *capturing])

@@ -6,6 +6,7 @@ from dep2p.delivery.arrival import message_of_record
 from dep2p.delivery.receipts import Receipt, Statuses
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.protocols.delivery.wire import delivery_message_id
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.tracing.event_log import TraceLog
@@ -19,11 +20,6 @@ _STATES = {
     DeliveryState.EXPIRED: "expired",
 }
 """The states that a trace records. Others add nothing to these."""
-
-
-def delivery_message_id(epoch: bytes, number: int) -> bytes:
-    """Return the id of a reliable message in the traces of both ends: the sender's numbering, and the number."""
-    return epoch + number.to_bytes(8, "big")
 
 
 class TracedStatuses(Statuses):
@@ -42,7 +38,7 @@ class TracedStatuses(Statuses):
         self._epoch_of = epoch_of
 
     def record(self, message: Receipt, state: DeliveryState, realm: RealmId) -> None:
-        """Write a change. The service calls this instead of `put`, which saves making a status for each."""
+        """Write a change."""
         word = _STATES.get(state)
         if word is None:
             return

@@ -14,8 +14,8 @@ from dep2p._version import __version__
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.seams import threads, time
+from dep2p.delivery.receipts import Statuses
 from dep2p.delivery.service import ReliableDelivery
-from dep2p.delivery.trace_events import TracedStatuses
 from dep2p.errors import NotInRealmError, TraceError, TraceRunningError
 from dep2p.host.interface import Host
 from dep2p.messaging.service import Messaging
@@ -110,7 +110,7 @@ class _TraceRun:
         self.reported = Counter(dropped)
         self.rtts: dict[PeerId, int] = {}
         self.realms: set[tuple[str, str, str]] = set()
-        self.statuses: dict[TracedStatuses, None] = {}
+        self.statuses: dict[Statuses, None] = {}
 
 
 class Tracer:

@@ -52,6 +52,11 @@ def delivery_protocol(realm_id: str) -> str:
     return f"/dep2p/app/{realm_id}/delivery/1.0.0"
 
 
+def delivery_message_id(epoch: bytes, number: int) -> bytes:
+    """Return the id of a reliable message in the traces of both ends: the sender's numbering, and the number."""
+    return epoch + number.to_bytes(8, "big")
+
+
 class Hello(Struct, frozen=True):
     """The first frame of a link, and again whenever ``settled`` has moved far."""
 
