@@ -87,7 +87,7 @@ class DeliveryTopics:
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.delivery.forwarding.leaf import LeafUploads
 
-            log.uploads = uploads = LeafUploads(log, self.known)
+            log.uploads = uploads = LeafUploads(log, self.known, membership.admission.want)
             self._tasks.append(uploads.run)
 
     @cached_property

@@ -82,4 +82,4 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
             for span in spans:
                 if span[1] > self.settled and (room := room - _SPAN_BYTES - len(span[2].encode())) >= 0:
                     found.spans.setdefault(run, []).append(span)
-        return msgpack.encode(found)
+        return msgpack.encode([found.spans])

@@ -31,7 +31,7 @@ async def left_at_device(fleet):
 @in_a_fleet
 async def test_a_sleeping_leaf_reaches_a_reader_that_it_never_meets(fleet):
     sent = numbers(1_500)
-    await fleet.leave_subscribed("reader", "a")
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
     for part in (sent[:1], sent[1:-1], sent[-1:]):
         await wake_and_publish(fleet, *part)
     assert await wake_and_read(fleet) == sent
@@ -65,7 +65,7 @@ async def test_a_body_crosses_the_uplink_once_and_the_leaf_dials_nobody(fleet):
 
 @in_a_fleet
 async def test_a_leaf_uploads_again_what_its_hub_has_lost(fleet):
-    await fleet.leave_subscribed("reader", "a")
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
     await wake_and_publish(fleet, b"0")
     await wake_and_publish(fleet, b"1")
     assert fleet.hub.delivery().drop(fleet.hub.delivery().outbox()[0].id) == 1
@@ -76,7 +76,7 @@ async def test_a_leaf_uploads_again_what_its_hub_has_lost(fleet):
 
 @in_a_fleet
 async def test_a_message_that_came_through_the_hub_is_not_repeated_by_the_leaf(fleet):
-    await fleet.leave_subscribed("reader", "a")
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
     await wake_and_publish(fleet, b"0")
     assert await wake_and_read(fleet) == [b"0"]
     notes = fleet.hub.delivery().context.notes
@@ -91,7 +91,7 @@ async def test_a_message_that_came_through_the_hub_is_not_repeated_by_the_leaf(f
 
 @in_a_fleet
 async def test_only_what_has_really_expired_counts_as_lost(fleet):
-    await fleet.leave_subscribed("reader", "a")
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
     await wake_and_publish(fleet, b"in time", ttl_s=100)
     assert await wake_and_read(fleet) == [b"in time"]
     await trio.sleep(200)
@@ -105,7 +105,7 @@ async def test_only_what_has_really_expired_counts_as_lost(fleet):
 
 @in_a_fleet
 async def test_a_leaf_from_a_snapshot_reuses_numbers_and_loses_nothing(fleet):
-    await fleet.leave_subscribed("reader", "a")
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
     await wake_and_publish(fleet, b"0")
     shutil.copytree(fleet.folder / "device", fleet.folder / "snapshot")
     await wake_and_publish(fleet, b"1", b"2")
@@ -125,3 +125,15 @@ async def test_a_rejection_comes_back_through_the_hub(fleet):
         with pytest.raises(DeliveryFailedError, match="validator"):
             await (await device.publish_reliably("a", b"")).wait()
         assert not device.delivery().counters().get("links_opened")
+
+
+@in_a_fleet
+async def test_a_leaf_that_loses_its_hub_serves_a_neighbour_itself(fleet):
+    async with fleet.running("reader", is_leaf=True) as reader, reader.subscribe("a") as messages:
+        async with fleet.running("device", is_leaf=True) as device:
+            await device.publish_reliably("a", b"0")
+            assert await read(messages, 5) == [b"0"]
+            await fleet.cut(fleet.hub, device, reader)
+            await device.connect(reader.listen_addrs()[0])
+            await device.publish_reliably("a", b"1")
+            assert await read(messages, 60) == [b"1"]

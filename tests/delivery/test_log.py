@@ -33,8 +33,8 @@ class Fleet:
             await trio.sleep(5)
             yield node
 
-    async def leave_subscribed(self, name, pattern):
-        async with self.running(name) as node, node.subscribe(pattern):
+    async def leave_subscribed(self, name, pattern, *, is_leaf=False):
+        async with self.running(name, is_leaf=is_leaf) as node, node.subscribe(pattern):
             await trio.sleep(5)
         await trio.sleep(30)
 

@@ -1,7 +1,7 @@
 """The leaf's part: uploads its lanes to its hub, and decides when a lane must reach its reader by a link of its own."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -33,16 +33,19 @@ _DIRECT_S: Final = 60.0
 _RETRY_S: Final = 1.0
 _PATIENCE_S: Final = 0.3
 """Lanes wait so long for another upload to end. They stay in step that way, and so share their messages."""
+_WAKING_S: Final = 4.0
+"""A leaf that runs for longer fetches its readers' certificates, without which it could not serve them itself."""
 _UPLOADS_MAX: Final = 4
 
 
 class LeafUploads:
     """A `LaneUploads`."""
 
-    def __init__(self, log: MessageLog, known: KnownReaders) -> None:
+    def __init__(self, log: MessageLog, known: KnownReaders, want_certificates: Callable[[list[PeerId]], None]) -> None:
         context = self._context = log.context
         self._log = log
         self._known = known
+        self._want_certificates = want_certificates
         self._topology = context.gate.topology
         self._own = context.gate.rights.own
         self._run = b""
@@ -55,6 +58,7 @@ class LeafUploads:
         self._began: list[float] = []
         """When each running upload began."""
         self._failures = 0
+        self._started_s = trio.current_time()
         self._retry_s = -math.inf
         self._sleeper = Sleeper()
 
@@ -144,7 +148,9 @@ class LeafUploads:
         if first is None or trio.current_time() < state.direct_until_s or self._failures:
             return True
         if hub is None:
-            return bool(self._topology.hubs()) or not (self._topology.expects_hub() and run_of(first.head, first.body))
+            is_old = any(map(self._context.gate.verified_connection, self._topology.hubs()))
+            is_starting = trio.current_time() < self._started_s + _RETRY_S
+            return is_old or not (run_of(first.head, first.body) and (is_starting or self._topology.expects_hub()))
         return self._record_for(hub.peer, first) is None
 
     def _record_for(self, hub: PeerId, message: Receipt) -> TopicRecord | None:
@@ -294,6 +300,11 @@ class LeafUploads:
             else:
                 state.is_absent = False
                 self._known.note_lanes(lane.peer)
+                if (
+                    trio.current_time() > self._started_s + _WAKING_S
+                    and self._context.gate.rights.of(lane.peer) is None
+                ):
+                    self._want_certificates([lane.peer])
 
     def _on_end(self, link: UploadLink) -> None:
         """The next hub, or the next run of this one, may hold less."""
