@@ -233,10 +233,24 @@ class Excuses:
             return self.paths.is_broken(path, self._tried[first.message].at_s, until_s)
         return any(first.at_s <= each.at_s <= until_s for each in self._events[reader.name, "interrupted"])
 
+    def _is_with_hub(self, message, group):
+        """Whether a leaf has had the time to give a publish to its hub, so that its readers no longer need the leaf."""
+        sender, (tried_s, accepted_s) = self._actors[message[0]], self._sent_s(message)
+        is_forwarded = sender.kind in ("publish", "mqtt1", "mqtt2") and group[0].kind != "shared"
+        is_remote = sender.machine not in (*self.receivers(group), group[0].machine)
+        if not (self._plan.is_leaf(sender.machine) and is_forwarded and is_remote):
+            return False
+        hubs = set(range(self._plan.hubs))
+        if any(each.step.machine in hubs for each in self._during(tried_s, kinds=["snapshot", "clock"])):
+            return False
+        return not self.paths.is_broken({sender.machine, sender.name, *hubs}, tried_s, accepted_s + NEWS_S)
+
     def due_s(self, message, group, since_s, within_s):
         """Return by when a message must arrive. Only a fault on its own path, or a bound, gives it more time."""
         sender = self._actors[message[0]]
         path = self._path(sender, group)
+        if self._is_with_hub(message, group):
+            path = path - {sender.machine, sender.name} | set(range(self._plan.hubs))
         for other in self._plan.readers:
             if other.channel == sender.channel:
                 for receiver in self.receivers((other,)):
@@ -244,7 +258,7 @@ class Excuses:
                     if self._is_outbox_full(message, receiver) or any(
                         self._is_session_full(message, (each,)) for each in readers
                     ):
-                        path |= {receiver, *(each.name for each in readers)}
+                        path |= {sender.machine, receiver, *(each.name for each in readers)}
         first_fault_s = min((each.began_s for each in self._during(-math.inf)), default=math.inf)
         early = (each.message for each in self._events[group[0].name, "got"] if each.at_s < first_fault_s)
         have_met = len(group) == 1 and any(each in self._accepted and each[0] == sender.name for each in early)
