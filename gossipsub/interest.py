@@ -39,6 +39,14 @@ class RealmInterest:
         missing = [name for name in names if name not in topics or not topics[name].ways_to(peer)]
         self._core.absent.peer_down(peer, missing, since_s)
 
+    def expect_own(self, is_expected: Callable[[str], bool]) -> None:
+        """Have a hub name itself as an absent subscriber of the topics whose readers have yet to start."""
+        self._core.expects_reader = is_expected
+
+    def keep_own(self) -> None:
+        """Withdraw no more subscriptions, because this node stops. Publishers would skip it until it disconnects."""
+        self._core.is_stopping = True
+
     def everyone(self, now: float) -> dict[PeerId, tuple[list[str], float | None]]:
         """Return the topics and patterns of each member, and since when it is absent; None if it is present."""
         present: dict[PeerId, set[str]] = {}

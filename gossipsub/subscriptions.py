@@ -240,6 +240,8 @@ class Subscriptions:
 
     def announce(self, name: str, *, subscribe: bool) -> None:
         """Announce to every peer that we joined or left a topic."""
+        if self._core.is_stopping and not subscribe:
+            return
         self._reports.changed(name, self._core.own, ReaderState.PRESENT if subscribe else ReaderState.ENDED)
         for hub in self._core.hubs.values():
             hub.told_meshes.pop(name, None)

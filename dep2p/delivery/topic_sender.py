@@ -117,6 +117,7 @@ class DeliveryTopics:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. The log and the captures must be running."""
         self._programs.filters.restore()
+        self._pubsub.interest.expect_own(self._is_expected)
         end = self._membership.subscribe(self._on_member)
         try:
             async with trio.open_nursery() as nursery:
@@ -136,6 +137,8 @@ class DeliveryTopics:
     async def drain(self) -> None:
         """Store who subscribes. A leaf also sends to the readers that are up: it may never run for longer than now."""
         self.known.save()
+        if self._log.context.journal.is_durable:
+            self._pubsub.interest.keep_own()
         hubs, log = self._pubsub.hubs, self._log
         lanes = [each for each in log.lanes.values() if hubs.is_leaf and each.backlog and each.peer != self._rights.own]
         with trio.move_on_after(log.context.limits.drain_timeout_s):
@@ -274,8 +277,9 @@ class DeliveryTopics:
             peers = (
                 await self._subscribers.expected(topic, ttl_s) if is_asked else self._subscribers.known(topic, ttl_s)
             )
-            is_expected = self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
-            peers += [self._rights.own] * (is_expected or self._pubsub.joined.has_local_readers(topic, origin))
+            peers += [self._rights.own] * (
+                self._is_expected(topic) or self._pubsub.joined.has_local_readers(topic, origin)
+            )
         if is_asked:
             await self._captures.look_up()
         capturing, patterns = self._captures.of_topic(topic)
@@ -303,6 +307,9 @@ class DeliveryTopics:
             wait_for=wait_for,
             served=None if is_asked else tuple(readers),
         )
+
+    def _is_expected(self, topic: str) -> bool:
+        return self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
 
     async def _other_readers(self, topic: str, ttl_s: float) -> list[PeerId]:
         await self._captures.look_up()

@@ -57,8 +57,11 @@ class Distant:
                     continue
                 if reading is ReaderState.PRESENT:
                     self._add(hub, name, peer, report.hops, now)
-                else:
-                    self._remove(hub, name, peer, reading, now)
+                    continue
+                self._remove(hub, name, peer, reading, now)
+                if report.answers and reading is ReaderState.ABSENT and peer == hub.peer:  # it has just restarted
+                    core.absent.peer_down(peer, (name,), now)
+                    core.absent.peer_up(peer, now)
             if name in hub.reported and hub.writable:
                 self._on_reachable(hub.reported[name], now)
 

@@ -116,6 +116,8 @@ class HubReports:
             readers = dict.fromkeys(self._watched[name].sample, ReaderState.PRESENT)
         else:
             readers = dict.fromkeys(self._core.absent.of(name, now), ReaderState.ABSENT)
+            if self._core.expects_reader(name):
+                readers[self._core.own] = ReaderState.ABSENT
             readers |= dict.fromkeys(self._readers(name), ReaderState.PRESENT)
         readers.pop(leaf, None)
         return ReaderReport(name, tuple(readers.items()), extent)

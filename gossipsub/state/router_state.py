@@ -1,6 +1,6 @@
 """The state that the router's parts share: peers, topics, caches, counters."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from dep2p.gossipsub.absent_subscribers import AbsentSubscribers
@@ -213,6 +213,7 @@ class RouterState:
         "deliveries",
         "direct",
         "duplicates",
+        "expects_reader",
         "full_members",
         "gater",
         "has_patterns",
@@ -221,6 +222,7 @@ class RouterState:
         "identity",
         "is_hub",
         "is_leaf",
+        "is_stopping",
         "may_read",
         "mcache",
         "out",
@@ -310,6 +312,9 @@ class RouterState:
         """Routes that this node has not joined and has messages for, with the last tick that announces them."""
         self._routes: dict[str, Sequence[TopicState]] = {}
         self.absent: AbsentSubscribers = AbsentSubscribers(options.absent_subscriber_s)
+        self.expects_reader: Callable[[str], bool] = lambda _topic: False
+        """Whether this node read a topic until it restarted, and is about to subscribe again."""
+        self.is_stopping: bool = False
         self.direct: dict[PeerId, None] = {}
         self.blocked_peers: dict[PeerId, None] = {}
         self.blocked_authors: dict[bytes, None] = {}
