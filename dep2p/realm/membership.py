@@ -645,6 +645,7 @@ class Membership(LedgerStanding):
     async def _dial(self, peer: PeerId, addrs: Sequence[str]) -> Connection:
         is_known = self._table.dialable_addrs(peer) or self._host.addrs(peer)
         if not addrs and (self.topology.hubs() or not is_known):
+            self.admission.want([peer])  # a hub has no record of a removed member, but has its removal
             await self.look_up(MemberQuery("peer", peer))
         tried = list(dict.fromkeys([*addrs, *self._table.dialable_addrs(peer)]))
         return await self._tunnels.connect(peer, partial(self._dial_or_be_called, peer, tried))
