@@ -163,6 +163,10 @@ class Position(Struct):
         holes = self.holes.get(author)
         return distance >= RUN_SEQNOS and (holes is None or not holes.has_all_runs)
 
+    def never_read(self, author: bytes) -> bool:
+        """Return whether it began with all history, and has certainly passed no message of an author."""
+        return author not in self.marks and not self.since_s and len(self.marks) < MARKS_MAX // 2
+
     def lacks(self, author: bytes, seqno: int) -> bool:
         """Return whether this message of an author whose messages were all read so far is missing, unreported."""
         mark = self.marks.get(author)

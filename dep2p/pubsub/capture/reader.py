@@ -525,7 +525,7 @@ class Reader:
                 elif OwnHeader.CAPTURED_BY in message.headers.own and not self._position.wants_last:
                     if self._must_ask_others(source, opened, step, message):
                         return False
-                    step = self._after_gap(step, message)
+                    step = self._after_gap(opened, step, message)
                 if message.topic in validated and not await self._is_valid(message):
                     self._take(step)
                     continue
@@ -644,11 +644,11 @@ class Reader:
             return True
         return is_missing and now - since_s < _CROSSED_S and any(each[0] != message.id for each in self._holes.values())
 
-    def _after_gap(self, step: Step, message: TopicMessage) -> Step:
+    def _after_gap(self, opened: Opened, step: Step, message: TopicMessage) -> Step:
         """Report a gap if a reliable message does not follow its author's previous one."""
         position = self._position
         previous, hole = previous_seqno(message.headers, self._topic), position.hole_at(step.author, step.seqno)
-        if position.lacks(step.author, previous):
+        if position.lacks(step.author, previous) or (previous and opened.is_whole and position.never_read(step.author)):
             self._gap(_MISSING)
         elif hole is not None and not hole.is_reported:
             self._gap(_LATE)
