@@ -108,7 +108,10 @@ class MqttSession:
         self.stored_ids: frozenset[int] = _NO_IDS
         """The received ids from before this start."""
         self._cursor = 0
-        self._state_bytes = 0
+        self._state_bytes = self._missed_bytes = 0
+        self._missed: dict[bytes, BacklogEntry] = {}
+        """The last retained message of QoS 0 that each topic has had while the client was away. It follows the backlog,
+        so that a will there is not the last word."""
 
     def has_room(self, more_bytes: int) -> bool:
         """Whether the will, the status and the received ids may take more memory."""
@@ -118,7 +121,7 @@ class MqttSession:
         """Charge the memory of the will, the status and the received ids, after one of them has changed."""
         will = self.record.will
         size = message_bytes(None if will is None else will.message) + message_bytes(self.status)
-        size = 0 if self.is_over else size + _RECEIVED_ID_BYTES * len(self.progress.received)
+        size = 0 if self.is_over else size + self._missed_bytes + _RECEIVED_ID_BYTES * len(self.progress.received)
         self._space.charge(size - self._state_bytes, self.record.token)
         self._state_bytes = size
 
@@ -171,6 +174,8 @@ class MqttSession:
 
     def deliver(self, entry: BacklogEntry, now: float, shared: SharedPayload | None = None) -> None:
         """Send a message, or keep it for later."""
+        if entry.message.retain and not entry.share and self._keeps_as_missed(entry):
+            return
         if not entry.qos:
             outlet = self.outlet
             if outlet is not None and (reason := outlet.offer(entry.message, entry.retain, entry.identifiers, now)):
@@ -182,6 +187,25 @@ class MqttSession:
             self._space.on_dropped(self.client_id, entry.message, "buffer full")
         else:
             self._send_entries(now)
+
+    def _keeps_as_missed(self, entry: BacklogEntry) -> bool:
+        """Let a retained message replace the missed one of its topic, and return whether it waits in its place."""
+        older = self._missed.pop(entry.message.topic, None)
+        if older is None and (self.outlet is not None or entry.message.qos):
+            return False
+        self._missed_bytes -= 0 if older is None else older.size_bytes
+        if is_kept := not entry.qos and self._space.has_room(self._missed_bytes, entry.size_bytes, self.record.token):
+            self._missed[entry.message.topic] = entry
+            self._missed_bytes += entry.size_bytes
+        self.count_state()
+        return is_kept
+
+    def _send_missed(self, now: float) -> None:
+        missed, self._missed, self._missed_bytes = self._missed, {}, 0
+        self.count_state()
+        for entry in missed.values():
+            if entry.message.expires_at_s is None or now <= entry.message.expires_at_s:
+                self.deliver(entry, now)
 
     def send_backlog(self, now: float) -> None:
         """Send as much as flow control allows, and take more jobs."""
@@ -202,6 +226,8 @@ class MqttSession:
             return
         while len(self.in_flight) < outlet.receive_max and outlet.size_bytes < _UNWRITTEN_BYTES_MAX:
             seq = max(self._cursor, backlog.floor) + 1
+            if seq > backlog.last and self._missed:
+                self._send_missed(now)
             if seq > backlog.last or seq - backlog.floor > PACKET_ID_MAX:
                 return
             if backlog.unread and backlog.is_unread(seq):

@@ -67,6 +67,8 @@ class RealmPublisher:
         self._clock = clock
         self._retaining: dict[str, MqttMessage] = {}
         """Retained messages that sessions have got, and that are not among the values yet."""
+        self._writing: dict[str, trio.Event] = {}
+        """The retained topics of clients' unfinished publishes. A will must not overtake those."""
         self._queued = Publications()
         self._has_queued = trio.Event()
         self._queued_done = trio.Event()
@@ -108,6 +110,8 @@ class RealmPublisher:
             await self._has_queued.wait()
             batch, self._queued, self._has_queued = self._queued, Publications(), trio.Event()
             done = self._queued_done
+            for written in [self._writing[name] for name in batch.names if name in self._writing]:
+                await written.wait()
             await self._publish(batch, "")
             done.set()
             for index, message in enumerate(batch.messages):
@@ -119,15 +123,20 @@ class RealmPublisher:
         """Publish a client's messages in order, and note the failures in ``batch``."""
         retained = {name: each for name, each in zip(batch.names, batch.messages, strict=True) if each.retain}
         self._retaining |= retained
+        written = trio.Event()
         try:
             if self.is_busy:  # the client's own will may be among those
                 await self._queued_done.wait()
+            self._writing |= dict.fromkeys(retained, written)
             if batch.packets or batch.released:
                 await self._publish_once(batch, client)
             else:
                 await self._publish(batch, client)
         finally:
+            written.set()
             for name, message in retained.items():
+                if self._writing.get(name) is written:
+                    del self._writing[name]
                 if self._retaining.get(name) is message:
                     del self._retaining[name]
 
