@@ -212,7 +212,7 @@ class _Judge:
                 sorted(each.message for each in self._got([self._actors[event.who]]) if each.at_s <= event.at_s)
             )
             if any(
-                event.detail.get(each[0]) != each[1] for each in stored.items() if not self._excuses.is_disowned(each)
+                event.detail.get(each[0], 0) < each[1] for each in stored.items() if not self._excuses.is_disowned(each)
             ):
                 yield Breach("outdated last value", f"{event}, but its copy has {stored}")
 
@@ -261,7 +261,7 @@ class _Judge:
                 last = max((each for each in seen[::-1] if each.at_s <= at_s), key=lambda each: each.at_s, default=None)
                 if last is None:
                     yield Breach(f"no recovery: {reader.kind}", f"{reader.name} could not subscribe")
-                elif last.message != value and not self._excuses.was_restored_since(last):
+                elif last.message != value and not self._excuses.may_have_missed(value, last):
                     yield Breach(f"disagreement: {reader.kind}", f"{reader.name} has {last.message}, not {value}")
 
     def _recovery(self):

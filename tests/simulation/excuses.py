@@ -9,7 +9,7 @@ from dep2p.base.limits import Limits
 from dep2p.config.mqtt import MqttConfig
 from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, SESSION_BOUND
 from tests.simulation.paths import NEWS_S, Paths
-from tests.simulation.plan import DAY_S, DEFAULT_TTL_S, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
+from tests.simulation.plan import DAY_S, DEFAULT_TTL_S, PROCESS_FAULTS, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
 
 _MQTT_TTL_S = 30 * DAY_S
 _ENTRY_BYTES = 400
@@ -115,7 +115,9 @@ class Excuses:
             if event.what == "interrupted":
                 left_s = min(left_s, event.at_s) if is_brief else left_s
                 continue
-            if left_s < math.inf and (event.what == "subscribed" or reader.is_roaming):
+            # A leap of time makes a program miss the minute that it has after its node's return.
+            is_late = any(each.step.machine != reader.machine for each in self._during(left_s, event.at_s, ["absence"]))
+            if left_s < math.inf and (event.what == "subscribed" or reader.is_roaming or is_late):
                 is_set_up = any(event.at_s < each.at_s for each in self._events["began"])
                 found.append((left_s, event.at_s if is_set_up else self.paths.due_s(machines, event.at_s)))
             left_s = math.inf
@@ -276,6 +278,20 @@ class Excuses:
     def was_restored_since(self, event):
         at_s = self._tried[event.message].at_s if event.message in self._tried else event.at_s
         return bool(self._during(at_s, kinds=["snapshot"]))
+
+    def may_have_missed(self, value, last):
+        """Whether a watcher may end without a value: one of QoS 0 is lost with a connection, or with its broker."""
+        reader = self._actors[last.who]
+        if reader.is_mqtt and value in self._tried and value not in self._accepted:
+            if self._cuts(reader, self._tried[value].at_s):
+                return True
+        return self.was_restored_since(last)
+
+    def _cuts(self, reader, from_s):
+        """Return the faults that end an MQTT client's connection at about a time, or later."""
+        faults = self._during(from_s - NEWS_S, kinds=["crash", *PROCESS_FAULTS])
+        own = (each for each in faults if each.step.machine == reader.machine and each.step.actor in ("", reader.name))
+        return [each for each in own if each.began_s >= from_s - NEWS_S]
 
     def may_be_current(self, channel, value):
         """Whether no accepted write of the same sender has replaced a retained value. Number 0 is a will."""

@@ -29,7 +29,7 @@ class Faults:
 
     async def cause(self, step):
         """Return when the fault has healed. Those that stop the same daemon take turns."""
-        async with self._turns[step.machine, step.kind in PROCESS_FAULTS or step.kind]:
+        async with self._turns[step.actor or step.machine, step.kind in PROCESS_FAULTS or step.kind]:
             self._history.faults.append(fault := Fault(step, trio.current_time()))
             self._history.note(step.actor or step.machine, "fault", detail=step.kind)
             if step.kind in PROCESS_FAULTS:

@@ -10,7 +10,6 @@ import trio
 from dep2p import Dep2pError, Identity, InviteTerms, MemberTerms, Realm, TopicMessage
 from dep2p.api.control.losses import DataLosses
 from dep2p.base.limits import Limits
-from dep2p.daemon.recent_counts import WINDOW_MINUTES
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
 from dep2p.testing.virtual_time import on_machine
@@ -23,6 +22,8 @@ from tests.simulation.paths import HEALING_S
 from tests.simulation.plan import DAY_S, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
 from tests.simulation.programs import REALM, ReadingProgram, SendingProgram
 
+RECENT_MINUTES = 3
+"""For how long `check` shows the rise of a counter in virtual time. Ten idle minutes would double the cost of a run."""
 _SET_UP_S = 180.0
 _TRANSFER_MAX_S = 900.0
 
@@ -164,16 +165,16 @@ class Operator:
         await self._settle()
         await self._on_members(self._read_last_values)
         await self._on_members(self._check, "check")
-        is_red = any(each.detail for each in history.events if each.what == "check")
-        if self._world.is_virtual and (is_red or not is_settled(history)):
-            await trio.sleep((WINDOW_MINUTES + 2) * 60)  # `check` shows recent counts for so long
-            await self._on_members(self._export)
+        kinds = {kind for each in history.events if each.what == "check" for kind, _ in each.detail}
+        if kinds or not is_settled(history):
+            if self._world.is_virtual:
+                await trio.sleep((RECENT_MINUTES + 2) * 60)
+                await self._on_members(self._export)
             await self._on_members(self._read_losses)
             await self._on_members(self._accept_losses)
-            await trio.sleep(3)
-            await self._on_members(self._check, "last check")
-        elif is_red:
-            await self._on_members(self._read_losses)
+            if self._world.is_virtual:
+                await trio.sleep(3)
+                await self._on_members(self._check, "last check")
         for name, user in self._users.items():
             if user.is_busy:
                 history.note(name, "unfinished", detail=user.unfinished)

@@ -111,6 +111,45 @@ def test_a_late_worker_takes_over_the_backlog_of_one_that_fails(machine, fault):
     history_of(Actor("s", "mqtt1", 0, "topic"), workers, *steps)
 
 
+LEAVES = {"topology": "leaves", "machines": 3, "hubs": 1}
+
+
+@pytest.mark.parametrize("kind", ["mqtt1", "publish"])
+def test_a_subscriber_is_not_skipped_while_its_daemon_stops(kind):
+    steps = Step(0, "stop", 1, lasts_s=1), *(Step(at_s, "send", 0, "s") for at_s in (0.003, 0.01, 0.05))
+    history = history_of(Actor("s", kind, 0, "topic"), [Actor("r", "program", 1, "topic")], *steps)
+    assert sum(each.what == "got" for each in history.events) == 4
+
+
+def test_a_restarted_hub_tells_its_leaves_to_expect_its_program():
+    steps = Step(0, "kill", 0, lasts_s=30), Step(5, "send", 1, "s"), Step(29, "stop", 1, lasts_s=1)
+    history_of(Actor("s", "mqtt1", 1, "topic"), [Actor("r", "program", 0, "topic")], *steps, **LEAVES)
+
+
+def test_a_leaf_gives_up_on_a_removed_reader_that_it_has_never_met():
+    steps = Step(0, "kill", 2, lasts_s=9), Step(1, "send", 1, "s"), Step(2, "removal", 2), Step(60, "send", 1, "s")
+    sender, reader = Actor("s", "mqtt1", 1, "topic"), Actor("r", "program", 2, "topic")
+    history = history_of(sender, [reader], *steps, **LEAVES, options=("governed",))
+    assert any("was removed" in str(each.detail) for each in history.events if each.what == "losses")
+
+
+def test_the_loss_of_an_authors_first_message_is_a_gap_in_the_history():
+    readers = Actor("c", "capture", 1, "topic"), Actor("r", "durable", 1, "topic")
+    history_of(
+        Actor("s", "publish", 0, "topic", ttl_s=1), readers, Step(0, "kill", 1, lasts_s=4), Step(1, "send", 0, "s")
+    )
+
+
+def test_a_will_does_not_overtake_its_clients_last_status():
+    steps = Step(0, "send", 1, "s", count=5), Step(0.043, "stop", 1, lasts_s=2), Step(1, "unplug", 1, "s")
+    history_of(Actor("s", "mqtt-device", 1, "status"), [], *steps, **LEAVES, latency_s=0.02)
+
+
+def test_a_session_that_was_away_gets_the_status_that_has_replaced_a_will():
+    steps = Step(0, "crash", 0, "r", 15), Step(6, "crash", 0, "s", 3)
+    history_of(Actor("s", "mqtt-device", 0, "status"), [Actor("r", "mqtt-watcher", 0, "status")], *steps, machines=1)
+
+
 def test_shrinking_keeps_only_the_steps_that_matter():
     plan = plan_of(1)
     needed = {plan.steps[1], plan.steps[-2]}

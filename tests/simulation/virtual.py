@@ -32,7 +32,7 @@ from dep2p.protocols.rights.sealing import SealedNames
 from dep2p.testing.virtual_time import VirtualClocks, machine, on_machine
 from tests.simulation.history import History
 from tests.simulation.network import PlannedHost, PlannedNetwork
-from tests.simulation.operator import Operator
+from tests.simulation.operator import RECENT_MINUTES, Operator
 
 _TURNS_PER_MS = 1_000
 _PAGES_MAX = 2**30
@@ -46,7 +46,8 @@ def simulate(plan, echo=None, traces=None):
         async with trio.open_nursery() as nursery:
             world = VirtualWorld(history, root, nursery, clocks)
             world.traces = traces
-            with world.disks.installed(), _ErrorLog(history).installed():
+            recent = patch("dep2p.daemon.recent_counts.WINDOW_MINUTES", RECENT_MINUTES)
+            with recent, world.disks.installed(), _ErrorLog(history).installed():
                 await Operator(world, history).run()
             nursery.cancel_scope.cancel()
 
