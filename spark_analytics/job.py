@@ -151,7 +151,7 @@ def report(
 ) -> JobResult:
     """Turn silver into the files of a report."""
     made = report_of(engine, silver, options, faults)
-    options.say("writing the report")
+    options.say("writing the report" + "".join(f"; {it.text}" for it in made.findings if it.kind == "many-topics"))
     write_out(out, made, csv=options.csv, refresh_s=options.refresh_s)
     return JobResult(out, made.figures, made.findings, engine.name, dict(made.analysis.seconds))
 

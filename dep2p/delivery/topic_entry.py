@@ -94,6 +94,10 @@ class TopicEntry(LogEntry):
         )
         return TopicPublish(result, receipts, self._audience.wait_for)
 
+    def refuse(self, error: Exception) -> None:
+        self._parts.pubsub.router_trace.not_accepted(self.result.id, self.name)
+        super().refuse(error)
+
     def _signed_headers(self, lanes: Sequence[PeerSender]) -> MessageHeaders:
         parts, audience, headers = self._parts, self._audience, self._headers
         most = parts.pubsub.params.message_bytes_max

@@ -12,7 +12,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.tracing.libp2p_events import TRACE_TYPES, DeliverMessage, TraceBuffer
 from dep2p.pubsub.peer_links import NeighbourStats
 from dep2p.pubsub.subscription import Subscription, program_name
-from dep2p.traces.schema import PUBLIC_REALM, Depth, DiscardEvent, ReaderEvent
+from dep2p.traces.schema import NOT_ACCEPTED, PUBLIC_REALM, Depth, DiscardEvent, ReaderEvent
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.tracing.event_log import PENDING_MAX, LocalDelivery, TraceLog
 from dep2p.types import PeerId, RealmId
@@ -162,6 +162,11 @@ class RouterTrace:
         if self.log is not None:
             self.log.enter(self.realm)
             self.log.pubsub(DeliverMessage(RpcMessage(message_id, b"", b"", topic, data), sender), now)
+
+    def not_accepted(self, message_id: bytes, topic: str) -> None:
+        """Record that the outbox could not store a message whose publish is recorded."""
+        if self.log is not None:
+            ReaderTrace(self.log, self.realm, topic, "the outbox").discarded(message_id, topic, NOT_ACCEPTED)
 
     def not_captured(self, consumer: str, messages: Iterable[RpcMessage]) -> None:
         """Record messages that a capturing queue has refused."""

@@ -14,6 +14,8 @@ import msgspec
 SCHEMA_VERSION: Final = 1
 PUBLIC_REALM: Final = "public"
 """The ``realm`` of events of the public pub/sub network."""
+NOT_ACCEPTED: Final = "not accepted"
+"""The reason of a discard at a publisher whose call has failed after its `publish` event."""
 RESTATED: Final = "restated"
 """The ``reason`` of the events with which a file repeats what earlier files said."""
 IDLE: Final = "idle"

@@ -8,7 +8,7 @@ import queue
 import shutil
 import sys
 import threading
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Final
 
 import pyarrow as pa
@@ -45,6 +45,7 @@ from dep2p.traces import places as stores
 
 MERGED_HERE_MAX: Final = 8
 """Tasks whose partial results the driver merges itself. Workers merge the results of more, in a tree."""
+_SHIPPED: Final = (compact, dates, decode, fetch, keys, screen, kernels, merge, merged_pieces, stores, system_files)
 _TRIGGER_S: Final = 0.5
 
 
@@ -53,24 +54,14 @@ class SparkEngine:
 
     name: str = "spark"
 
-    def __init__(self, session: SparkSession) -> None:
+    def __init__(self, session: SparkSession, snapshots: Mapping[str, Sequence[str]] | None = None) -> None:
+        """``snapshots``: the files of each place that is a Delta table behind a URL."""
+        self._snapshots = snapshots or {}
         self.session = session
         self._source = TraceSource(session)
         self._unsurveyed: set[str] = set()
         # Each job carries these modules, so that a cluster needs no dep2p on its nodes.
-        for module in (
-            compact,
-            dates,
-            decode,
-            fetch,
-            keys,
-            screen,
-            kernels,
-            merge,
-            merged_pieces,
-            stores,
-            system_files,
-        ):
+        for module in _SHIPPED:
             cloudpickle.register_pickle_by_value(module)
 
     def describe(self) -> str:
@@ -198,7 +189,7 @@ class SparkEngine:
 
     def _files(self, silver: Sequence[str]) -> DataFrame:
         reader = self.session.read.format("binaryFile").options(pathGlobFilter=SILVER_GLOB, recursiveFileLookup="true")
-        return reader.load([*map(pattern_of, silver)])
+        return reader.load([pattern_of(path) for place in silver for path in self._snapshots.get(place, [place])])
 
 
 def _shuffled(rows: DataFrame, count: int) -> DataFrame:

@@ -41,7 +41,7 @@ def _many_topics(figures: Figures) -> list[Finding]:
     if (count := len(figures["topics"])) <= _TOPICS_MAX:
         return []
     ((word, _),) = Counter(each["topic"].partition(".")[0] for each in figures["topics"]).most_common(1)
-    text = f"{count:,} topics make the report slow and its files large: combine them, as with --group '{word}.>'"
+    text = f"{count:,} topics make the report slow and metrics.prom large: combine them, as with --group '{word}.>'"
     return [Finding("note", "many-topics", text, evidence={"topics": count})]
 
 

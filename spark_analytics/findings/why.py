@@ -9,7 +9,8 @@ import pandas as pd
 
 from dep2p.spark_analytics.findings.pubsub import silences
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
-from dep2p.spark_analytics.kernels.readers import BUFFER_FULL, CLOSED
+from dep2p.spark_analytics.kernels.due import CLOSED
+from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
 from dep2p.spark_analytics.metrics.selection import pattern_regex

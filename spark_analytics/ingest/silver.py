@@ -14,6 +14,7 @@ import msgspec
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.decode import Layout
+from dep2p.traces.places import store_endpoint
 from dep2p.traces.schema import KINDS, columns
 
 PARTS: Final[dict[str, tuple[str, ...]]] = {
@@ -131,15 +132,26 @@ def is_delta(place: str) -> bool:
 
 
 def _paths_in(place: str) -> Iterable[Path]:
-    if not is_delta(place):
-        return Path(place).glob("part=*/**/[!.]*.*")
+    return map(Path, delta_files(place)) if is_delta(place) else Path(place).glob("part=*/**/[!.]*.*")
+
+
+def delta_options(place: str) -> dict[str, str]:
+    """Return what the package deltalake needs to find the store of a place."""
+    if not place.startswith("s3") or not (endpoint := store_endpoint()).netloc:
+        return {}
+    return {"endpoint": endpoint.geturl(), "allow_http": str(endpoint.scheme == "http").lower()}
+
+
+def delta_files(place: str) -> list[str]:
+    """List the files of a Delta table's present snapshot. Raises ``OSError``."""
     from deltalake import DeltaTable
     from deltalake.exceptions import DeltaError
 
     try:
-        return [Path(place, name) for name in DeltaTable(place).get_add_actions().column("path").to_pylist()]
+        names = DeltaTable(place, storage_options=delta_options(place)).get_add_actions().column("path").to_pylist()
     except DeltaError as error:
         raise OSError(f"cannot read the Delta table {place}: {error}") from None
+    return [f"{place}/{name}" for name in names]
 
 
 def silver_ddl() -> str:

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from dep2p.spark_analytics.kernels.due import covers, is_due, is_forwarded
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
@@ -57,8 +58,7 @@ class Publishes(NamedTuple):
 def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope) -> Tables:
     """Return the partial results of the publishes and deliveries of whole messages; ``texts`` has their ids as text.
 
-    ``discards``: (msg_id, node_id, is_given_up). What a reader dropped has not reached it, and what its publisher gave
-    up was due.
+    ``discards``: see `map_readers`. What a reader dropped has not reached it, and what its publisher gave up was due.
     Times are in µs; -1 stands for what is not known or never happened.
     """
     events = Events(*(numbers(copies, name) for name in ("msg_id", "node_id", "peer_id", "topic_id", "t", "k")))
@@ -94,8 +94,10 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
         )
     by_time = np.argsort(dm * len(t) + first)  # ``first`` is the place in the order of time
     counted = publishes._replace(published=published * scope.within(t0))
-    due = _with_given_up(_eligible(counted, nodes, keys, scope), discards, ids, nodes, counted, scope)
+    refused = np.isin(ids, numbers(discards.filter(discards["is_refused"]), "msg_id"))
+    due = _with_given_up(_eligible(counted, nodes, keys, refused, scope), discards, ids, nodes, counted, scope)
     in_due = _is_in(keys, due)
+    is_read = ~is_forwarded(published[dm] == 1, in_due, np.isin(nodes, scope.recording)[dn])
     is_dropped = _is_dropped(ids[dm], nodes[dn], discards)
     discarded, repeated = (np.bincount(dm[marked], minlength=count) for marked in (in_due & is_dropped, times > 1))
     in_due &= ~is_dropped
@@ -105,14 +107,15 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
     coverage = _coverage(dm[by_time], latency[by_time], in_due[by_time], eligible, count)
 
     last, last_us, latency_sum = (np.full(count, start, dtype=np.int64) for start in (-1, -1, 0))
+    by_time = by_time[is_read[by_time]]
     last_us[dm[by_time]] = latency[by_time]
     is_last = latency == last_us[dm]
     np.maximum.at(last, dm[is_last], hops[is_last])
-    np.add.at(latency_sum, dm, latency)
+    np.add.at(latency_sum, dm, latency * is_read)
     parents = np.bincount(_distinct(dm[has_delay] * width + dp[has_delay]) // width, minlength=count)
     unreached = np.bincount(dm[hops < 0], minlength=count)
     publishers = np.where(publisher >= 0, nodes[publisher], 0)
-    known = published[dm] == 1
+    known = (published[dm] == 1) & is_read
     middle = coverage[0][dm]
     late = np.where(middle >= 0, latency - middle, 0)
     bucket = t0 // scope.bucket_us
@@ -124,6 +127,7 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
             **dict(zip(_COVERAGES, coverage, strict=True)),
             **{"last_us": last_us, "latency_sum": latency_sum, "last_hops": last, "parents": parents},
             **{"unreached": unreached, "published": published, "discarded": discarded, "repeated": repeated},
+            "forwarded": np.bincount(dm[~is_read], minlength=count),
         }
     ).filter(scope.within(t0))
     links = pa.table({"from_id": nodes[dp], "to_id": nodes[dn], "delay": delay}).filter(has_delay)
@@ -164,7 +168,7 @@ def _of_messages(spread: pa.Table) -> Tables:
             spread,
             "topic_id published",
             messages=COUNT,
-            **sums("eligible reached delivered latency_sum parents unreached discarded repeated"),
+            **sums("eligible reached delivered latency_sum parents unreached discarded repeated forwarded"),
             last_us=("max", "last_us"),
             worst=("min", only(eligible > 0, pa.array(reached / np.maximum(eligible, 1)))),
             last_hops=("sum", np.maximum(last_hops, 0)),
@@ -269,11 +273,10 @@ def _with_given_up(
     return _distinct(np.append(due, (m * len(nodes) + n)[keep]))
 
 
-def _eligible(publishes: Publishes, nodes: np.ndarray, delivered: np.ndarray, scope: PassScope) -> np.ndarray:
-    """Keys (message, node) of all that were subscribed from the publish to ``settle_us`` after it, sorted.
-
-    While a subscription is being set up, only the messages that came (``delivered``) are due.
-    """
+def _eligible(
+    publishes: Publishes, nodes: np.ndarray, delivered: np.ndarray, refused: np.ndarray, scope: PassScope
+) -> np.ndarray:
+    """The sorted keys (message, node) that are due at readers. ``delivered``: the keys of those that came."""
     topics, t0, publisher, published = publishes
     width, settle_us = len(nodes), scope.settle_us
     at_topic, at_node, begins, ready, ends = scope.subscribed
@@ -288,12 +291,13 @@ def _eligible(publishes: Publishes, nodes: np.ndarray, delivered: np.ndarray, sc
         step = max(1, _PAIRS_PER_STEP // max(1, int(high - low)))
         for start in range(0, len(messages), step):
             part = messages[start : start + step]
-            fits = (begins[None, low:high] <= t0[part, None]) & (ends[None, low:high] >= t0[part, None] + settle_us)
+            fits = covers(begins[None, low:high], ends[None, low:high], t0[part, None], settle_us)
             which, interval = np.nonzero(fits)
             message, number = part[which], place[low + interval]
             keys, keep = message * width + number, number != publisher[message]
-            early = np.flatnonzero(t0[message] < ready[low + interval])
-            keep[early] &= _is_in(keys[early], delivered)
+            facts = (ready[low + interval], t0[message], refused[message])
+            unsure = np.flatnonzero(~is_due(*facts, has_arrived=False))  # only these are worth a search
+            keep[unsure] &= _is_in(keys[unsure], delivered)
             found.append(keys[keep])
     return _distinct(np.concatenate(found)) if found else np.zeros(0, dtype=np.int64)
 

@@ -4,6 +4,7 @@ import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.keys import keys_of
+from dep2p.spark_analytics.kernels.due import CLOSED
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
@@ -20,10 +21,9 @@ from dep2p.spark_analytics.kernels.restated import is_restated
 from dep2p.spark_analytics.kernels.scope import PassScope, is_kind
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 from dep2p.spark_analytics.kernels.traffic import STORY_EVENTS_MAX, with_reason
+from dep2p.traces.schema import NOT_ACCEPTED
 
 BUFFER_FULL = "buffer full"
-CLOSED = "closed"
-"""The one reason of a discard that is no loss: the reader has left."""
 _NUMBERS = ("attempt", "position", "partition")
 _TEXTS = ("msg", "state", "reason", "consumer", "name", "queue", "channel", "side")
 
@@ -36,7 +36,8 @@ def map_readers(split: SilverSplit, scope: PassScope) -> Tables:
     dropped = with_reason(where(lost, ~is_given_up))
     counted = scope.selected(with_columns(dropped, consumer=dropped["consumer"].fill_null("")))
     node = np.where(is_given_up, numbers(lost, "peer_id"), numbers(lost, "node_id"))
-    lost = pa.table({"msg_id": lost["msg_id"], "node_id": node, "is_given_up": is_given_up})
+    is_refused = among(lost, "reason", [NOT_ACCEPTED])
+    lost = pa.table({"msg_id": lost["msg_id"], "node_id": node, "is_given_up": is_given_up, "is_refused": is_refused})
     gaps = scope.selected(where(rows, is_kind(rows, "reader") & among(rows, "state", ["gap"])).drop_null())
     return {
         "history_gaps": grouped(gaps, "node_id topic_id consumer reason", gaps=COUNT, first_t=("min", "t")),

@@ -104,6 +104,8 @@ class PassScope:
     cuts: Cuts
     shared_topics: Sequence[int] = ()
     period: PassPeriod | None = None
+    recording: Sequence[int] = ()
+    """The nodes that record their readers in all their runs."""
     groups: Sequence[str] = ()
     group_of: Mapping[int, int] = field(default_factory=dict)
     """The topics whose results count for one of the patterns ``groups``, each with that pattern's key."""

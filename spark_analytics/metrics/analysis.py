@@ -349,7 +349,7 @@ def _timeline(
     opened = mesh.subscriptions(topics.keyed(_reader_changes(first, observed, fit.clocks)), each)
     reading = readers.reader_spans(opened, with_ready(subscribed, changes), recording)
     tables = {
-        "runs": each,
+        "runs": each.assign(records_readers=~each["node_id"].isin(others["node_id"])),
         "pauses": heartbeats.pauses(stretches, first["heartbeats"], first["stalls"], fit.clocks),
         "clocks": runs.clocks_of(raw, fit.clocks, fit.sources),
         "changes": changes,
@@ -417,6 +417,7 @@ def _scope(
         window=window,
         cuts={series: rows.to_numpy() for series, rows in tables["cuts"].groupby("series")["position"]},
         shared_topics=known.shared,
+        recording=[] if selection.peers else readers.recording_nodes(tables["runs"]),
         groups=options.groups,
         group_of=groups_of(options.groups, known.keyed(tables["message_topics"])["topic_id"], names),
     )

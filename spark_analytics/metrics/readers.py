@@ -14,6 +14,8 @@ from dep2p.spark_analytics.metrics.topics import SETUP_US
 
 _RUN: Final = ["node_id", "run"]
 _PAIR: Final = ["node_id", "topic_id"]
+_STOP_US: Final = 30_000_000
+"""How long a node that is stopping may outlive its readers."""
 _RETURN_US: Final = 300_000_000
 """How long a reliable message usually waits for a program that has ended."""
 
@@ -28,6 +30,11 @@ def recording_runs(
     return runs[pd.MultiIndex.from_frame(runs[_RUN]).isin(known)]
 
 
+def recording_nodes(runs: pd.DataFrame) -> list[int]:
+    """Return the nodes that record their readers in all their runs."""
+    return sorted(set(runs.loc[runs["records_readers"], "node_id"].tolist()))
+
+
 def reader_spans(readers: pd.DataFrame, joined: pd.DataFrame, recording: pd.DataFrame) -> pd.DataFrame:
     """(topic_id, node_id, begin, ready, end) of the readers in the runs ``recording``, and of joins in others."""
     own = _united(readers[_is_during(readers, recording)])
@@ -39,16 +46,23 @@ def reader_spans(readers: pd.DataFrame, joined: pd.DataFrame, recording: pd.Data
 
 
 def absences(spans: pd.DataFrame, recording: pd.DataFrame, settle_us: int) -> pd.DataFrame:
-    """Return spans that are never ready, from the end of each reader to its return.
+    """Return the spans from the end of each reader to its return.
 
-    What is published then is due only if it arrives, as a reliable message does that has waited for the reader.
+    A reader that only its node's restart has interrupted misses what is published meanwhile. At any other, that is due
+    only if it arrives, as a reliable message does that has waited.
     """
-    rows = spans[_is_during(spans, recording)].sort_values("begin")
-    back = rows.groupby(_PAIR)["begin"].shift(-1, fill_value=T_END_US)
-    has_restarted = _run_start(rows.assign(begin=back), recording) > rows["end"].to_numpy()
-    has_returned = (back < T_END_US) & (has_restarted | (back - rows["end"] <= _RETURN_US))
-    end = back.where(has_returned, rows["end"]) + settle_us
-    return rows.assign(begin=np.maximum(rows["begin"], rows["end"] - settle_us), ready=T_END_US, end=end)
+    rows = spans[_is_during(spans, recording)].sort_values("begin").reset_index(drop=True)
+    later = rows.groupby(_PAIR)[["begin", "ready", "end"]].shift(-1, fill_value=T_END_US)
+    back, left = later["begin"], rows["end"]
+    old, new = _run_at(rows, left, recording), _run_at(rows, back, recording)
+    has_restarted = new["first_t"] > left
+    has_returned = (back < T_END_US) & (has_restarted | (back - left <= _RETURN_US))
+    is_outage = has_restarted & (new["started"] > 0) & (new["up_us"] - old["up_us"] <= _RETURN_US)
+    is_outage &= old["last_t"] - left <= _STOP_US
+    begin = np.maximum(rows["begin"], left - settle_us)
+    ready = begin.where(old["stopped"] > 0, left + settle_us)  # a kill also loses the end of the trace
+    end = back.where(has_returned, left).mask(is_outage, np.minimum(later["ready"], later["end"]).clip(lower=back))
+    return rows.assign(begin=begin, ready=ready.where(is_outage, T_END_US), end=end + settle_us)
 
 
 def _united(spans: pd.DataFrame) -> pd.DataFrame:
@@ -61,12 +75,13 @@ def _united(spans: pd.DataFrame) -> pd.DataFrame:
 
 def _is_during(spans: pd.DataFrame, runs: pd.DataFrame) -> np.ndarray:
     """Mark the spans that end in one of these runs."""
-    return _run_start(spans.assign(begin=spans["end"]), runs) >= 0
+    return np.asarray(_run_at(spans, spans["end"], runs)["first_t"].notna())
 
 
-def _run_start(rows: pd.DataFrame, runs: pd.DataFrame) -> np.ndarray:
-    """Return the start of the run in which each row begins; -1 for none of these."""
-    moments = rows[["node_id", "begin"]].astype("int64").assign(row=np.arange(len(rows))).sort_values("begin")
-    known = runs[["node_id", "first_t", "last_t"]].astype("int64").sort_values("first_t")
-    found = pd.merge_asof(moments, known, left_on="begin", right_on="first_t", by="node_id").sort_values("row")
-    return found["first_t"].where(found["begin"] <= found["last_t"], -1).to_numpy(dtype=np.int64)
+def _run_at(rows: pd.DataFrame, t: pd.Series, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the run of each row's node at ``t``, or NaN. ``up_us``: how long the node has run in all by then."""
+    moments = pd.DataFrame({"node_id": rows["node_id"].to_numpy(), "t": t.to_numpy()}, dtype="int64").sort_values("t")
+    known = runs[["node_id", "first_t", "last_t", "started", "stopped"]].astype("int64").sort_values("first_t")
+    known["up_us"] = (known["last_t"] - known["first_t"]).groupby(known["node_id"]).cumsum() - known["last_t"]
+    found = pd.merge_asof(moments, known, left_on="t", right_on="first_t", by="node_id").set_axis(moments.index)
+    return found.assign(up_us=found["up_us"] + found["t"])[found["t"] <= found["last_t"]].reindex(range(len(rows)))

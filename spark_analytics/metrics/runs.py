@@ -55,7 +55,11 @@ def stray_sources(stretches: pd.DataFrame) -> list[int]:
     gaps = (files["first"] - files["last"].cummax().shift()).fillna(0).clip(lower=0)
     covered = files["last"].max() - files["first"].min() - gaps.sum()
     period = (gaps > max(APART_US, 10 * covered)).cumsum()
-    strays = files[period != files["n"].groupby(period).sum().idxmax()]
+    main, rows = files["n"].groupby(period).sum().idxmax(), stretches.assign(period=stretches["source_id"].map(period))
+    # Several nodes do not share a wrong clock, so a run that goes on from their period has only been asleep.
+    going_on = rows.merge(rows.loc[rows["period"] == main, ["node_id", "run"]].drop_duplicates())["period"]
+    shared = going_on[going_on.map(rows.groupby("period")["node_id"].nunique()) > 1]
+    strays = files[~period.isin([main, *shared])]
     return list(strays.index.tolist()) if strays["n"].sum() <= _STRAY_SHARE * files["n"].sum() else []
 
 

@@ -80,7 +80,7 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
         spread, coverage = spread_of[topic], coverage_of[topic]
         known = _rows(spread, spread["published"] == 1)
         messages, published = int(spread["messages"].sum()), int(known["messages"].sum())
-        delivered = int(known["delivered"].sum())
+        delivered = int((known["delivered"] - known["forwarded"]).sum())
         latency = histogram(latency_of[topic], "latency_us", "deliveries")
         if latency is not None:
             latency |= {
@@ -97,7 +97,7 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
                 "messages": messages,
                 "published_untraced": messages - published,
                 "local_deliveries": int(row["local"]),
-                "deliveries": int(spread["delivered"].sum()),
+                "deliveries": int((spread["delivered"] - spread["forwarded"]).sum()),
                 "expected": int(known["eligible"].sum()),
                 "reliability": ratio(int(known["reached"].sum()), int(known["eligible"].sum())),
                 "missing_deliveries": int((known["eligible"] - known["reached"]).sum()),

@@ -74,7 +74,7 @@ class PeriodPlan:
             np.unique(source[(first_t <= high) & (last_t >= low)]).tolist(),
             scope.window and np.clip(scope.window, *near).tolist(),
             (scope.settle_us, scope.message, scope.topics, scope.nodes, scope.peers, scope.shared_topics),
-            list(scope.groups),
+            (list(scope.groups), np.intersect1d(self._nodes[node], np.array(scope.recording, np.int64)).tolist()),
         )
         ahead = np.bincount(node, self._ahead[mine] * events) / np.maximum(1, np.bincount(node, events))
         return PeriodInput(

@@ -8,41 +8,38 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
+from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.ingest.dates import DAY_US, HOUR_US
 from dep2p.spark_analytics.ingest.silver import layout, silver_files
-from dep2p.spark_analytics.kernels.carry import CARRIED, carried_digest, reduce_period, resumed
-from dep2p.spark_analytics.kernels.partials import Tables, merged, numbers, remerged, with_columns
+from dep2p.spark_analytics.kernels.carry import carried_digest, reduce_period, resumed
+from dep2p.spark_analytics.kernels.partials import Tables, numbers
 from dep2p.spark_analytics.kernels.scope import PassScope
 from dep2p.spark_analytics.kernels.skew import OPEN_END
 from dep2p.spark_analytics.kernels.stages import SilverSplit, SplitFiles, location_of, splits_of
 from dep2p.spark_analytics.kernels.survey import hours_of, survey
+from dep2p.spark_analytics.kernels.totals import STEP, merged_periods
 from dep2p.spark_analytics.metrics.analysis import STEPS_S, RunningSurvey, Survey, second_pass
 from dep2p.spark_analytics.metrics.clocks import TRAFFIC_FLOOR_US
 from dep2p.spark_analytics.metrics.runs import sources_of
 from dep2p.spark_analytics.metrics.selection import ROWS_MAX
 from dep2p.spark_analytics.rollup.periods import PeriodInput, PeriodPlan
-from dep2p.spark_analytics.rollup.sources import run_keys, with_joined_sources
+from dep2p.spark_analytics.rollup.sources import merged_surveys, run_keys, with_joined_sources
 from dep2p.spark_analytics.rollup.store import (
     DamagedRollup,
     RollupIndex,
     RollupStore,
     StoredPeriod,
     StoredSplit,
-    each_table,
 )
-
-_STEP: Final = "step"
-"""The table that holds the ``bucket_us`` of stored results."""
 
 
 class Rollup(RunningSurvey):
@@ -89,10 +86,8 @@ class Rollup(RunningSurvey):
 
     def _surveyed(self, silver: Sequence[str]) -> Tables:
         store, index = self._store, self._store.index
-
-        def merge(surveys: Iterable[Tables]) -> Tables:
-            return with_joined_sources(merged(each_table(surveys), index.rows_max), index.apart)
-
+        merge = partial(merged_surveys, index.rows_max, index.apart)
+        total = partial(store.total, LocalEngine(), merge)
         stamps = {place: _stamp(place) for place in silver}
         known = {stamp: split for splits in index.places.values() for stamp, split in splits.items()}
         index.places = {
@@ -103,8 +98,8 @@ class Rollup(RunningSurvey):
         last = {split.file: max(split.hours, default=0) for _, split in self._splits}
         now = min(max(last.values(), default=0), time.time_ns() // 1000 // HOUR_US)
         today = now - now % 24
-        days = store.total("surveys of days", [file for file, hour in last.items() if hour < today], merge)
-        hours = store.total("surveys of hours", [file for file, hour in last.items() if today <= hour < now], merge)
+        days = total("surveys of days", [file for file, hour in last.items() if hour < today])
+        hours = total("surveys of hours", [file for file, hour in last.items() if today <= hour < now])
         return merge([days, hours, merge(store.read(file) for file, hour in last.items() if hour >= now)])
 
     def _splits_in(self, place: str, known: dict[str, StoredSplit]) -> dict[str, StoredSplit]:
@@ -137,7 +132,7 @@ class Rollup(RunningSurvey):
             work = replace(work, splits=names, carried=resumed(store.read(before.file), scope.cuts) if before else {})
             if end != OPEN_END:
                 work = replace(work, reducer=partial(reduce_period, given.scope, end))
-            return engine.run(places, work) | {_STEP: pa.table({"us": [given.scope.bucket_us]})}
+            return engine.run(places, work) | {STEP: pa.table({"us": [given.scope.bucket_us]})}
 
         ends, begin, before = plan.ends(int(first.timeline["runs"]["last_t"].max()), index.periods), -OPEN_END, None
         for end in ends:
@@ -153,23 +148,20 @@ class Rollup(RunningSurvey):
                 store.commit()  # catching up with a long past resumes here after an interrupt
             begin, before = end, index.periods[end]
         index.periods = {end: index.periods[end] for end in ends}
-        return self._with_totals(run(plan.input(begin, OPEN_END, []), before, OPEN_END), scope.bucket_us)
+        return self._with_totals(engine, run(plan.input(begin, OPEN_END, []), before, OPEN_END), scope.bucket_us)
 
-    def _with_totals(self, newest: Tables, bucket_us: int) -> Tables:
+    def _with_totals(self, engine: AnalysisEngine, newest: Tables, bucket_us: int) -> Tables:
         """Merge the results of the open period with those of all stored ones."""
         store, index = self._store, self._store.index
-
-        def merge(results: Iterable[Tables]) -> Tables:
-            tables = merged(each_table(_in_steps(each, bucket_us) for each in results), index.rows_max)
-            return tables | {_STEP: pa.table({"us": [bucket_us]})}
-
+        merge = partial(merged_periods, bucket_us, index.rows_max)
+        total = partial(store.total, engine, merge)
         if index.bucket_us != bucket_us:
             index.bucket_us = bucket_us
             index.totals = {name: total for name, total in index.totals.items() if name not in ("days", "hours")}
-        days = store.total("days", [one.file for end, one in index.periods.items() if not end % DAY_US], merge)
-        hours = store.total("hours", [one.file for end, one in index.periods.items() if end % DAY_US], merge)
+        days = total("days", [one.file for end, one in index.periods.items() if not end % DAY_US])
+        hours = total("hours", [one.file for end, one in index.periods.items() if end % DAY_US])
         tables = merge([newest, hours, days])
-        del tables[_STEP]
+        del tables[STEP]
         return tables | {"push_latency": tables["push_latency"].filter(numbers(tables["push_latency"], "pushes") > 0)}
 
 
@@ -195,14 +187,3 @@ def _holds(stored: StoredPeriod, given: PeriodInput) -> bool:
 def _stored_step_us(bucket_us: int) -> int:
     """Return the longest step that divides this one and each that the report will have as the table grows."""
     return math.gcd(bucket_us, DAY_US, *(step_s * 1_000_000 for step_s in STEPS_S if step_s * 1_000_000 > bucket_us))
-
-
-def _in_steps(stored: Tables, bucket_us: int) -> Tables:
-    """Return the results among stored tables, in longer steps of time."""
-    factor = bucket_us // stored[_STEP]["us"][0].as_py()
-    tables = {name: rows for name, rows in stored.items() if name != _STEP and not name.startswith(CARRIED)}
-    return tables | {
-        name: remerged(with_columns(rows, bucket=numbers(rows, "bucket") // factor), rows)
-        for name, rows in tables.items()
-        if factor > 1 and "bucket" in rows.column_names
-    }

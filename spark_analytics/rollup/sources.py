@@ -1,6 +1,6 @@
 """Joins consecutive trace files of a run in a survey, so that it does not grow with the number of files."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import numpy as np
@@ -10,7 +10,7 @@ import pyarrow as pa
 from dep2p.spark_analytics.ingest.decode import file_of
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.screen import T_END_US
-from dep2p.spark_analytics.kernels.partials import Tables, among, grouped, mixed, remerged
+from dep2p.spark_analytics.kernels.partials import Tables, among, grouped, merged, mixed, remerged
 from dep2p.spark_analytics.metrics.runs import APART_US, sources_of
 
 SOURCES_MAX: Final = 8
@@ -20,6 +20,11 @@ SOURCES_MAX: Final = 8
 def run_keys(rows: pd.DataFrame) -> np.ndarray:
     """Return one number for the ``node_id`` and ``run`` of each row."""
     return mixed(rows["node_id"].to_numpy(), rows["run"].to_numpy())
+
+
+def merged_surveys(rows_max: int, apart: Sequence[int], surveys: Iterable[Tables]) -> Tables:
+    """Merge surveys, and join their files."""
+    return with_joined_sources(merged((named for each in surveys for named in each.items()), rows_max), apart)
 
 
 def with_joined_sources(survey: Tables, apart: Sequence[int]) -> Tables:

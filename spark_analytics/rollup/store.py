@@ -5,7 +5,7 @@ All of it is derived from the table. So nothing is synced, and whatever is damag
 
 import os
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,11 +14,13 @@ import pyarrow as pa
 
 from dep2p._version import __version__
 from dep2p.base.files.bounded_files import read_bytes
+from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.kernels.exchange import read_tables, write_tables
 from dep2p.spark_analytics.kernels.partials import Tables
 from dep2p.spark_analytics.kernels.stages import SURVEY_VERSION
+from dep2p.spark_analytics.kernels.totals import Merge, write_total
 
-_VERSION: Final = f"{__version__} {SURVEY_VERSION} 1"
+_VERSION: Final = f"{__version__} {SURVEY_VERSION} 2"
 """Raise the last number when the tables of the second pass change."""
 _INDEX: Final = "index.json"
 _INDEX_BYTES_MAX: Final = 1 << 30
@@ -98,8 +100,8 @@ class RollupStore:
         write_tables(tables, str(self._directory / file))
         return file
 
-    def total(self, name: str, parts: list[str], merge: Callable[[Iterator[Tables]], Tables]) -> Tables:
-        """Return the merged tables of these files. While no part goes, only the new parts are read."""
+    def total(self, engine: AnalysisEngine, merge: Merge, name: str, parts: list[str]) -> Tables:
+        """Return the tables of these files, merged by a worker. While no part goes, only the new parts are read."""
         stored, files = self.index.totals.get(name), parts
         if stored is not None and set(stored.parts) == set(parts):
             return self.read(stored.file)
@@ -108,9 +110,9 @@ class RollupStore:
             return merge(map(self.read, parts))
         if stored is not None and set(stored.parts) <= set(parts):
             files = [stored.file, *sorted(set(parts) - set(stored.parts))]
-        tables = merge(map(self.read, files))
-        self.index.totals[name] = StoredTotal(self.write(tables), parts)
-        return tables
+        (file,) = engine.each(partial(write_total, merge, os.path.abspath(self._directory)), [files])
+        self.index.totals[name] = StoredTotal(file, parts)
+        return self.read(file)
 
     def commit(self) -> None:
         """Store the index, and remove the files that it does not name."""
@@ -123,8 +125,3 @@ class RollupStore:
         for file in os.listdir(self._directory):
             if file.endswith(".arrow") and file not in used:
                 os.unlink(self._directory / file)
-
-
-def each_table(results: Iterable[Tables]) -> Iterator[tuple[str, pa.Table]]:
-    """Yield the tables of several results with their names."""
-    return (named for tables in results for named in tables.items())

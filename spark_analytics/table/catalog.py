@@ -13,6 +13,7 @@ import pandas as pd
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.ingest.screen import T_END_US
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, surveyed
+from dep2p.spark_analytics.metrics.readers import recording_nodes
 from dep2p.spark_analytics.metrics.runs import by_common_clock
 from dep2p.spark_analytics.metrics.topics import realm_labels
 
@@ -41,6 +42,7 @@ class Catalog:
     runs: Rows = ()
     due: Rows = ()
     realms: dict[str, str] = field(default_factory=dict[str, str])
+    recording: Sequence[int] = ()
     copied_files: Sequence[int] = ()
     ahead_us: tuple[int, int] = (0, 0)
     span_us: tuple[int, int] = (0, T_END_US)
@@ -77,6 +79,7 @@ def catalog_of(
         runs=_rows(tables["runs"], "node_id run last_t"),
         due=_rows(keyed.merge(tables["due"], on="topic_id"), "name_id realm_id node_id begin ready end"),
         realms={row.realm: labels[row.realm_id] for row in tables["realms"].itertuples()},
+        recording=recording_nodes(tables["runs"]),
         copied_files=survey.excluded,
         ahead_us=(int(ahead.min()), int(ahead.max())),
         span_us=(found.first_t, found.last_t),

@@ -21,11 +21,11 @@ from deltalake.transaction import AddAction, RemoveAction
 
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.spark_analytics.engines.compact import sync
-from dep2p.spark_analytics.ingest.silver import DELTA_LOG, DELTA_SUFFIX, layout, silver_files
+from dep2p.spark_analytics.ingest.silver import DELTA_LOG, DELTA_SUFFIX, delta_options, layout, silver_files
 from dep2p.spark_analytics.kernels.stages import damaged_file, location_of
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table.files import link_or_copy
-from dep2p.traces.places import DirectoryPlace, open_place, store_endpoint
+from dep2p.traces.places import DirectoryPlace, open_place
 
 _PARTITIONS: Final = ["part", "date"]
 _PROPERTIES: Final = {
@@ -42,9 +42,7 @@ class DeltaPublisher:
     def __init__(self, url: str, pipeline_id: str) -> None:
         """Open or create the table. Raises `InputError` if the place holds anything else, and `PlaceError`."""
         place = self._place = open_place(url)
-        owner, options = f"Trace events of the dep2p pipeline {pipeline_id}", dict[str, str]()
-        if not isinstance(place, DirectoryPlace) and (endpoint := store_endpoint()).netloc:
-            options = {"endpoint": endpoint.geturl(), "allow_http": str(endpoint.scheme == "http").lower()}
+        owner, options = f"Trace events of the dep2p pipeline {pipeline_id}", delta_options(str(place))
         with self._explained():
             if any(name.endswith(".json") for name in place.sizes(DELTA_LOG)):
                 self._table = DeltaTable(str(place), storage_options=options)

@@ -21,6 +21,7 @@ from dep2p.spark_analytics.ingest.silver import (
     DELTA_SUFFIX,
     KIND_CODES,
     PARTS,
+    delta_files,
     is_delta,
     is_local,
     pattern_of,
@@ -61,7 +62,8 @@ class TraceTable:
         table = cls.of_places(spark, places, options)
         if not streaming:
             return table
-        if is_delta(root):
+        files = [] if is_local(root) else _files_behind(spark, places)
+        if is_delta(root) or _are_delta(files):
             raise InputError(
                 f"{path} is a Delta table: stream it with Delta's own source, or give the pipeline's --out"
             )
@@ -71,7 +73,7 @@ class TraceTable:
             (feed := StreamFeed(Path(root))).open()
             # A checkpoint from before the feed, or from before a move, knows the same files under other paths.
             root, reader = str(feed.root), reader.option("fileNameOnly", "true")
-        elif not is_local(root) and any(f"/{MERGED}" in file for file in _files_behind(spark, places)):
+        elif any(f"/{MERGED}" in file for file in files):
             raise InputError(
                 f"{path} is a copy of a table that a pipeline compacts, so a stream would repeat events: give the "
                 "pipeline's --out as a directory"
@@ -84,8 +86,10 @@ class TraceTable:
     ) -> Self:
         """Open these places of silver as one table. ``survey``: that of a report of the same places."""
         is_here = all(is_local(place) and os.path.isdir(place) for place in places)
-        catalog = catalog_of(LocalEngine() if is_here else SparkEngine(spark), places, options, survey)
         files = silver_files(places) if is_here else _files_behind(spark, places)
+        snapshots = {} if is_here or not _are_delta(files) else {place: delta_files(place) for place in places}
+        files = [file for each in snapshots.values() for file in each] if snapshots else files
+        catalog = catalog_of(LocalEngine() if is_here else SparkEngine(spark, snapshots), places, options, survey)
         return cls(_read(spark, files), catalog, round(options.settle_s * 1e6))
 
     @cached_property
@@ -157,7 +161,7 @@ def _read(spark: SparkSession, files: Sequence[str]) -> DataFrame:
     undated = {at.place for at in locations if not at.date}
     dated: dict[str, list[str]] = {}
     for place in sorted({at.place for at in locations} - undated):
-        listed = [file for file in files if file.startswith(place)] if is_delta(place) else [place]
+        listed = [file for file in files if file.startswith(place)] if _are_delta(files) else [place]
         dated.setdefault(_parent(place), []).extend(map(pattern_of, listed))
     frames = [
         spark.read.schema(f"{_FILE_DDL}, `part` STRING, `date` DATE")
@@ -179,6 +183,10 @@ def _undated(rows: DataFrame) -> DataFrame:
     return rows.withColumns({"part": part, "date": date_at(F.col("t")), "kind": F.get(kinds, F.col("k").cast("int"))})
 
 
+def _are_delta(files: Sequence[str]) -> bool:
+    return any(file.endswith(DELTA_SUFFIX) for file in files)
+
+
 def _parent(place: str) -> str:
     """Return the table of a batch; any other place is its own."""
     return re.sub(r"/batch=[^/]*$", "", place.rstrip("/"))
@@ -193,7 +201,6 @@ def _files_behind(spark: SparkSession, urls: Sequence[str]) -> list[str]:
 def places_behind(spark: SparkSession, url: str) -> list[str]:
     """Return the places of silver below a URL; of a follower's directory, only its batches."""
     files = _files_behind(spark, [url])
-    places = sorted({location_of(file).place.rstrip("/") for file in files if not file.endswith(DELTA_SUFFIX)})
-    if files and not places:
-        raise InputError(f"{url} is a Delta table: read it with Delta's own reader, or give it as a directory")
+    files = [file for file in files if not file.endswith(DELTA_SUFFIX)] or files
+    places = sorted({location_of(file).place.rstrip("/") for file in files})
     return [place for place in places if re.search(r"/silver/batch=[^/]*$", place)] or places

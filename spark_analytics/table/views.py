@@ -11,16 +11,16 @@ from pyspark.sql import functions as F
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, NESTED
-from dep2p.spark_analytics.kernels.readers import CLOSED
+from dep2p.spark_analytics.kernels.due import CLOSED, covers, is_due, is_forwarded
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS
 from dep2p.spark_analytics.table.catalog import DUE_DDL, RUNS_DDL
 from dep2p.spark_analytics.table.scan import TraceTable, date_at, is_kind
-from dep2p.traces.schema import RESTATED
+from dep2p.traces.schema import NOT_ACCEPTED, RESTATED
 
 _ID_LISTS: Final = ("iwant", "idontwant")
 """Silver has the keys of these ids; ``events`` has their count, like that of ``ihave``."""
-_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD, _GIVEN_UP = range(5)
+_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD, _GIVEN_UP, _REFUSED = range(6)
 
 
 def events(table: TraceTable) -> DataFrame:
@@ -58,6 +58,7 @@ def deliveries(table: TraceTable) -> DataFrame:
     role = (
         F.when(is_kind("publish"), _PUBLISH)
         .when(is_given_up, _GIVEN_UP)
+        .when(is_discard & (F.col("reason") == NOT_ACCEPTED), _REFUSED)
         .when(is_discard, _DISCARD)
         .when(F.col("peer_id").isNull(), _OWN_DELIVERY)
         .otherwise(_RECEPTION)
@@ -67,8 +68,8 @@ def deliveries(table: TraceTable) -> DataFrame:
     event = F.struct(role.alias("role"), "at", "node_id", "date", "topic_id", realm_key, "realm", "msg")
     rows, is_by_date = _by_publish_date(table, rows.select("date", "topic", "msg_id", "peer", event.alias("event")))
     message = ["topic", "msg_id", *["date"] * is_by_date]
-    rows = rows.withColumn("origin", F.min("event").over(Window.partitionBy(*message)))
-    own, origin = F.col("event"), F.col("origin")
+    own, origin, whole = F.col("event"), F.col("origin"), Window.partitionBy(*message)
+    rows = rows.withColumns({"origin": F.min(own).over(whole), "refused": F.max(own.role == _REFUSED).over(whole)})
     rows = rows.where(F.col("date") == origin.date) if is_by_date else rows.withColumn("date", origin.date)
     is_published = origin.role <= _OWN_DELIVERY
     is_publisher = is_published & (own.node_id == origin.node_id)
@@ -80,14 +81,13 @@ def deliveries(table: TraceTable) -> DataFrame:
         & (origin.topic_id == F.col("due_topic_id"))
         & (origin.realm_key == F.col("due_realm_key"))
         & (origin.node_id != F.col("due_node_id"))
-        & (origin.at >= F.col("due_begin_t"))
-        & (origin.at + table.settle_us <= F.col("due_end_t"))
+        & covers(F.col("due_begin_t"), F.col("due_end_t"), origin.at, table.settle_us)
     )
     rows = rows.join(table.small(table.catalog.due, DUE_DDL, "due_"), is_subscribed, "left")
     rows = rows.where(F.col("due_node_id").isNotNull() | ~is_publisher)
     received_at = F.when(own.role == _RECEPTION, own.at)
     each = rows.groupBy(
-        "date", "topic", "msg_id", "origin", F.coalesce("due_node_id", own.node_id).alias("node_id")
+        "date", "topic", "msg_id", "origin", "refused", F.coalesce("due_node_id", own.node_id).alias("node_id")
     ).agg(
         F.min(received_at).alias("at"),
         F.min_by("peer", received_at).alias("from_peer"),
@@ -97,9 +97,9 @@ def deliveries(table: TraceTable) -> DataFrame:
         F.min("due_ready_t").alias("ready_t"),
     )
     delivered = F.col("at").isNotNull()
-    # A subscription that is still building its mesh is due only the messages that it got.
-    due = F.col("ready_t").isNotNull() & (delivered | (origin.at >= F.col("ready_t")))
+    due = F.col("ready_t").isNotNull() & is_due(F.col("ready_t"), origin.at, F.col("refused"), delivered)
     due |= F.col("was_given_up") & is_published
+    forwarded = is_forwarded(is_published, due, F.col("node_id").isin(0, *table.catalog.recording))
     each = each.where(due | delivered).withColumn("publisher_id", F.when(is_published, origin.node_id))
     return table.named(table.named(each, "publisher"), "node").select(
         "date",
@@ -112,7 +112,7 @@ def deliveries(table: TraceTable) -> DataFrame:
         delivered.alias("delivered"),
         (delivered & F.col("was_discarded")).alias("dropped"),
         _time("at", "delivery_time"),
-        F.when(is_published, (F.col("at") - origin.at) / 1000).alias("latency_ms"),
+        F.when(is_published & ~forwarded, (F.col("at") - origin.at) / 1000).alias("latency_ms"),
         *("from_peer", "times_delivered"),
         F.col("msg_id").alias("message_key"),
     )

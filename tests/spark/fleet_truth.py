@@ -8,10 +8,12 @@ import tempfile
 from collections import Counter, defaultdict
 from itertools import product
 from pathlib import Path
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
 from dep2p.spark_analytics.api import analyze
+from tests.simulation.operator import Operator
 from tests.simulation.plan import plan_of
 from tests.simulation.virtual import simulate
 
@@ -30,6 +32,7 @@ def topic_plan(seed, **choices):
 def true_counts(history):
     """Return the delivered and the lost messages of each topic."""
     plan, seen, counts = history.plan, defaultdict(set), Counter()
+    times = Counter((each.who, each.message) for each in history.events if each.what == "got")
     for event in history.events:
         seen[event.who, event.what].add(event.message)
     for sender, machine in product(plan.senders, range(plan.machines)):
@@ -38,6 +41,9 @@ def true_counts(history):
             got = set.intersection(seen[sender.name, "tried"], *(seen[each.name, "got"] for each in readers))
             sent = seen[sender.name, "tried" if sender.kind == "mqtt0" else "accepted"]
             counts[sender.name, "delivered"] += len(got)
+            if sender.kind == "mqtt1":  # a broker must take what is sent again with QoS 1 for a new message
+                for message in got & seen[sender.name, "resent"]:
+                    counts[sender.name, "delivered"] += min(times[each.name, message] for each in readers) - 1
             counts[sender.name, "lost"] += len(sent - got)
     return +counts
 
@@ -51,9 +57,19 @@ def reported_counts(report):
     return +counts
 
 
+async def _until_readers_rest(operator, settle=Operator._settle):
+    """The contract promises nothing for QoS 0, so the operator would not wait for a slow reader of it."""
+    events, seen = operator._history.events, 0
+    while not seen or any(each.what == "got" for each in events[seen:]):
+        seen = len(events)
+        await settle(operator)
+
+
 def traced(plan, folder):
     """Return the history and the report of a plan."""
-    return simulate(plan, traces=folder), analyze(folder)
+    with patch.object(Operator, "_settle", _until_readers_rest):
+        history = simulate(plan, traces=folder)
+    return history, analyze(folder)
 
 
 def _has_pairs(plan):

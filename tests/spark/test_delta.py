@@ -10,6 +10,7 @@ from deltalake import DeltaTable
 from dep2p.spark_analytics import dataframes
 from dep2p.spark_analytics import follow as following
 from dep2p.spark_analytics.engines.local import LocalEngine
+from dep2p.spark_analytics.ingest.silver import delta_files
 from dep2p.spark_analytics.job import ReportOptions
 from dep2p.spark_analytics.request import AnalysisRequest, InputError, JobError
 from dep2p.spark_analytics.table import compaction, delta
@@ -84,6 +85,8 @@ def test_the_table_may_be_in_a_bucket(ann, bucket):
         follow(ann, f"{bucket}/events")
     table = DeltaTable(f"{bucket}/events", storage_options={"allow_http": "true"})
     assert sorted(table.to_pyarrow_table(columns=["seq"], engine="datafusion")["seq"].to_pylist()) == list(range(6))
+    url = f"{bucket}/events".replace("s3:", "s3a:")
+    assert sorted(delta_files(url)) == sorted(each.replace("s3:", "s3a:") for each in table.file_uris())
 
 
 @pytest.mark.long
@@ -94,5 +97,6 @@ def test_spark_merges_the_files_and_reads_the_table_without_jars(ann, spark_engi
     follow(ann, tmp_path / "delta", spark_engine)
     assert len(rows_in(tmp_path / "delta")) == 8, "the replaced files are still there"
     assert dataframes.events(spark_engine.session, tmp_path / "delta").count() == 4
+    assert dataframes.events(spark_engine.session, (tmp_path / "delta").as_uri()).count() == 4
     with pytest.raises(InputError, match="is a Delta table"):
-        dataframes.events(spark_engine.session, (tmp_path / "delta").as_uri())
+        dataframes.events(spark_engine.session, (tmp_path / "delta").as_uri(), streaming=True)

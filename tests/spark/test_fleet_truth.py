@@ -26,6 +26,21 @@ def test_a_healthy_fleet_has_no_finding_and_nothing_is_due_at_its_hub(tmp_path):
     history, report = traced(Plan(0, "leaves", 4, senders=senders, readers=readers, steps=steps), tmp_path)
     assert reported_counts(report) == true_counts(history) == {(each.name, "delivered"): 24 for each in senders}
     assert [each.text for each in report.findings] == []
+    assert {(each["deliveries"], each["latency_ms"]["n"]) for each in report.figures["topics"]} == {(24, 24)}
+
+
+@pytest.mark.parametrize(
+    ("sender", "fault", "lost"),
+    [("mqtt0", Step(1, "stop", 1, lasts_s=20), 3), ("publish", Step(1, "full-disk", 0, lasts_s=20), 0)],
+    ids=["missed during a restart", "refused"],
+)
+def test_an_outage_loses_only_what_was_accepted(tmp_path, sender, fault, lost):
+    actors = {"senders": (Actor("s", sender, 0, "topic0"),), "readers": (Actor("r", "capture", 1, "topic0"),)}
+    history, report = traced(
+        Plan(0, hubs=2, steps=(fault, Step(9, "send", 0, "s", count=3, amount=500_000)), **actors), tmp_path
+    )
+    assert (counts := reported_counts(report)) == true_counts(history)
+    assert (counts["s", "delivered"], counts["s", "lost"]) == (1, lost)
 
 
 @pytest.mark.real
