@@ -20,8 +20,10 @@ def register(spark: "SparkSession") -> None:
         )
     _require_arrow()
     from dep2p.spark.data_source import QueueDataSource
+    from dep2p.spark.late_rows import log_late_rows
 
     spark.dataSource.register(QueueDataSource)
+    log_late_rows(spark)
 
 
 def read(spark: "SparkSession", **options: object) -> "DataFrame":

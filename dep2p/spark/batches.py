@@ -17,6 +17,7 @@ from dep2p.protocols.queues.attributes import (
     repaired_us,
 )
 from dep2p.protocols.queues.operations.offsets import FindOffsets, MessageColumns, ReadColumns
+from dep2p.protocols.queues.range_set import Ranges
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.options import BatchReadOptions, SourceOptions
 from dep2p.spark.planning import BatchTask, LogSlice, present_slices, report_loss
@@ -51,21 +52,31 @@ def task_batches(options: BatchReadOptions, task: BatchTask) -> Iterator[pa.Reco
         yield from record_batches(options, part)
 
 
+def pages(connection: QueueConnection, request: ReadColumns) -> Iterator[MessageColumns]:
+    """Yield all pages of a range. Raises ProtocolError, and the errors of a call to the queue."""
+    while request.after < request.until.offset:
+        page = connection.ask(request)
+        if page.after <= request.after:
+            raise ProtocolError("the answer to 'columns' is malformed: it ends before it starts")
+        yield page
+        request = msgspec.structs.replace(request, after=page.after)
+
+
 def record_batches(options: SourceOptions, part: LogSlice) -> Iterator[pa.RecordBatch]:
     """Yield the rows of a slice. Raises as `report_loss` if some are missing."""
-    after, missing = part.after, part.count
+    missing, repeats = part.count, Ranges(part.repeats)
+    request = ReadColumns(queue=options.queue, partition=part.partition, after=part.after, until=part.until)
     with closing(QueueConnection(options)) as connection:
-        while after < part.until.offset:
-            request = ReadColumns(queue=options.queue, partition=part.partition, after=after, until=part.until)
-            page = connection.ask(request)
-            if page.after <= after:
-                raise ProtocolError("the answer to 'columns' is malformed: it ends before it starts")
-            after, missing = page.after, missing - page.count
+        for page in pages(connection, request):
+            missing -= page.count
             if page.sealed:
                 cause = f"the daemon cannot decrypt {len(page.sealed)} messages. Read through a member that has the key"
                 report_loss(options, part.partition, cause)
             if page.offsets:
-                yield _batch(options, part.partition, page)
+                rows = _batch(options, part.partition, page)
+                if repeats:
+                    rows = rows.filter(pa.array([at not in repeats for at in rows["offset"].to_pylist()], pa.bool_()))
+                yield rows
         if missing and options.reads_what_remains:
             first = connection.ask(FindOffsets(queue=options.queue, partition=part.partition)).until
             if first.log == part.until.log and first.offset > part.after:

@@ -59,7 +59,7 @@ class QueueConnection:
         broker = {"realm": options.realm, "peer": options.peer}
         self._transport = transport_for(target_of(given), make_link=BlockingLink)
         self._calls = BrokerCalls(self._transport, {name: each for name, each in broker.items() if each is not None})
-        self._options = options
+        self.options: ConnectorOptions = options
         self._is_first = is_first
         self._has_met_unread_topic = False
         self._may_need_tls = bool(options.tcp) and not (options.fingerprint or options.ca_file)
@@ -74,12 +74,12 @@ class QueueConnection:
 
     def post(self, route: str, body: Struct, reply: type[S]) -> S:
         """Call a route below the queue's path."""
-        path, fields = f"{queue_path(self._options.queue)}/{route}", reply_fields(body)
+        path, fields = f"{queue_path(self.options.queue)}/{route}", reply_fields(body)
         return self._retried(lambda: self._calls.ask(reply, "POST", path, fields), QueueFullError, RateLimitedError)
 
     def publish(self, topic: str, body: bytes, headers: dict[str, object], *, retain: bool) -> None:
         """Publish to a topic; return when the daemon's outbox or a keeper has the message. A retry may repeat it."""
-        realm, fields = self._options.realm, encode_headers(headers) if headers else None
+        realm, fields = self.options.realm, encode_headers(headers) if headers else None
         call = PublishCall(data=base64_text(body), realm=realm, headers=fields, retain=retain, reliable=not retain)
         path = f"{TopicPlace(topic=topic, realm=realm, public=False).path}/messages"
         passing = (DeliveryQueueFullError, PeerNotFoundError, RateLimitedError)
@@ -90,9 +90,18 @@ class QueueConnection:
                 _logger.warning("nobody gets the rows for the topic %r: capture it, or set retain, to keep them", topic)
             self._has_met_unread_topic = True
 
+    def following_moves(self, call: Callable[[], T]) -> T:
+        """Repeat a call for as long as its partition is moving."""
+        started_s = time.monotonic()
+        while True:
+            try:
+                return call()
+            except PartitionMovedError as error:
+                self.pause(started_s, error)
+
     def pause(self, started_s: float, error: Dep2pError) -> None:
         """Wait before a retry, or raise ``error`` if the time for retries is over."""
-        if time.monotonic() - started_s >= self._options.retry_timeout_ms / 1_000:
+        if time.monotonic() - started_s >= self.options.retry_timeout_ms / 1_000:
             raise error
         time.sleep(_PAUSE_S)
 
@@ -113,7 +122,7 @@ class QueueConnection:
                 self.pause(started_s, error)
                 if not has_warned:
                     has_warned = True
-                    target = f"the queue {self._options.queue!r}" if self._options.queue else "a topic"
+                    target = f"the queue {self.options.queue!r}" if self.options.queue else "a topic"
                     _logger.warning("retrying a call to %s: %s", target, one_line(str(error)))
             else:
                 self._may_need_tls = False

@@ -5,6 +5,7 @@ import gc
 import os
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from typing import Any, Final
@@ -26,9 +27,11 @@ from pyspark.sql.types import StructType
 
 from dep2p.errors import ConfigError
 from dep2p.spark.batches import HEADERS_TYPE, record_batches, schema_of, task_batches
+from dep2p.spark.connection import QueueConnection
 from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, includes_headers, parse_options
 from dep2p.spark.planning import batch_tasks
-from dep2p.spark.sink import Cells, HandedRows, SinkTask, commit_tasks, write_task
+from dep2p.spark.publishing import SinkBatch, discard_batch
+from dep2p.spark.sink import Cells, WrittenTask, commit_tasks, find_stage, write_task
 from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
 
 _HAS_READ_LIMITS: Final = find_spec("pyspark.sql.streaming.datasource") is not None
@@ -146,8 +149,7 @@ if _HAS_READ_LIMITS:
 
 @dataclass
 class _TaskResult(WriterCommitMessage):
-    query_id: str
-    handed: HandedRows | None = field(repr=False)
+    written: WrittenTask = field(repr=False)
 
 
 class _SinkWriter:
@@ -163,8 +165,8 @@ class _SinkWriter:
         topic = options.topic_column.lower()
         if topic and topic not in names:
             raise ConfigError(f"the rows have no column {topic}, which the option topicColumn names: select it")
-        if "order" in names and not options.queue:
-            raise ConfigError("the column order is for queues: drop it, since a task publishes to topics in its order")
+        if "order" in names and not (options.queue or options.retain):
+            raise ConfigError("the column order is for queues and retained topics: drop it, and sort within partitions")
         types = _SINK_TYPES | {topic: ("string",)}
         for name, column in zip(names, schema, strict=True):
             if name in types and names.count(name) > 1:
@@ -175,6 +177,8 @@ class _SinkWriter:
         self._write_id = f"app {options.txn_app_id!r}" if options.txn_app_id else write_id
         self._has_order = "order" in names
         self._columns = [names.index(each) if each in names else None for each in (*_SINK_TYPES, topic)]
+        with closing(QueueConnection(options)) as connection:
+            self._daemon = find_stage(connection) if options.queue else None
 
     def write(self, iterator: Iterator[pa.RecordBatch | Row]) -> WriterCommitMessage:
         context, query_id, batch_id = TaskContext.get(), self._write_id, self._options.txn_version or 0
@@ -182,9 +186,9 @@ class _SinkWriter:
             query_id, batch_id = map(context.getLocalProperty, ("sql.streaming.queryId", "streaming.sql.batchId"))
         if not query_id or batch_id is None:
             raise ConfigError("this Spark does not tell tasks their query and batch: use foreachBatch with txnAppId")
-        task = SinkTask(query_id, int(batch_id), context.partitionId(), self._has_order)
+        batch = SinkBatch(query_id, int(batch_id), self._daemon, self._has_order)
         cells = (row for each in iterator for row in self._cells(each))
-        return _TaskResult(query_id, write_task(self._options, task, cells))
+        return _TaskResult(write_task(self._options, batch, cells))
 
     def _cells(self, rows: pa.RecordBatch | Row) -> Iterable[Cells]:
         if isinstance(rows, Row):
@@ -196,11 +200,12 @@ class _SinkWriter:
         return zip(value, key, pairs, order, topic, strict=True)
 
     def commit(self, messages: Sequence[_TaskResult], batchId: int = 0) -> None:
-        if handed := [each.handed for each in messages if each.handed]:
-            commit_tasks(self._options, messages[0].query_id, handed)
+        commit_tasks(self._options, [each.written for each in messages])
 
     def abort(self, messages: Sequence[_TaskResult | None], batchId: int = 0) -> None:
-        """Keep what is published: the next attempt resumes after it."""
+        if self._daemon and (finished := next(filter(None, messages), None)):
+            may_return = self._write_id is None or bool(self._options.txn_app_id)
+            discard_batch(self._options, finished.written.batch, may_return=may_return)
 
 
 class _BatchWriter(_SinkWriter, DataSourceArrowWriter):

@@ -68,6 +68,7 @@ class ConnectorOptions(Struct, frozen=True, kw_only=True, rename="camel"):
 class WriteOptions(ConnectorOptions, frozen=True, kw_only=True):
     """The options of the sink. The last two have the names that Delta Lake's sink gives them."""
 
+    checkpoint_location: str = ""
     topic: str = ""
     topic_column: str = ""
     retain: bool = False
@@ -149,7 +150,7 @@ def parse_options(kind: type[_Options], given: Mapping[str, object]) -> _Options
     values: dict[str, object] = {}
     for name, value in given.items():
         plain = _plain(name)
-        if value is None or plain in _SPARKS_OWN:
+        if value is None or (plain in _SPARKS_OWN and plain not in fields):
             continue
         if (field := fields.get(plain)) is None:
             close = get_close_matches(_KAFKA_NAMES.get(plain, plain), fields, 1, 0.8)

@@ -14,11 +14,12 @@ from dep2p.errors.outside_text import one_line
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.operations.offsets import FindOffsets, OffsetRange, ReadMark
 from dep2p.spark.connection import QueueConnection
-from dep2p.spark.options import EARLIEST, LATEST, BatchReadOptions, Boundary, SourceOptions
+from dep2p.spark.options import EARLIEST, LATEST, BatchReadOptions, Boundary, ConnectorOptions, SourceOptions
 
 _logger = logging.getLogger("dep2p.spark")
 
-_ALL: Final = 2**53
+ALL: Final = 2**53
+_TASK_ROWS: Final = 125_000
 _LOSSES: Final = {
     "removed": "messages were removed before they were read, by retention, a TTL or `dep2p queue empty`. "
     "Keep them longer with `dep2p queue retain`",
@@ -36,6 +37,8 @@ class LogSlice(Struct, frozen=True):
     after: int
     until: ReadMark
     count: int
+    repeats: Sequence[tuple[int, int]] = ()
+    """The ranges of offsets to leave out, because the query got their messages from another copy."""
 
 
 class BatchTask(Struct, frozen=True):
@@ -49,7 +52,7 @@ class BatchTask(Struct, frozen=True):
     takes_new_partitions: bool = False
 
 
-def report_loss(options: SourceOptions, partition: int, cause: str) -> None:
+def report_loss(options: ConnectorOptions, partition: int, cause: str) -> None:
     """Raise QueueMessageNotFoundError, or log a warning if the options accept losses."""
     text = f"data loss in partition {partition} of the queue {options.queue!r}: {cause}"
     if options.fail_on_data_loss:
@@ -62,18 +65,18 @@ class ReadPlanner:
 
     def __init__(self, options: SourceOptions, *, is_first: bool = True) -> None:
         self._options = options
-        self._connection = QueueConnection(options, is_first=is_first)
+        self.connection: QueueConnection = QueueConnection(options, is_first=is_first)
         self.latest: dict[int, int] = {}
         """The offset after the last one that each partition has reported."""
 
     def close(self) -> None:
         """Close the connection."""
-        self._connection.close()
+        self.connection.close()
 
     def locate(self, boundary: Boundary) -> list[ReadMark]:
         """Return the position that an option names. Raises ConfigError if it does not fit the queue."""
         name = self._options.queue
-        queue = self._connection.ask(DescribeQueue(queue=name)).options
+        queue = self.connection.ask(DescribeQueue(queue=name)).options
         if queue.capture_last and self._options.fail_on_data_loss:
             raise ConfigError(
                 f"the queue {name!r} removes replaced values, so a batch that runs again may lack rows: capture the "
@@ -92,7 +95,7 @@ class ReadPlanner:
     def _locate(self, partition: int, place: int | float) -> ReadMark:
         if isinstance(place, float) or place < 0:
             start = "start" if place == EARLIEST else "end" if place == LATEST else place
-            return self._connection.ask(FindOffsets(queue=self._options.queue, partition=partition, start=start)).until
+            return self.connection.ask(FindOffsets(queue=self._options.queue, partition=partition, start=start)).until
         mark = self._checked(partition, self._range(partition, max(0, place - 1), 0)).until
         if mark.offset < place - 1:
             report_loss(self._options, partition, f"the offset {place} is beyond its end. Give at most {mark.end + 1}")
@@ -108,7 +111,7 @@ class ReadPlanner:
         """
         ranges = self._ranges(start, end)
         backlog = sum(each.count for each in ranges)
-        left = min(backlog, rows_max or _ALL)
+        left = min(backlog, rows_max or ALL)
         marks: dict[int, ReadMark] = {}
         for partition, found in sorted(enumerate(ranges), key=lambda each: each[1].count):
             share = -(-left * found.count // max(1, backlog))  # rounded up, so that a small backlog is not starved
@@ -131,7 +134,7 @@ class ReadPlanner:
             if found.count and found.until.log == end[partition].log:
                 ranges[partition] = found
         total = sum(each.count for each in ranges.values())
-        task_rows = -(-total // self._options.min_partitions)
+        task_rows = min(_TASK_ROWS, -(-total // self._options.min_partitions))
         return [each for partition, found in ranges.items() for each in self._divided(partition, found, task_rows)]
 
     def present(self, task: BatchTask, first: Boundary, last: Boundary) -> list[LogSlice]:
@@ -143,7 +146,7 @@ class ReadPlanner:
         )
         if task.until:
             self._checked(partition, self._range(partition, task.until, 0))
-        found = self._checked(partition, self._range(partition, low, _ALL, high.offset))
+        found = self._checked(partition, self._range(partition, low, ALL, high.offset))
         slices = [LogSlice(partition, found.after, found.until, found.count)]
         if task.takes_new_partitions and partition + 1 < found.partitions and not isinstance(last, dict):
             start = EARLIEST if isinstance(first, dict) else first
@@ -153,7 +156,7 @@ class ReadPlanner:
     def report_position(self, reader: str, marks: Sequence[ReadMark]) -> None:
         """Tell the queue how far a job has come, for `dep2p queue info`."""
         for partition, mark in enumerate(marks):
-            self._connection.ask(FindOffsets(queue=self._options.queue, partition=partition, after=mark, reader=reader))
+            self.connection.ask(FindOffsets(queue=self._options.queue, partition=partition, after=mark, reader=reader))
 
     def _divided(self, partition: int, whole: OffsetRange, task_rows: int) -> list[LogSlice]:
         """The last slice expects all that the others lack, so its task notices a removal during these calls."""
@@ -167,13 +170,13 @@ class ReadPlanner:
 
     def _ranges(self, start: Sequence[ReadMark], end: Sequence[ReadMark] | None) -> list[OffsetRange]:
         def of(partition: int) -> OffsetRange:
-            return self._range(partition, _position(start, partition), _ALL, end[partition].offset if end else None)
+            return self._range(partition, _position(start, partition), ALL, end[partition].offset if end else None)
 
         first = of(0)
-        return [first, *map(of, range(1, min(first.partitions, len(end) if end else _ALL)))]
+        return [first, *map(of, range(1, min(first.partitions, len(end) if end else ALL)))]
 
     def _range(self, partition: int, after: ReadMark | int, count: int, offset_max: int | None = None) -> OffsetRange:
-        found = self._connection.ask(
+        found = self.connection.ask(
             FindOffsets(
                 queue=self._options.queue, partition=partition, after=after, items_max=count, offset_max=offset_max
             )

@@ -1,74 +1,177 @@
 """What a task of a write does with its rows, and what remains for the driver's commit."""
 
-from collections.abc import Iterable, Sequence
+import logging
+import uuid
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import lru_cache
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
+from dep2p.api.control.errors import code_of
+from dep2p.api.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
+from dep2p.errors import Dep2pError
+from dep2p.errors.outside_text import one_line
+from dep2p.protocols.queues.attributes import encode_options
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.options import WriteOptions
-from dep2p.spark.publishing import SinkProducer, header_values, sink_row, value_bytes
-from dep2p.spark.sorted_rows import SinkRow
+from dep2p.spark.publishing import SinkBatch, commit_batch
 
-_PRODUCERS_MAX: Final = 512
-"""Half of the producers that a queue remembers. Further tasks share one, on the driver."""
+_logger = logging.getLogger("dep2p.spark")
+
+_CALL_BYTES: Final = 1 << 20
+_ROW_BYTES: Final = 20
 
 Cells = Sequence[Any]
 """The value, key, headers, order and topic of a row; None for a column that it lacks."""
+_Cell = str | bytes | bytearray | None
 
 
-class SinkTask(NamedTuple):
-    """The identity of a task, which each of its attempts has. ``has_order``: the rows have the column ``order``."""
-
-    query_id: str
-    batch_id: int
-    number: int
-    has_order: bool = False
+class _TopicRow(NamedTuple):
+    topic: str
+    order: int
+    body: bytes
+    headers: dict[str, object]
 
 
-class HandedRows(NamedTuple):
-    """Rows that the driver must sort together with those of other tasks."""
+class WrittenTask(NamedTuple):
+    """What the driver learns of an attempt of a task."""
 
-    producer: str
-    batch_id: int
-    rows: list[SinkRow]
+    batch: SinkBatch
+    name: str = ""
+    rows: int = 0
+    unstaged: Sequence[StageRows] = ()
+    """Its rows, if it could not give them to the driver's daemon."""
+    last_values: Sequence[_TopicRow] = ()
+    """Its last row of each retained topic. Only the driver can tell which of these is the last of all."""
 
 
-def write_task(options: WriteOptions, task: SinkTask, given: Iterable[Cells]) -> HandedRows | None:
-    """Publish the rows of a task, or return them for `commit_tasks`. Raises as `SinkProducer.publish` does."""
+def find_stage(connection: QueueConnection) -> StageInfo | None:
+    """Ask the daemon whether it stages rows. Those before 0.5 and those without a data directory do not."""
+    try:
+        return connection.post("stage", StageRows(stage=""), StageInfo)
+    except Dep2pError as error:
+        if code_of(error) != "D1006":
+            raise
+    return None
+
+
+def write_task(options: WriteOptions, batch: SinkBatch, given: Iterable[Cells]) -> WrittenTask:
+    """Stage the rows of a task, or publish them to topics. Raises ``ValueError``, and the errors of these calls."""
     rest = iter(given)
     if (first := next(rest, None)) is None:
-        return None
-    cells, query_id, batch_id = chain([first], rest), task.query_id, task.batch_id
+        return WrittenTask(batch)
+    cells = chain([first], rest)
+    if not options.queue:
+        return WrittenTask(batch, last_values=_write_topics(options, (_topic_row(options, each) for each in cells)))
+    name, count, unstaged, connection = uuid.uuid4().hex[:16], 0, list[StageRows](), _drivers_daemon(options, batch)
+    try:
+        for rows in _calls(cells, min(_CALL_BYTES, batch.daemon.bytes_max) if batch.daemon else _CALL_BYTES):
+            call = StageRows(stage=batch.stage, task=name, first=count, rows=msgspec.msgpack.encode(rows))
+            count += len(rows)
+            if connection is None:
+                unstaged.append(call)
+            else:
+                connection.post("stage", call, StageInfo)
+    finally:
+        if connection is not None:
+            connection.close()
+    return WrittenTask(batch, name, count, unstaged)
+
+
+def commit_tasks(options: WriteOptions, tasks: Sequence[WrittenTask]) -> None:
+    """Publish the rows of these tasks, in their order. Raises as `commit_batch` does."""
+    if last_values := [row for each in tasks for row in each.last_values]:
+        _write_topics(options, last_values, is_final=True)
+    elif counts := {each.name: each.rows for each in tasks if each.rows}:
+        commit_batch(options, tasks[0].batch, counts, [call for each in tasks for call in each.unstaged])
+
+
+def _drivers_daemon(options: WriteOptions, batch: SinkBatch) -> QueueConnection | None:
+    """A path or a loopback address may mean another daemon on this machine, or none."""
+    connection, cause = None, "its daemon is older than 0.5, or has no data directory"
+    try:
+        if batch.daemon is not None:
+            connection = QueueConnection(options, is_first=True)
+            if find_stage(connection) == batch.daemon:
+                return connection
+            cause = "this machine reaches another daemon. Name one for all machines with the option tcp"
+    except (Dep2pError, OSError) as error:
+        cause = str(error)
+    if connection is not None:
+        connection.close()
+    _logger.warning("the rows of this task pass through the driver: %s", one_line(cause))
+    return None
+
+
+def _calls(cells: Iterable[Cells], bytes_max: int) -> Iterator[list[tuple[int, bytes, bytes]]]:
+    rows, size = list[tuple[int, bytes, bytes]](), 0
+    for value, key, headers, order, _ in cells:
+        text = _as_text(key) or ""
+        if isinstance(text, bytes):
+            raise ValueError(f"the key {text!r:.60} is not UTF-8, and a queue's keys are text: convert it with hex()")
+        attributes = encode_options(key=text, headers=_header_values(headers)) if headers else _key_attributes(text)
+        body = _body(value)
+        row_bytes = len(body) + len(attributes) + _ROW_BYTES
+        if rows and (size + row_bytes > bytes_max or len(rows) == STAGED_ROWS_MAX):
+            yield rows
+            rows, size = [], 0
+        rows.append((order or 0, attributes, body))
+        size += row_bytes
+    yield rows
+
+
+@lru_cache(8_192)
+def _key_attributes(key: str) -> bytes:
+    return encode_options(key=key)
+
+
+def _topic_row(options: WriteOptions, cells: Cells) -> _TopicRow:
+    value, _, headers, order, own_topic = cells
+    if not (topic := options.topic or own_topic):
+        raise ValueError(f"a row's {options.topic_column} is null or empty, so it has no topic: filter it out")
+    return _TopicRow(topic, order or 0, _body(value), _header_values(headers))
+
+
+def _write_topics(options: WriteOptions, rows: Iterable[_TopicRow], *, is_final: bool = False) -> list[_TopicRow]:
+    """Publish rows. With ``retain``, the last of each topic waits until all others are out, or is returned."""
+    held: dict[str, _TopicRow] = {}
     with closing(QueueConnection(options)) as connection:
-        if not options.queue:
-            _write_topics(connection, options, cells)
-            return None
-        # The driver finishes a batch that it has begun, before an upgrade or while the query had the column order.
-        if task.has_order or SinkProducer(connection, options, query_id, batch_id).last_number():
-            return HandedRows(query_id, batch_id, [sink_row(*each[:4]) for each in cells])
-        if task.number >= _PRODUCERS_MAX:
-            return HandedRows(f"{query_id}/tasks", batch_id, list(_ranked(cells, task)))
-        SinkProducer(connection, options, f"{query_id}/task {task.number}", batch_id).publish(_ranked(cells, task))
-        return None
+        for row in rows:
+            due, before = row, held.get(row.topic)
+            if options.retain and (before is None or row.order >= before.order):
+                held[row.topic] = row
+                if before is None:
+                    continue
+                due = before
+            connection.publish(due.topic, due.body, due.headers, retain=options.retain)
+        for row in held.values() if is_final else ():
+            connection.publish(row.topic, row.body, row.headers, retain=True)
+    return list(held.values())
 
 
-def commit_tasks(options: WriteOptions, query_id: str, handed: Sequence[HandedRows]) -> None:
-    """Publish the rows that tasks have returned. Raises as `SinkProducer.publish` does."""
-    for name, batch_id in dict.fromkeys(each[:2] for each in handed):
-        rows = (row for each in handed if each.producer == name for row in each.rows)
-        with closing(QueueConnection(options)) as connection:
-            SinkProducer(connection, options, name, batch_id).publish(rows, by_count=name == query_id)
+def _body(value: _Cell) -> bytes:
+    if value is None:
+        raise ValueError("a row's value is null, and a message needs a body: filter such rows out, or use coalesce()")
+    return value.encode() if isinstance(value, str) else bytes(value)
 
 
-def _ranked(cells: Iterable[Cells], task: SinkTask) -> Iterable[SinkRow]:
-    """Rows without a key have no order to keep. Sorted by value, they may come in any order in the next attempt."""
-    for rank, (value, key, headers, _, _) in enumerate(cells, task.number << 32):
-        yield sink_row(value, key, headers, rank if key else 0)
+def _header_values(headers: Iterable[tuple[str, _Cell]] | None) -> dict[str, object]:
+    named: dict[str, object] = {}
+    for name, cell in headers or ():
+        if cell is None or name in named:
+            fault = "is null" if cell is None else "occurs twice"
+            raise ValueError(f"the header {name!r:.60} {fault}, and a message needs one value: drop it with filter()")
+        named[name] = _as_text(cell)
+    return named
 
 
-def _write_topics(connection: QueueConnection, options: WriteOptions, cells: Iterable[Cells]) -> None:
-    for value, _, headers, _, own_topic in cells:
-        if not (topic := options.topic or own_topic):
-            raise ValueError(f"a row's {options.topic_column} is null or empty, so it has no topic: filter it out")
-        connection.publish(topic, value_bytes(value), header_values(headers), retain=options.retain)
+def _as_text(cell: _Cell) -> str | bytes | None:
+    if cell is None or isinstance(cell, str):
+        return cell
+    try:
+        return cell.decode()
+    except UnicodeDecodeError:
+        return bytes(cell)

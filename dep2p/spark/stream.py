@@ -7,10 +7,12 @@ from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.api.control.encoding import fields_of
 from dep2p.errors import ConfigError, QueueMessageNotFoundError
 from dep2p.protocols.queues.operations.offsets import ReadMark
+from dep2p.spark.copies import CaptureCopy, CaptureProgress
 from dep2p.spark.options import LATEST, StreamReadOptions
 from dep2p.spark.planning import LogSlice, ReadPlanner
 
@@ -23,7 +25,14 @@ class _StreamOffset(Struct, frozen=True, kw_only=True, omit_defaults=True):
     marks: list[ReadMark] = []
     """Empty before the first batch."""
     origin: list[ReadMark] = []
-    """Where the first batch starts. Spark stores only its end, and "latest" means another place after a restart."""
+    """Where the first batch starts. Spark stores only its end, and "latest" means another place after a restart.
+
+    A batch that begins in another copy, or after repeats, has it too."""
+    capture: CaptureProgress | None = None
+    """Only for a capture that has other copies, as are the following."""
+    origin_capture: CaptureProgress | None = None
+    repeats: list[tuple[int, int]] = []
+    count: int = 0
 
 
 INITIAL_OFFSET: Final = fields_of(_StreamOffset(version=1))
@@ -38,6 +47,7 @@ class QueueStream:
         self._start = options.start(LATEST)
         self._end: list[ReadMark] | None = None
         self._reported: list[ReadMark] = []
+        self._described: CaptureCopy | None = None
 
     @cached_property
     def _planner(self) -> ReadPlanner:
@@ -55,6 +65,12 @@ class QueueStream:
         except (ConfigError, QueueMessageNotFoundError):
             return []
 
+    def _copy(self) -> CaptureCopy:
+        """Describing a distributed queue asks each shard, so only a capture is described again."""
+        if self._described is None or self._described.is_capture:
+            self._described = CaptureCopy(self._planner.connection)
+        return self._described
+
     def close(self) -> None:
         """Close the connection, if there is one."""
         if "_planner" in vars(self):
@@ -66,13 +82,24 @@ class QueueStream:
 
     def next_offset(self, start: Mapping[str, object], rows_max: int | None) -> Mapping[str, object]:
         """Return the end of the batch that begins at ``start``, or ``start`` itself if nothing is new."""
-        before = _parsed(start).marks
-        marks = self._planner.advance(before or self._origin, rows_max, self._end)
-        self._report(before or self._origin)
-        if marks == before:
+        before, copy = _parsed(start), self._copy()
+        first, progress = before.marks or self._origin, before.capture
+        if progress and (entry := copy.entry(first[0], progress)):
+            first, progress = [entry], progress.moved()
+        marks = self._planner.advance(first, rows_max, self._end)
+        self._report(first)
+        progress = (progress or copy.progress_at(first[0])) if marks[0].log == first[0].log else None
+        if marks == before.marks and progress == before.capture:
             time.sleep(0 if self._end else _IDLE_S)
             return start
-        return fields_of(_StreamOffset(version=1, marks=marks, origin=[] if before else self._origin))
+        end = _StreamOffset(version=1, marks=marks, origin_capture=None if before.capture else progress)
+        while progress:
+            progress, repeats, count = copy.passed(progress, first[0].offset, end.marks[0])
+            end = replace(end, capture=progress, repeats=list(repeats), count=count)
+            if count or not repeats:
+                break
+            first, end = end.marks, replace(end, marks=self._planner.advance(end.marks, rows_max, self._end))
+        return fields_of(replace(end, origin=[] if first == before.marks else first))
 
     def last_offset(self) -> Mapping[str, object]:
         """Return the end of the queue, for a Spark that does not tell where the batch begins."""
@@ -95,10 +122,15 @@ class QueueStream:
 
     def slices(self, start: Mapping[str, object], end: Mapping[str, object]) -> list[LogSlice]:
         """Return the tasks of a batch."""
-        last = _parsed(end)
+        before, last = _parsed(start), _parsed(end)
         if start == end:
             return []
-        return self._planner.slices(_parsed(start).marks or last.origin or self._origin, last.marks)
+        if last.capture and (progress := before.capture or last.origin_capture):
+            copy = self._copy()
+            if copy.entry(last.marks[0], last.capture):
+                return copy.replayed(progress, last.capture, last.count)
+        first = (last.origin if last.capture else []) or before.marks or last.origin or self._origin
+        return [replace(each, repeats=last.repeats) for each in self._planner.slices(first, last.marks)]
 
 
 def _parsed(offset: Mapping[str, object]) -> _StreamOffset:

@@ -16,6 +16,9 @@ from dep2p.protocols.wire.cbor import decode_bounded
 _META: Final = struct.Struct(">QQQIB")
 pack_meta: Callable[..., bytes] = _META.pack
 """published_us, due_us, expires_us, only_channel, priority: the start of a row's meta; author and attributes follow."""
+TIMES_BYTES: Final = 24
+FIXED_BYTES: Final = _META.size
+"""The three times with which a meta begins, and all fields before its author."""
 _AUTHOR_TAG: Final = b"\xff"
 """The first byte of an author's mark. No CBOR item starts with it, so a row without a mark needs no extra byte."""
 _AUTHOR_BYTES: Final = 11

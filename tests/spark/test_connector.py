@@ -1,6 +1,7 @@
 """Queues as a source and a sink, against a real daemon. Only the tests that take ``spark`` need the JVM."""
 
 import json
+import os
 import random
 import re
 import shutil
@@ -8,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,15 +20,15 @@ import dep2p.spark
 from bench.__main__ import main as bench
 from bench.harness.servers import free_port
 from dep2p import Realm
-from dep2p.api.control.errors import DaemonUnreachableError
-from dep2p.errors import AccessDeniedError, ConfigError, MessageTooLargeError, QueueMessageNotFoundError
-from dep2p.spark import publishing
+from dep2p.api.control.errors import ControlError, DaemonUnreachableError
+from dep2p.api.control.queues import StageInfo, StageRows
+from dep2p.errors import AccessDeniedError, ConfigError, MessageTooLargeError, QueueFullError, QueueMessageNotFoundError
 from dep2p.spark.batches import record_batches, task_batches
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, parse_options
 from dep2p.spark.planning import batch_tasks
-from dep2p.spark.publishing import sink_row
-from dep2p.spark.sink import HandedRows, SinkTask, commit_tasks, write_task
+from dep2p.spark.publishing import SinkBatch, discard_batch
+from dep2p.spark.sink import commit_tasks, find_stage, write_task
 from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
 from dep2p.sync import Client
 from tests.cli.conftest import cli, home
@@ -41,14 +42,15 @@ needs_limits = pytest.mark.skipif(not find_spec("pyspark.sql.streaming.datasourc
 
 
 class Hub:
-    def __init__(self, stack):
+    def __init__(self, stack, realm=None):
         self.stack = stack
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-"))) / "hub"
         self.way = {"dataDir": str(self.folder), "realm": "team"}
         self.tcp = f"127.0.0.1:{free_port()}"
         self.tls = f"127.0.0.1:{free_port()}"
         self.start()
-        self.client.join_realm(Realm.generate("team"))
+        self.realm = realm or Realm.generate("team")
+        self.client.join_realm(self.realm)
 
     def start(self):
         ports = f"--set=control.tcp={self.tcp}", f"--set=control.tls={self.tls}"
@@ -105,28 +107,34 @@ def rows_of(options, slices, read=record_batches):
     return [row for each in slices for batch in read(options, each) for row in batch.to_pylist()]
 
 
-def publish_rows(options, query_id, batch_id, rows):
-    commit_tasks(options, query_id, [HandedRows(query_id, batch_id, rows)])
+def batch_of(options, number=3, has_order=False):
+    with closing(QueueConnection(options)) as connection:
+        return SinkBatch("query", number, find_stage(connection) if options.queue else None, has_order)
 
 
-def write(options, pairs, number=0, has_order=False):
-    cells = ((str(value), key, None, None, key) for key, value in pairs)
-    return write_task(options, SinkTask("query", 3, number, has_order), cells)
+def staged(options, batch, *tasks):
+    cells = ([(str(value), key, None, value if batch.has_order else None, key) for key, value in t] for t in tasks)
+    return [write_task(options, batch, each) for each in cells]
 
 
-@contextmanager
-def dying_after(chunks):
-    publish, calls = publishing._publish, []
+def write(options, *tasks, batch=None):
+    commit_tasks(options, staged(options, batch or batch_of(options), *tasks))
 
-    def publish_and_die(*arguments):
-        calls.append(publish(*arguments))
-        if len(calls) == chunks:
-            raise InterruptedError
-        return calls[-1]
 
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(InterruptedError):
-        patch.setattr(publishing, "_publish", publish_and_die)
-        yield
+def stage_files(hub):
+    return list(hub.folder.glob("staged/*"))
+
+
+def small_queue(hub, name, **more):
+    """A write to it fails after each four rows."""
+    hub.queues.create(name, {"items_max": 4}, **more)
+    return hub.options(WriteOptions, name, retryTimeoutMs=0)
+
+
+def taken(hub, name):
+    rows = hub.read(name)
+    hub.queues.empty_all(name)
+    return numbers(rows)
 
 
 def numbers(rows):
@@ -266,71 +274,166 @@ def test_last_values_are_read_only_if_losses_are_accepted(hub):
     assert numbers(hub.read("last", failOnDataLoss="FALSE")) == [1]
 
 
-@pytest.mark.parametrize("nodes", [[], ["self"]], ids=["plain", "distributed"])
-@pytest.mark.long_except("plain")
-def test_a_batch_that_is_cut_off_and_comes_in_another_order_is_published_once(hub, nodes, monkeypatch):
-    name = f"sink{len(nodes)}"
-    hub.queues.create(name, {"partitions": 2}, nodes=nodes)
-    options = hub.options(WriteOptions, name)
-    rows = [sink_row(str(each // 2), f"k{each // 2 % 9}", None, each // 2) for each in range(200)]
-
-    with monkeypatch.context() as patch, dying_after(70):  # more publishes than a queue remembers
-        patch.setattr(publishing, "_CHUNK_ROWS", 2)
-        publish_rows(options, "query", 5, rows)
-    hub.restart()
-    hub.queues.expand(name, 3)
-    for seed in range(2):
-        publish_rows(options, "query", 5, random.Random(seed).sample(rows, len(rows)))
-    stored = hub.read(name)
-    assert sorted(numbers(stored)) == sorted(2 * list(range(100)))
-    assert numbers(row for row in stored if row["key"] == b"k0") == sorted(2 * list(range(0, 100, 9)))
-    with pytest.raises(ConfigError, match="already has batch 5"):
-        publish_rows(options, "query", 4, rows)
-    with pytest.raises(MessageTooLargeError):
-        publish_rows(options, "query", 6, [*rows, sink_row(bytes(2**20 + 1), None, None, None)])
-    publish_rows(options, "query", 6, rows[:1])
-    publish_rows(options, "a new checkpoint", 0, rows[:1])
-    assert len(hub.read(name)) == 202
-
-
-@pytest.mark.parametrize("nodes", [[], ["self"]], ids=["plain", "distributed"])
-def test_a_task_that_dies_after_each_chunk_publishes_each_row_once_in_the_order_of_its_key(hub, nodes, monkeypatch):
-    hub.queues.create(name := f"task{len(nodes)}", {"partitions": 2}, nodes=nodes)
-    monkeypatch.setattr(publishing, "_CHUNK_ROWS", 4)
-    options = hub.options(WriteOptions, name)
-    long = [("valve", each) for each in range(99, 89, -1)]
-    shuffled = [(f"k{each // 3}" if each < 18 else None, each) for each in range(27)]
-    while len(hub.read(name)) < 37:
-        random.Random(1).shuffle(shuffled)
-        with dying_after(1):
-            write(options, shuffled[:9] + long + shuffled[9:])
-    assert write(options, long[::-1] + shuffled) is None, "a finished task may come again in any order"
-    stored = hub.read(name)
-    assert sorted(numbers(stored)) == [*range(27), *range(90, 100)]
-    assert numbers(row for row in stored if row["key"] == b"valve") == list(range(99, 89, -1))
+@pytest.mark.parametrize("has_order", [False, True])
+def test_a_batch_that_is_cut_off_and_comes_again_in_other_tasks_is_published_once(hub, has_order):
+    options = small_queue(hub, name := f"cut{has_order}")
+    rows = [*(("valve", each) for each in range(99, 92, -1)), ("a", 1), ("a", 1), (None, 2), (None, 3)]
+    batch, expected, got = batch_of(options, 3, has_order), sorted(value for _, value in rows), []
+    staged(options, batch, rows[:5])  # an attempt that Spark gives up
+    while len(got) < len(rows):
+        tasks = staged(options, batch, rows[: len(got) + 2], [], rows[len(got) + 2 :])
+        assert not any(each.unstaged for each in tasks) and not hub.read(name)
+        if not got and not has_order:
+            hub.restart()
+        try:
+            commit_tasks(options, tasks)
+        except QueueFullError:
+            discard_batch(options, batch, may_return=True)
+        got += taken(hub, name)
+        random.Random(1).shuffle(rows)
+    write(options, rows, batch=batch)
+    assert sorted(got) == expected and not hub.read(name) and not stage_files(hub)
+    assert [each for each in got if each > 90] == sorted(range(93, 100), reverse=not has_order)
+    with pytest.raises(ConfigError, match="already has batch 3"):
+        write(options, rows, batch=batch._replace(number=2))
+    discard_batch(options, batch._replace(number=2), may_return=False)
+    assert not stage_files(hub)
 
 
-def test_a_task_that_cannot_tell_which_rows_are_published_says_so(hub, monkeypatch):
-    hub.queues.create("unsure")
-    monkeypatch.setattr(publishing, "_CHUNK_ROWS", 2)
-    options, rows = hub.options(WriteOptions, "unsure"), [("a", each) for each in range(5)]
-    with dying_after(1):
+@pytest.mark.parametrize("way", ["staged", "another daemon", "no daemon", "old daemon"])
+def test_a_distributed_queue_gets_each_row_once_whatever_the_tasks_can_reach(hub, way, tmp_path, caplog):
+    hub.queues.create(name := way.replace(" ", "-"), {"partitions": 3}, nodes=["self"])
+    options, rows = hub.options(WriteOptions, name), [(f"k{each % 9}", each) for each in range(1000, 2500)]
+    batch, daemons = batch_of(options), {"another daemon": StageInfo(node="other", bytes_max=9999), "old daemon": None}
+    batch = batch._replace(daemon=daemons.get(way, batch.daemon))
+    of_task = hub.options(WriteOptions, name, dataDir=tmp_path) if way == "no daemon" else options
+    for cut in (700, 5):
+        commit_tasks(options, staged(of_task, batch, rows[:cut], rows[cut:]))
+    assert sorted(((row["key"].decode(), int(row["value"])) for row in hub.read(name)), key=lambda r: r[0]) == sorted(
+        rows
+    )
+    assert ("pass through the driver" in caplog.text) == (way != "staged")
+
+
+def test_a_batch_that_the_driver_began_before_an_upgrade_is_finished_in_its_order(hub):
+    options, rows = small_queue(hub, "begun"), [("a", each) for each in range(6, 0, -1)]
+    with pytest.raises(QueueFullError):
+        write(options, rows, batch=SinkBatch("query", 3, None))
+    first = taken(hub, "begun")
+    write(options, rows)
+    assert first + taken(hub, "begun") == [1, 2, 3, 4, 5, 6]
+
+
+def test_abandoned_rows_expire_but_those_of_a_begun_batch_stay_and_their_loss_is_reported(hub):
+    options, rows = small_queue(hub, "unsure"), [("a", each) for each in range(5)]
+    with pytest.raises(QueueFullError):
         write(options, rows)
-    for other in (rows[::-1], [("b", value) for _, value in rows]):
-        with pytest.raises(ConfigError, match="other keys or another order"):
-            write(options, other)
+    (begun,) = stage_files(hub)
+    abandoned = staged(options, batch_of(options, 4), rows)
+    for file in stage_files(hub):
+        os.utime(file, (0, 0))
+    write(small_queue(hub, "other"), rows[:1])
+    assert stage_files(hub) == [begun]
+    with pytest.raises(QueueMessageNotFoundError, match="0 of 5"):
+        commit_tasks(options, abandoned)
+    begun.unlink()
+    with pytest.raises(ConfigError, match="staged rows were removed"):
+        write(options, rows[::-1])
 
 
-def test_the_driver_finishes_a_batch_that_it_has_begun_and_serves_tasks_beyond_the_producers(hub, monkeypatch):
-    monkeypatch.setattr(publishing, "_CHUNK_ROWS", 2)
-    rows = [("a", each) for each in (3, 1, 2)]
-    begun, many = (hub.options(WriteOptions, hub.queues.create(name).name) for name in ("begun", "many"))
-    with dying_after(1):
-        commit_tasks(begun, "query", [write(begun, rows, has_order=True)])
-    for _ in range(2):
-        commit_tasks(begun, "query", [write(begun, rows)])
-        commit_tasks(many, "query", [write(many, rows, number=512)])
-    assert (numbers(hub.read("begun")), numbers(hub.read("many"))) == ([1, 2, 3], [3, 1, 2])
+@pytest.mark.parametrize("rows", [b"x", b"\x91", b"\x91\x93\x00\xc4\x01x\xc4\x00"])
+def test_the_daemon_refuses_malformed_rows(hub, rows):
+    with (
+        closing(QueueConnection(hub.options(WriteOptions, "q"))) as connection,
+        pytest.raises(ControlError, match="rows"),
+    ):
+        connection.post("stage", StageRows(stage="s", rows=rows), StageInfo)
+
+
+@pytest.mark.parametrize(("has_order", "last"), [(False, b"2"), (True, b"4")])
+def test_the_last_row_of_a_topic_is_retained_whichever_task_ends_last(hub, has_order, last):
+    options = hub.options(WriteOptions, None, topic="valve", retain=True)
+    second, first = staged(options, batch_of(options, 0, has_order), [("", 3), ("", 2)], [("", 4), ("", 1)])
+    commit_tasks(options, [first, second])
+    assert [each.body for each in hub.client.retained("valve")] == [last]
+
+
+@needs_limits
+@pytest.mark.long
+def test_spark_replays_a_batch_from_another_copy_after_its_own_has_died(registered, tmp_path):
+    with ExitStack() as stack:
+        one = Hub(stack)
+        two = Hub(stack, one.realm)
+        two.client.connect(one.client.status().listen[0])
+        two.queues.create("out")
+        for each in (one, two):
+            each.queues.create("copy", {"capture": "copy.>"})
+            each.queues.create("other", {"capture": "other"})
+
+        def copy(source, values):
+            for number in values:  # the other topic leaves more holes in the seqnos than a position keeps
+                for topic in ("copy.a", "other"):
+                    source.client.publish(topic, b"%d" % number)
+            for each in (source, two):
+                each.until_kept("copy", values.stop)
+            reader = registered.readStream.format("dep2p").options(startingOffsets="earliest", maxOffsetsPerTrigger=100)
+            writer = reader.load(queue="copy", **source.way).writeStream.format("dep2p").trigger(availableNow=True)
+            writer.start(queue="out", checkpointLocation=str(tmp_path), **two.way).awaitTermination()
+
+        while not one.queues.info("copy").copies:
+            time.sleep(0.05)
+        copy(one, range(200))
+        one.daemon.close()
+        for name in ("1", ".1.crc"):
+            (tmp_path / "commits" / name).unlink()
+        copy(two, range(200, 210))
+        assert sorted(numbers(two.read("out"))) == list(range(210))
+
+
+def test_a_stream_moves_between_copies_without_loss_or_repeats_also_within_a_batch():
+    with ExitStack() as stack:
+        one = Hub(stack)
+        two = Hub(stack, one.realm)
+        for each, own in ((one, [1, 2, 3]), (two, [11, 12])):  # so the two logs get different orders
+            each.queues.create("copy", {"capture": "copy.>"})
+            for number in own:
+                each.client.publish("copy.a", b"%d" % number)
+            each.until_kept("copy", len(own))
+        start, got = step(one.stream("copy", startingOffsets="earliest"), INITIAL_OFFSET, 1)
+        two.client.connect(one.client.status().listen[0])
+        for each in (one, two):
+            each.until_kept("copy", 5)
+        for here, there in ((one, two), (two, one), (one, two), (two, one)):
+            end, batch = step(here.stream("copy"), start, 1)
+            again = there.stream("copy")
+            assert numbers(rows_of(again.options, again.slices(start, end))) == batch
+            start, got = end, got + batch
+        assert sorted(got) == [1, 2, 3, 11, 12]
+        two.daemon.close()
+        for number in (4, 5):
+            one.client.publish("copy.a", b"%d" % number)
+        one.until_kept("copy", 7)
+        end, batch = step(stream := one.stream("copy"), start)
+        assert batch == [4, 5] and step(stream, end) == (end, [])
+        one.queues.set_retention("copy", retention_items=1)
+        one.until_kept("copy", 1)
+        with pytest.raises(QueueMessageNotFoundError, match="longer retention"):
+            step(stream, start)
+        one.daemon.close()
+        two.start()
+        with pytest.raises(QueueMessageNotFoundError, match=r"had 2 messages.*has 0"):
+            two.stream("copy").slices(start, end)
+
+
+def test_a_queue_that_has_lost_finished_batches_is_reported(hub, tmp_path, caplog):
+    options = hub.options(WriteOptions, hub.queues.create("lossy").name, checkpointLocation=tmp_path)
+    for number in (0, 0, 4):
+        write(options, [("a", 1)], batch=batch_of(options, number))
+    assert not caplog.text
+    hub.queues.delete("lossy")
+    hub.queues.create("lossy")
+    write(options, [("a", 1)], batch=batch_of(options, 5))
+    assert "does not know batch 4" in caplog.text
 
 
 def test_rows_go_to_topics_and_become_their_values(hub):
@@ -388,16 +491,18 @@ def test_a_queue_shows_the_lag_of_a_named_job_whose_checkpoint_overrides_its_sta
 def test_a_batch_that_comes_again_with_other_rows_loses_none(hub, again, caplog):
     hub.queues.create(name := f"changed{len(again)}")
 
-    def write(batch_id, values, **more):
-        rows = [sink_row(str(each), None, None, None) for each in values]
-        publish_rows(hub.options(WriteOptions, name, **more), "query", batch_id, rows)
+    def put(number, values, **more):
+        options = hub.options(WriteOptions, name, **more)
+        write(options, [(None, each) for each in values], batch=batch_of(options, number))
 
-    write(0, [5, 6])
+    with pytest.raises(MessageTooLargeError):
+        put(0, [1, "x" * (2**20 + 1)])
+    put(0, [5, 6])
     with pytest.raises(ConfigError, match=r"another number of rows.*failOnDataLoss"):
-        write(0, again)
+        put(0, again)
     for _ in range(2):
-        write(0, again, failOnDataLoss=False)
-    write(1, [7])
+        put(0, again, failOnDataLoss=False)
+    put(1, [7])
     assert numbers(hub.read(name)) == [5, 6, *again, 7] and "may repeat" in caplog.text
 
 
@@ -408,7 +513,7 @@ def test_a_batch_that_comes_again_with_other_rows_loses_none(hub, again, caplog)
 )
 def test_a_row_that_no_queue_takes_fails_in_its_task_before_anything_is_published(key, headers, words):
     with pytest.raises((ValueError, MessageTooLargeError), match=words):
-        sink_row("1", key, headers, None)
+        write_task(WriteOptions(queue="q"), SinkBatch("query", 0, None), [("1", key, headers, None, None)])
 
 
 @pytest.mark.parametrize(
@@ -454,7 +559,7 @@ def test_a_write_logs_once_why_it_retries(hub, monkeypatch, caplog):
     pauses = iter(range(3))
     monkeypatch.setattr(QueueConnection, "pause", lambda *_: next(pauses))
     with pytest.raises(StopIteration):
-        publish_rows(hub.options(WriteOptions, "q", tcp=hub.tls, token="x" * 32), "query", 0, [])
+        write(hub.options(WriteOptions, "q", tcp=hub.tls, token="x" * 32))
     (line,) = (each.getMessage() for each in caplog.records if each.name == "dep2p.spark")
     assert "retrying a call to the queue 'q'" in line and "fingerprint or caFile" in line
 
@@ -551,8 +656,8 @@ def test_foreach_batch_writes_a_replayed_batch_once_and_sets_retained_values(hub
 
 
 @pytest.mark.long
-def test_the_example_of_the_howto_survives_a_wrong_clock_and_a_move_to_another_log(
-    hub, registered, cli, tmp_path, monkeypatch
+def test_the_example_of_the_howto_survives_a_wrong_clock_and_logs_late_readings(
+    hub, registered, cli, tmp_path, monkeypatch, caplog
 ):
     page = (Path(__file__).parents[2] / "docs/howto/spark.md").read_text()
     code = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0].replace("checkpoints/", f"{tmp_path}/")
@@ -577,6 +682,8 @@ def test_the_example_of_the_howto_survives_a_wrong_clock_and_a_move_to_another_l
     hub.queues.delete("readings")
     hub.queues.create("readings", {"capture": "sensors.>"})
     assert averages([("09:01", 6), *readings, ("19:00", 0)], failOnDataLoss=False) == [21.5, 3]
+    while "discarded at least 2 rows as late" not in caplog.text:
+        time.sleep(0.05)
 
 
 @needs_limits

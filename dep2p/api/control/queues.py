@@ -12,6 +12,7 @@ from dep2p.base.limits import PRIORITY_MAX
 
 TAGS_MAX: Final = 32
 DELAY_MAX_S: Final = 10 * 365 * 86_400.0
+STAGED_ROWS_MAX: Final = 16_384
 RESULTS_MAX: Final = 4_096
 """Results of one call."""
 BATCH_ITEMS_MAX: Final = 4_096
@@ -120,6 +121,51 @@ class QueueDestinations(Struct, frozen=True, kw_only=True):
 
     destinations: tuple[str, ...]
     """One for each key, a text that may be kept; empty for a queue on one node."""
+
+
+_StageName = Annotated[str, Meta(max_length=32)]
+_RowCount = Annotated[int, Meta(ge=0, lt=1 << 32)]
+
+
+class StageRows(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Rows of a task of Spark, which the daemon keeps on disk until their batch is committed."""
+
+    stage: _StageName
+    """The name of the batch."""
+    task: _StageName = ""
+    """The name of this attempt of the task."""
+    first: _RowCount = 0
+    """How many rows the attempt has sent before these."""
+    rows: bytes = b""
+    """A MessagePack array of up to 16,384 rows, each ``[order, attributes in CBOR, body]``."""
+
+
+class StageInfo(Struct, frozen=True, kw_only=True):
+    """The daemon that has the staged rows."""
+
+    node: str
+    bytes_max: int
+    """The size of the rows that fit into one call."""
+
+
+class CommitStage(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A step of publishing staged rows, sorted by key and order. Repeat it until all are published."""
+
+    stage: _StageName
+    tasks: dict[_StageName, _RowCount] = {}
+    """The attempts that count, in their order, with their numbers of rows. Without any, the rows are discarded."""
+    by_value: bool = False
+    """Whether the body breaks ties, in place of the order in which the tasks gave the rows."""
+    publisher: Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
+    after: Annotated[int, Meta(ge=0, lt=1 << 62)] = 0
+    """The publisher's number before the first row."""
+
+
+class StageProgress(Struct, frozen=True, kw_only=True):
+    """How far a commit has come."""
+
+    published: int | None
+    """The rows that the queue has; null if it is unknown which those are."""
 
 
 class PublishedMessages(Struct, frozen=True, kw_only=True):

@@ -25,6 +25,7 @@ from dep2p.daemon.dashboard.server import DashboardServer
 from dep2p.daemon.lifecycle import Lifecycle
 from dep2p.daemon.logs import RecentLogLine
 from dep2p.daemon.node_interface import NodeInterface
+from dep2p.daemon.problems import Problem
 from dep2p.daemon.realm_files import RealmFiles
 from dep2p.daemon.recent_counts import RecentCounts
 from dep2p.daemon.tokens import TokenTable
@@ -33,6 +34,7 @@ from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
+    from dep2p.daemon.api.resources.stages import StageFiles
     from dep2p.daemon.mqtt.server import MqttServer
     from dep2p.daemon.nsq.server import NsqServer
 
@@ -94,6 +96,15 @@ class Control:
         from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
 
         return ConsumerTable(self.subscriptions, self.counts)
+
+    @cached_property
+    def stages(self) -> "StageFiles":
+        """The rows that Spark's tasks have staged. Raises Problem D1006 on a node without a data directory."""
+        from dep2p.daemon.api.resources.stages import StageFiles
+
+        if self.config.kept_in is None:
+            raise Problem("D1006", "a node without a data directory stages no rows")
+        return StageFiles(self.config.kept_in / "staged")
 
     def peer(self, text: str, realm: str | None = None) -> PeerId:
         """Return the peer for an id or a member's name. Raises Problem D4004, PeerNotFoundError, NotInRealmError."""

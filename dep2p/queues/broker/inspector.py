@@ -19,7 +19,7 @@ from dep2p.protocols.queues.admin import (
 from dep2p.protocols.queues.aging.retention import retains
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
-from dep2p.protocols.queues.message import QueuedMessage, damaged, decode_row, is_damaged
+from dep2p.protocols.queues.message import QueuedMessage, damaged, decode_row, encode_meta, is_damaged
 from dep2p.protocols.queues.ordering.assignment import Strategy, assign_partitions
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
@@ -226,8 +226,17 @@ class QueueInspector:
         if log.is_pinned:
             found = [log.rows[seq] for seq in sorted(log.rows) if from_seq <= seq <= log.visible]
             return found[:items_max]
+        return list(map(readable, await self.rows(log, from_seq, items_max, bytes_max)))
+
+    async def rows(self, log: PartitionLog, from_seq: int, items_max: int, bytes_max: int) -> list[MessageRow]:
+        """Do as `page`, without decoding the messages."""
+        if log.is_pinned:
+            found = await self.page(log, from_seq, items_max, bytes_max)
+            return [MessageRow(log.id, each.seq, encode_meta(each), each.body) for each in found]
         rows = await self._engine.call(self._scan, log.id, from_seq, items_max, bytes_max)
-        return [readable(row) for row in rows if row.seq <= log.visible]
+        while rows and rows[-1].seq > log.visible:
+            rows.pop()
+        return rows
 
     def _scan(self, partition: int, from_seq: int, items_max: int, bytes_max: int) -> list[MessageRow]:
         return self._engine.store.scan(partition, from_seq, items_max=items_max, bytes_max=bytes_max)

@@ -31,13 +31,13 @@ async def find_offsets(engine: QueueEngine, queue: Queue, request: FindOffsets) 
 async def read_columns(engine: QueueEngine, queue: Queue, request: ReadColumns) -> MessageColumns:
     """Read a page. Raises ``ValueError`` for an unknown partition, StoreError."""
     log, until = queue.logs[queue.partition_at(request.partition)], request.until.offset
-    page = ColumnPage(request.after if ReadMarks(queue, log).knows(request.until) else until)
+    page = ColumnPage(request.after if ReadMarks(queue, log).knows(request.until) else until, identify=request.identify)
     used_bytes = 0
     for _ in range(_SCANS_MAX):
         room_bytes = page.room_bytes
         if page.after >= until or room_bytes <= used_bytes:  # a scan that fits only in part is read twice
             break
-        found = await engine.inspector.page(log, page.after + 1, min(_SCAN_ITEMS, until - page.after), room_bytes)
+        found = await engine.inspector.rows(log, page.after + 1, min(_SCAN_ITEMS, until - page.after), room_bytes)
         last = min(found[-1].seq, until) if found else until
         if found and log.stored(found[0].seq, last) != [(found[0].seq, found[-1].seq)]:
             found = [each for each in found if each.seq <= last and not log.is_gone(each.seq)]

@@ -166,7 +166,7 @@ class Bodies:
                 yield self._damaged(partition, seq)
             return
         at = _HEAD.size + _ENTRY.size * (len(index) // _FIELDS)
-        fields = iter(index)
+        fields, crc32 = iter(index), zlib.crc32
         for seq, (meta_bytes, kept_bytes, _of, flags, crc) in enumerate(
             zip(fields, fields, fields, fields, fields, strict=True), first
         ):
@@ -174,10 +174,12 @@ class Bodies:
             end = middle + kept_bytes
             if seq >= from_seq:
                 meta, body = data[at:middle], data[middle:end]
-                if crc == zlib.crc32(body, zlib.crc32(meta)):
+                if crc != crc32(body, crc32(meta)):
+                    yield self._damaged(partition, seq)
+                elif flags:
                     yield self._whole(partition, seq, meta, body, flags)
                 else:
-                    yield self._damaged(partition, seq)
+                    yield MessageRow(partition, seq, meta, body)
             at = end
 
     def _damaged(self, partition: int, seq: int) -> MessageRow:

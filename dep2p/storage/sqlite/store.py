@@ -8,7 +8,7 @@ import logging
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import chain, groupby, islice
 from operator import attrgetter
 from pathlib import Path
 from typing import Final, Literal, TypeVar
@@ -295,13 +295,11 @@ class SqliteStore:
         found: list[MessageRow] = []
         size = 0
         try:
-            for row in self._messages(self._open_db, partition, from_seq):
+            for row in islice(self._messages(self._open_db, partition, from_seq), max(1, items_max)):
                 size += len(row.body)
                 if found and size > bytes_max:
                     break
                 found.append(row)
-                if len(found) >= items_max:
-                    break
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
         if self._bodies.damaged:
@@ -313,10 +311,10 @@ class SqliteStore:
         holds = db.execute(
             "select max(id) from segments where id between ? and ?", (segment_id(partition, 0), lowest)
         ).fetchone()[0]
-        for row in db.execute(
+        rows = db.execute(
             "select * from segments where id between ? and ? order by id", (lowest if holds is None else holds, highest)
-        ):
-            yield from self._bodies.unpack(row, from_seq, self._end_of(db, partition, row))
+        )
+        return chain.from_iterable(self._bodies.unpack(row, from_seq, self._end_of(db, partition, row)) for row in rows)
 
     def _end_of(self, db: sqlite3.Connection, partition: int, row: Sequence[object]) -> int:
         """Return the number after the last one that a damaged row may hold."""

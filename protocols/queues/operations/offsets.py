@@ -83,6 +83,9 @@ class ReadColumns(QueueRequest[MessageColumns], frozen=True, kw_only=True, tag="
     partition: Partition = 0
     after: Whole = 0
     until: ReadMark
+    identify: bool = False
+    """Whether to give, in place of each body, a zero byte, the last 15 bytes of a captured message's author and its
+    big-endian seqno of 8 bytes. These are equal in all copies of a capture, and zero for other messages."""
 
 
 class ProducerProgress(AdminReply, frozen=True, kw_only=True):

@@ -102,6 +102,7 @@ ROUTES = {
     **{f"GET /v1/trace/{part}": "trace=" for part in ("members", "peers")},
     **{f"POST /v1/trace/members/{verb}": "trace=" for verb in ("start", "stop", "read")},
     **{f"POST {_QUEUE}/{part}": PUBLISH for part in ("messages", "batches", "publishes", "destinations", "outbox")},
+    **{f"POST {_QUEUE}/{part}": PUBLISH for part in ("stage", "commit")},
     f"POST {_CHANNEL}": f"{CONSUME}|{ADMINISTER}",
     f"POST {_CHANNEL}/consume": CONSUME,
     f"GET {_QUEUE}/export": CONSUME,

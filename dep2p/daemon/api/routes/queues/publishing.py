@@ -13,6 +13,7 @@ from dep2p.api.control.queues import (
     DELAY_MAX_S,
     PUBLISH_TIMEOUT_MAX_S,
     BatchMessage,
+    CommitStage,
     FindDestinations,
     NewQueueBatch,
     NewQueueMessage,
@@ -22,6 +23,9 @@ from dep2p.api.control.queues import (
     PublishedMessages,
     QueueDestinations,
     QueuedMany,
+    StageInfo,
+    StageProgress,
+    StageRows,
 )
 from dep2p.base.limits import PRIORITY_MAX
 from dep2p.daemon.api.context import Control
@@ -214,6 +218,25 @@ async def destinations(control: Control, request: HttpRequest) -> ASGIApp:
     return json_response(reply_fields(QueueDestinations(destinations=tuple(found))))
 
 
+async def stage(control: Control, request: HttpRequest) -> ASGIApp:
+    """Keep rows of a batch of Spark until its commit."""
+    _, fields = await broker_and_body(control, request)
+    call, stages = fields.struct(StageRows, "rows"), control.stages
+    if call.rows:
+        with control.lifecycle.work():
+            await stages.add(path_text(request, "queue"), call)
+    return json_response(StageInfo(node=control.node.peer_id, bytes_max=control.config.limits.message_bytes_max))
+
+
+async def commit(control: Control, request: HttpRequest) -> ASGIApp:
+    """Publish the next staged rows of a batch, each exactly once."""
+    queues, fields = await broker_and_body(control, request)
+    call = fields.struct(CommitStage, "a commit")
+    with control.lifecycle.work():
+        published = await control.stages.commit(queues, path_text(request, "queue"), call)
+    return json_response(StageProgress(published=published))
+
+
 def wire_message(control: Control, message: BatchMessage) -> WireMessage:
     """Check and encode a message of a call. Raises :class:`Problem`, MessageTooLargeError."""
     body = _decoded_body(message.body, message.encoding, control.config.limits.message_bytes_max)
@@ -354,4 +377,6 @@ ROUTES: list[ApiRoute] = [
         replace(of_broker(NewQueueBatch, PublishedBatch, 201), uploads=(ITEMS,)),
     ),
     ApiRoute("POST", f"{QUEUE}/destinations", destinations, _PUBLISH, of_broker(FindDestinations, QueueDestinations)),
+    ApiRoute("POST", f"{QUEUE}/stage", stage, _PUBLISH, of_broker(StageRows, StageInfo)),
+    ApiRoute("POST", f"{QUEUE}/commit", commit, _PUBLISH, of_broker(CommitStage, StageProgress)),
 ]
