@@ -214,8 +214,9 @@ class MessageLog:
 
     @property
     def has_spare_room(self) -> bool:
-        """Whether the log is on disk, and far from the bounds of this node's own messages."""
-        return self._is_durable and self._journal.store.used_bytes < self._bytes_max * _SPARE_UNTIL
+        """Whether the log is far from the bounds of this node's own messages."""
+        used = self._journal.store.used_bytes if self._is_durable else self.context.resident_bytes
+        return used < self._bytes_max * _SPARE_UNTIL
 
     def append_direct(self, entry: SingleEntry) -> bool:
         """Do `append` on disk for a direct message whose turn it is. Returns False near any bound."""

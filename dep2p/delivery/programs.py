@@ -325,7 +325,8 @@ class ProgramFeed:
         ready = [
             one
             for one in chosen
-            if self._has_room(one, size) or not (one.wants_all and self._slow.keep(one, message, author))
+            if self._has_room(one, size)
+            or not (one.wants_all and self._context.journal.is_durable and self._slow.keep(one, message, author))
         ]
         self._put(ready, message, author, payload)
 

@@ -136,7 +136,7 @@ class ParcelKeeper:
                 for held, receipt in entries[0].kept:
                     if held.backlog == 1 and self._log.is_connected(held.peer):
                         await receipt.until_ended()
-        if self._context.journal.is_durable and not self._log.has_spare_room:
+        if not self._log.has_spare_room:
             self._context.counts["parcels_refused_full"] += 1
         leaf.answer()
 

@@ -29,7 +29,7 @@ _NOTE: Final = "hub"
 _STALL_S: Final = 15.0
 """A lane tries its own link when the hub has held its messages for so long without a result."""
 _DIRECT_S: Final = 60.0
-"""How long a lane avoids a hub that has refused it, and keeps the link that a stall has opened."""
+"""How long a lane at first avoids a hub that has refused it, and keeps the link that a stall has opened."""
 _RETRY_S: Final = 1.0
 _PATIENCE_S: Final = 0.3
 """Lanes wait so long for another upload to end. They stay in step that way, and so share their messages."""
@@ -271,8 +271,10 @@ class LeafUploads:
         by_key = {lane_key(author_id(each.member), each.lane): each for each in reports}
         for state in (*asked, *last):
             if (report := by_key.get(state.lane.key)) is None or report.is_refused:
-                state.held, state.direct_until_s = None, trio.current_time() + _DIRECT_S
+                state.held, state.direct_until_s = None, trio.current_time() + _DIRECT_S * 2**state.refusals
+                state.refusals = min(state.refusals + 1, 6)
             else:
+                state.refusals *= state in asked
                 if (first := state.first) is not None and first.number > (state.held or 0):
                     state.progress_s = trio.current_time()
                 held = last[state] if state in last else await state.checked(*report.held or (b"", 0))

@@ -35,6 +35,7 @@ class UploadedLane:
         """The hub has all unsettled messages up to this number. None: the leaf has yet to ask."""
         self.direct_until_s: float = -math.inf
         """Until then the hub refuses the lane."""
+        self.refusals: int = 0
         self.stalled_s: float = -math.inf
         self.progress_s: float = -math.inf
         self.is_absent: bool = False
