@@ -31,7 +31,7 @@ class PubSubHubs:
         self.is_leaf: bool = is_leaf
         self.is_hub: bool = False
         self.on_busy: Callable[[Sequence[str]], None] = lambda _names: None
-        """Called every few seconds with the joined topics that have traffic."""
+        """Called every few seconds with the topics that have traffic."""
         self.mesh_shortfall: Callable[[str], int] = router.mesh_shortfall
         self.gossiping: Callable[[Sequence[str]], list[PeerId]] = router.gossiping
         self._waiting = trio.lowlevel.ParkingLot()

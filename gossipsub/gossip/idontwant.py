@@ -25,7 +25,7 @@ _RECEIPT_BYTES: Final = 46
 _RECEIPTS_PER_RPC: Final = 16
 _RECEIPTS_KEPT_MAX: Final = 1_024
 _SILENT_TICKS: Final = 3
-_DOUBT_TICKS: Final = 30
+_DOUBT_TICKS_MAX: Final = 60
 _IDLE_TICKS: Final = 60
 
 HeldMessages = tuple[RpcMessage, ...]
@@ -53,9 +53,11 @@ class AuthorBurst:
         self.held: deque[_HeldBatch] = deque()
         self.receipts: dict[PeerId, _Receipts] = {}
         self.audience: list[PeerId] = []
+        self.has_newcomers: bool = False
         self.untold: list[bytes] = []
         self.tick: int = 0
         self.doubted_until: int = 0
+        self.doubt_ticks: int = 0
 
 
 class DirectBatches:
@@ -97,13 +99,15 @@ class DirectBatches:
         if len(messages) == 1 and not (burst.held and self._core.tick - burst.tick <= _SILENT_TICKS):
             return False
         audience = self._audience(messages)
-        return bool(audience) and all(peer in burst.receipts for peer in audience)
+        known, seqno = burst.receipts, messages[0].seqno
+        return bool(audience) and all(peer in known and next(iter(known[peer].seqnos)) <= seqno for peer in audience)
 
     def hold(self, sender: PeerState, messages: HeldMessages, check: IsAuthentic | None) -> bool:
         """Take an accepted run. Returns False if the caller must forward it."""
         core, first, is_held = self._core, messages[0], self.may_hold(messages)
         if len(messages) > 1 and (audience := self._audience(messages)):
             burst = self.bursts.setdefault(first.author, AuthorBurst())
+            burst.has_newcomers |= audience != burst.audience
             burst.audience, burst.tick = audience, core.tick
         self.came(sender, messages)
         if is_held:
@@ -127,14 +131,15 @@ class DirectBatches:
         burst = self.bursts.get(author)
         if burst is not None and sender.identity == author and self._core.tick - burst.tick <= 2 * _SILENT_TICKS:
             burst.untold.append(author + seqno)
-            if len(burst.untold) >= _RECEIPTS_PER_RPC:
+            if len(burst.untold) >= _RECEIPTS_PER_RPC or burst.has_newcomers:
+                burst.has_newcomers = False
                 self._tell(burst)
 
     def on_receipts(self, peer: PeerId, ids: Sequence[bytes]) -> None:
         """Take the receipts of a neighbour."""
         for each in ids:
             burst = self.bursts.get(each[:-_SEQNO_BYTES])
-            if burst is not None and peer in burst.audience:
+            if burst is not None and (peer in burst.audience or len(burst.receipts) < self._core.params.d_hi):
                 receipts = burst.receipts.setdefault(peer, _Receipts({}))
                 receipts.seqnos[each[-_SEQNO_BYTES:]], receipts.tick = None, self._core.tick
                 if len(receipts.seqnos) > _RECEIPTS_KEPT_MAX:
@@ -168,12 +173,16 @@ class DirectBatches:
         while burst.held:
             oldest = burst.held[0]
             seqno = oldest.messages[0].seqno
-            lacking = [each for peer in oldest.peers if seqno not in (each := burst.receipts[peer]).seqnos]
-            for each in lacking:
+            lacking = {peer: each for peer in oldest.peers if seqno not in (each := burst.receipts[peer]).seqnos}
+            for peer, each in lacking.items():
                 if next(reversed(each.seqnos)) > seqno or core.tick - max(each.tick, oldest.tick) >= _SILENT_TICKS:
-                    burst.doubted_until = core.tick + _DOUBT_TICKS
+                    self.release(oldest.messages[0].author)
+                    del burst.receipts[peer]
+                    burst.doubt_ticks = min(2 * burst.doubt_ticks + 1, _DOUBT_TICKS_MAX)
+                    burst.doubted_until = core.tick + burst.doubt_ticks
+                    return
             fits = self._held_messages <= params.mcache_items_max and self._held_bytes <= params.mcache_bytes_max
-            if lacking and fits and core.tick >= burst.doubted_until:
+            if lacking and fits:
                 return
             self._end_oldest(burst)
 

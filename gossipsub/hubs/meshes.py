@@ -49,7 +49,8 @@ class BusyMeshes:
             traffic = before.get(name)
             if traffic is not None and now - traffic.last_s > BUSY_S:
                 traffic = None
-            if topic.joined and (topic.reported or topic.mesh) and core.mcache.has_gossip(name):
+            is_shared = (topic.reported or topic.mesh) if topic.joined else topic.fanout and core.is_flooded(topic)
+            if is_shared and core.mcache.has_gossip(name):
                 traffic = traffic or _Traffic()
                 traffic.heartbeats, traffic.last_s = traffic.heartbeats + 1, now
                 if traffic.heartbeats > core.params.mcache_gossip_windows:  # one message stays for that many

@@ -16,7 +16,7 @@ from dep2p.types import peer_id_bytes
 from tests.pubsub.nodes import joined, pubsub_nodes, take
 from tests.pubsub.test_floods import member_at
 from tests.pubsub.test_hub_changes import open_site
-from tests.pubsub.test_topologies import read_all, realm_of
+from tests.pubsub.test_topologies import publish, read_all, realm_of
 
 Clock = trio.testing.MockClock
 AUTHOR = Identity(bytes(range(32)))
@@ -199,3 +199,16 @@ async def test_neighbours_of_an_author_forward_its_bursts_only_to_one_that_misse
             author.host.kill()
         await trio.sleep(4)
         assert list(got.values()) == [list(range(next(numbers)))] * len(readers)
+        if fault == "closed link":  # the others no longer wait for its receipts
+            await trio.sleep(40)
+            await bursts(20)
+            assert got[readers[-1]] == got[readers[0]]
+
+
+async def test_an_author_keeps_its_connections_to_a_few_subscribers_while_it_publishes(autojump_clock):
+    async with open_site() as site:
+        author, reader, *_ = (each for each in (await realm_of(site, 11))[1:] if not each.pubsub().hubs.is_hub)
+        await site.read(reader, "flow")
+        await author.connect(reader.host.addr)
+        await publish([author], range(50))
+        assert author.host.connections(reader.peer_id)
