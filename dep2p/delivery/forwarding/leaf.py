@@ -158,7 +158,7 @@ class LeafUploads:
         if message.head or not self._context.gate.rights.allows(hub, RightKind.SUBSCRIBE, message.topic):
             return None
         record = decode_topic_record(message.body)
-        return record if record.run else None
+        return record if record.run and record.served is None else None
 
     # Uploads
 
