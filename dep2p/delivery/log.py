@@ -68,12 +68,11 @@ _PREFIX_NOTE: Final = "prefix "
 class MessageLog:
     """The lanes of one realm, and their bounds."""
 
-    uploads: LaneUploads | None = None
-    parcels: Callable[[], HeldParcels]
-
     def __init__(self, context: DeliveryContext, host: Host) -> None:
         limits, usual = context.limits, Limits()
         self.context = context
+        self.uploads: LaneUploads | None = None
+        self.parcels: Callable[[], HeldParcels]
         self.lanes: dict[str, PeerSender] = {}
         """By `lane_key`."""
         self.lost: LostMessages = LostMessages(limits.delivery_lost_items_max, limits.delivery_lost_bytes_max)

@@ -283,13 +283,13 @@ class TopicReceiver:
         try:
             for each in arrivals:
                 assert each.record is not None
-                if each.payload is not None and not self._programs.has_come(each):
-                    is_caught_up = self._log.is_caught_up(self._rights.own)
+                is_caught_up = self._log.is_caught_up(self._rights.own)
+                record = structs.replace(each.record, author=each.author)
+                await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
+                if entry.kept and each.payload is not None and not self._programs.has_come(each):
                     self._programs.offer_early(
                         each.message, each.author, each.payload, None, each.sent_to, is_caught_up=is_caught_up
                     )
-                record = structs.replace(each.record, author=each.author)
-                await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
                 appended.append((each, entry))
                 if self._programs.may_come_by_gossip(each):
                     self._pubsub.logged.mark_seen(each.message)

@@ -166,11 +166,12 @@ PARTS: Final[Mapping[str, str]] = {
     "QueueMessage": "attributes move_deadline",
     "Queues": "ask destinations flows is_off_partition open_consumer publish_batch publish_sequenced",
     "Realm": "founding keys ticket",
-    "Receipt": "ended flags head lane left sent_s size_bytes waiting watch",
+    "Receipt": "ended flags head lane left sent_s size_bytes try_watch waiting watch",
     "Rpc": "work",
     "Simulation": "agenda make_router mesh_degree mesh_degree_min mesh_sybil_share metrics",
     "Session": "attach close collect detach handle link next_deadline on_deadline over scope trace",
-    "Subscription": "has_ample_room has_room hears is_program next_batch put put_all put_local put_logged put_missed",
+    "Subscription": "has_ample_room has_room hears is_over is_program next_batch put put_all put_local put_logged "
+    "put_missed wants_all",
     "BlockList": "__init__ load watched",
     "Tracer": "__init__ attach counters is_on log run writer_state",
 }

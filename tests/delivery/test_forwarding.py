@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from dep2p import Lagged
+from dep2p import Lagged, MemberTerms, RightSet
 from dep2p.errors import DeliveryFailedError
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
 
@@ -137,3 +137,43 @@ async def test_a_leaf_that_loses_its_hub_serves_a_neighbour_itself(fleet):
             await device.connect(reader.listen_addrs()[0])
             await device.publish_reliably("a", b"1")
             assert await read(messages, 60) == [b"1"]
+
+
+async def limit(fleet, name, *rights):
+    await fleet.hub.governance().admit(fleet.identities[name].peer_id, MemberTerms(rights=RightSet.parse(rights)))
+
+
+@in_a_fleet
+async def test_a_hub_keeps_back_what_a_reader_may_no_longer_read(fleet):
+    await fleet.leave_subscribed("reader", ">", is_leaf=True)
+    async with fleet.running("device", is_leaf=True) as device:
+        for topic in ("a", "secret", "a"):
+            await device.publish_reliably(topic, topic.encode(), ttl_s=WEEK_S)
+    await limit(fleet, "reader", "subscribe:a")
+    async with fleet.running("reader") as reader, reader.subscribe("a") as messages, fleet.running("device") as device:
+        assert await read(messages) == [b"a", b"a"]
+        assert [each.topic for each in device.delivery().lost()] == ["secret"]
+        assert not fleet.hub.delivery().outbox()
+
+
+@in_a_fleet
+async def test_a_reader_rejects_what_its_author_may_no_longer_publish(fleet):
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
+    await wake_and_publish(fleet, b"0")
+    await limit(fleet, "device", "publish:b")
+    assert await wake_and_read(fleet) == []
+    assert [each.state for each in await left_at_device(fleet)] == ["failed"]
+
+
+@in_a_fleet
+async def test_a_hub_gets_no_topic_that_it_may_not_read(fleet):
+    await fleet.leave_subscribed("reader", ">", is_leaf=True)
+    async with fleet.running("second") as second, fleet.running("device", is_leaf=True) as device:
+        await limit(fleet, "second", "subscribe:open")
+        await fleet.cut(device, fleet.hub)
+        await device.publish("makes.it.notice", b"", on_no_peers="ok")
+        await trio.sleep(120)
+        for topic in ("open", "secret"):
+            await device.publish_reliably(topic, b"", [fleet.identities["reader"].peer_id])
+            await trio.sleep(20)
+        assert [each.topic for each in second.delivery().outbox()] == ["open"]

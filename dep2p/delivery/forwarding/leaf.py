@@ -81,7 +81,7 @@ class LeafUploads:
             hub = self._context.notes.get(_NOTE, b"").decode()
             if not hub or all(each.peer in (hub, self._own) for each in lanes):
                 return b""
-        renewed = [each for each in lanes if each.core.next_number == 1]
+        renewed = [each for each in lanes if each.core.next_number == 1 and each.peer != self._own]
         for each in renewed:
             self._state(each).held = None
         if renewed or not self._run:

@@ -175,6 +175,7 @@ PEER_PROTOCOLS = {
     "stream": ("stream",),
     "session": ("session",),
     "delivery": ("send", "publish reliably"),
+    "parcels": ("publish reliably",),  # a leaf's way: see tests/delivery/test_forwarding.py
     "pubsub": ("publish", "subscribe"),
     "trace": ("trace",),
     "queue": ("queue publish", "queue consume"),
