@@ -16,7 +16,7 @@ from dep2p.errors import Dep2pError
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.attributes import repaired_us
-from dep2p.protocols.queues.columns import IDENTITY
+from dep2p.protocols.queues.columns import IDENTITY, numbers_in
 from dep2p.protocols.queues.operations.offsets import FindOffsets, OffsetRange, ReadColumns, ReadMark
 from dep2p.protocols.queues.range_set import Ranges
 from dep2p.spark.batches import pages
@@ -149,8 +149,9 @@ class CaptureCopy:
         request = ReadColumns(queue=self._options.queue, after=after, until=until, identify=True)
         for page in pages(self._connection, request):
             first_us = [repaired_us(raw) for raw in page.attributes]
-            columns = (memoryview(each).cast("Q") for each in (page.offsets, page.published_us, page.attribute_indexes))
-            rows: Iterator[tuple[int, ...]] = zip(*columns, strict=True)
-            for (offset, at_us, index), (author, seqno) in zip(rows, IDENTITY.iter_unpack(page.bodies), strict=True):
+            offsets, times_us, indexes = map(numbers_in, (page.offsets, page.published_us, page.attribute_indexes))
+            for offset, at_us, index, (author, seqno) in zip(
+                offsets, times_us, indexes, IDENTITY.iter_unpack(page.bodies), strict=True
+            ):
                 step = Step(log, offset, author if seqno else b"", seqno, is_repaired=bool(first_us[index]))
                 yield step, (first_us[index] or at_us) / 1e6

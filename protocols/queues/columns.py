@@ -112,8 +112,8 @@ def opened_columns(page: MessageColumns, open_body: Callable[[Attributes, bytes]
     """Decrypt the sealed bodies of a page, and list those for which that fails. Raises ProtocolError."""
     distinct = [readable_attributes(raw) for raw in page.attributes]
     try:
-        bodies = [page.bodies[start:end] for start, end in pairwise(_numbers(page.body_bounds))]
-        rows = list(zip([distinct[index] for index in _numbers(page.attribute_indexes)], bodies, strict=True))
+        bodies = [page.bodies[start:end] for start, end in pairwise(numbers_in(page.body_bounds))]
+        rows = list(zip([distinct[index] for index in numbers_in(page.attribute_indexes)], bodies, strict=True))
     except (struct.error, IndexError, ValueError):
         raise ProtocolError("the answer to 'columns' is malformed: its columns do not fit together") from None
     sealed: list[int] = []
@@ -133,5 +133,6 @@ def _packed(numbers: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(numbers)}Q", *numbers)
 
 
-def _numbers(column: bytes) -> tuple[int, ...]:
+def numbers_in(column: bytes) -> tuple[int, ...]:
+    """Unpack a column of numbers."""
     return struct.unpack(f"<{len(column) // 8}Q", column)

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from dep2p.spark_analytics.ingest.screen import T_END_US
-from dep2p.spark_analytics.metrics.topics import SETUP_US
+from dep2p.spark_analytics.metrics.topics import GRAFT_US, SETUP_US
 
 _RUN: Final = ["node_id", "run"]
 _PAIR: Final = ["node_id", "topic_id"]
@@ -41,6 +41,7 @@ def reader_spans(readers: pd.DataFrame, joined: pd.DataFrame, recording: pd.Data
     joins = joined.rename(columns={"end": "left_t"}).astype("int64").sort_values("begin")
     own = pd.merge_asof(own.sort_values("begin"), joins, on="begin", by=_PAIR)
     ready = own["ready"].where(own["left_t"] >= own["begin"], own["begin"] + SETUP_US)
+    ready = ready.mask(ready == own["begin"], ready + GRAFT_US)  # a GRAFT that leaves with the join must still arrive
     own = own.drop(columns="left_t").assign(ready=ready.astype("int64"))
     return pd.concat([own, joined[~_is_during(joined, recording)]], ignore_index=True)
 

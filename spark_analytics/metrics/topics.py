@@ -18,7 +18,7 @@ from dep2p.traces.schema import PUBLIC_REALM
 
 SETUP_US: Final = 5_000_000
 """The time that a new subscription may take to find its peers and to build its mesh."""
-_GRAFT_US: Final = 250_000
+GRAFT_US: Final = 250_000
 """The time that a GRAFT may take to reach its peer."""
 _PUBLIC: Final[int] = keys_of(pa.array([PUBLIC_REALM]))[0].as_py()
 
@@ -135,5 +135,5 @@ def with_ready(subscribed: pd.DataFrame, changes: pd.DataFrame) -> pd.DataFrame:
     rows = pd.merge_asof(rows, grafts, left_on="begin", right_on="t", by=pair, direction="forward")
     waited = (rows["t"] - rows["begin"]).fillna(SETUP_US).to_numpy(dtype=np.int64)
     has_peers = rows["node_id"].isin(changes.loc[changes["k"] == KIND_CODES["add_peer"], "node_id"])
-    setup = np.where(has_peers & (waited > 0), np.minimum(waited + _GRAFT_US, SETUP_US), 0)
+    setup = np.where(has_peers & (waited > 0), np.minimum(waited + GRAFT_US, SETUP_US), 0)
     return rows.drop(columns="t").assign(ready=rows["begin"] + setup)

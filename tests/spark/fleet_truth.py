@@ -21,10 +21,14 @@ _READERS = ("program", "capture", "mqtt1", "mqtt2")
 
 
 def topic_plan(seed, **choices):
-    """Return a seed's plan with only its topics, and without readers of history and shared subscriptions."""
+    """Return a seed's plan with only its topics, and without readers of history and shared subscriptions.
+
+    Its clients do not roam, because the history does not say on which machine they got a message.
+    """
     plan = plan_of(seed, **choices)
     readers = tuple(each for each in plan.readers if each.channel.startswith("topic") and each.kind in _READERS)
     senders = tuple(each for each in plan.senders if each.channel in {reader.channel for reader in readers})
+    senders, readers = (tuple(replace(each, is_roaming=False) for each in some) for some in (senders, readers))
     names = {"", *(each.name for each in senders + readers)}
     return replace(plan, senders=senders, readers=readers, steps=tuple(s for s in plan.steps if s.actor in names))
 
@@ -35,16 +39,22 @@ def true_counts(history):
     times = Counter((each.who, each.message) for each in history.events if each.what == "got")
     for event in history.events:
         seen[event.who, event.what].add(event.message)
+        for reader in plan.readers if event.what == "tried" else ():
+            if seen[reader.name, "subscribed"]:
+                seen[reader.name, "owed"].add(event.message)
     for sender, machine in product(plan.senders, range(plan.machines)):
         readers = [each for each in plan.readers if (each.channel, each.machine) == (sender.channel, machine)]
         if readers and machine != sender.machine:
-            got = set.intersection(seen[sender.name, "tried"], *(seen[each.name, "got"] for each in readers))
+            missed = set.union(*(seen[each.name, "owed"] - seen[each.name, "got"] for each in readers))
+            got = seen[sender.name, "tried"] & set.union(*(seen[each.name, "got"] for each in readers)) - missed
             sent = seen[sender.name, "tried" if sender.kind == "mqtt0" else "accepted"]
             counts[sender.name, "delivered"] += len(got)
             if sender.kind == "mqtt1":  # a broker must take what is sent again with QoS 1 for a new message
                 for message in got & seen[sender.name, "resent"]:
-                    counts[sender.name, "delivered"] += min(times[each.name, message] for each in readers) - 1
-            counts[sender.name, "lost"] += len(sent - got)
+                    counts[sender.name, "delivered"] += (
+                        min(filter(None, (times[each.name, message] for each in readers))) - 1
+                    )
+            counts[sender.name, "lost"] += len(sent & missed)
     return +counts
 
 
