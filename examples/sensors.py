@@ -6,8 +6,8 @@
     python examples/sensors.py last                               # the last value of each place
 
 The collector is a trio program with a loop of its own, and the node runs in it. `dep2p realm invite team >invite.txt`
-makes its invite. A reading that is lost on its way stays lost, because the next one comes soon. `last` needs a member
-that keeps the values: dep2p queue create readings --realm team --capture 'sensors.>' --last-only
+makes its invite. A reading that is lost on its way stays lost, because the next one comes soon. Each reading is
+retained as its topic's value, so `last` also shows a sensor that has stopped.
 """
 
 import math
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from dep2p import Dep2pError, Lagged, Realm, TopicMessage
+from dep2p import Dep2pError, Lagged, PeerNotFoundError, Realm, TopicMessage
 from dep2p.client import (
     Client,
     DaemonUnreachableError,
@@ -36,15 +36,13 @@ def measure() -> float:
 
 
 async def sensor(place: str) -> None:
-    """Publish a reading each PERIOD_S. While the daemon is away, its readings are of no use to others."""
+    """Publish a reading each PERIOD_S. Skip it while the daemon, or every keeper of values, is away."""
     async with Client.open() as client, trio.open_nursery() as nursery:
         await client.status()  # a wrong path is an error now, not a daemon that is away
         nursery.start_soon(obey, client)
         while True:
-            with suppress(DaemonUnreachableError):
-                await client.publish(
-                    f"sensors.{place}.temp", b"%.2f" % measure(), on_no_peers="ok", headers={"unit": "C"}
-                )
+            with suppress(DaemonUnreachableError, PeerNotFoundError):
+                await client.publish(f"sensors.{place}.temp", b"%.2f" % measure(), retain=True, headers={"unit": "C"})
             await trio.sleep(PERIOD_S)
 
 
@@ -70,7 +68,7 @@ async def command(text: str) -> None:
 
 async def last() -> None:
     """Print the last reading of each place, and then the new ones."""
-    async with Client.open() as client, client.subscribe(PATTERN, last=True) as messages:
+    async with Client.open() as client, client.subscribe(PATTERN, retained=True) as messages:
         async for message in messages:
             if isinstance(message, TopicMessage):
                 print(message.topic, message.body.decode(errors="replace"), flush=True)

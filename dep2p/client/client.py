@@ -268,7 +268,7 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
 
         They take no new work, and get ``drain_timeout_s`` to finish what they have begun. Jobs that were only
         prefetched go back to their queue without losing an attempt, and buffered messages are sent. Then the call
-        returns, and the client can still make calls. A second signal does not wait. See docs/howto/shutdown.md.
+        returns, and the client can still make calls. A second signal does not wait. See docs/howto/handlers.md.
 
         Raises the error that ends the client, such as a refused handler registration.
         """

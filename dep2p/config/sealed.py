@@ -9,7 +9,7 @@ from dep2p.errors import ConfigError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SealedConfig:
-    """[sealed]: the names whose payloads this node seals when it sends, in all its realms: docs/howto/sealing.md."""
+    """[sealed]: the names whose payloads this node seals when it sends, in all its realms: docs/howto/rights.md."""
 
     topics: tuple[str, ...] = ()
     """Patterns of topics. Readers, members and admins can decrypt the payload. Append "=member" to a pattern to allow

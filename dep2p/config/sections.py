@@ -30,7 +30,7 @@ class QueuesConfig:
     """Seconds of silence after which another node takes over, from 1 to 300."""
     replicas: int = 0
     """Number of PostgreSQL or Redis replicas that must have a commit before it is acknowledged. While fewer are
-    available, the queues wait (docs/howto/replicated-stores.md)."""
+    available, the queues wait (docs/howto/failover.md)."""
     msg_timeout_s: float = 60.0
     """Seconds after which a message that its consumer has not settled or touched goes to another one (NSQ: 60 s)."""
     max_attempts: int = 5

@@ -39,7 +39,7 @@ class QueueSettings:
     """Seconds of silence after which another node takes over, from 1 to 300."""
     replicas: int = 0
     """The number of additional PostgreSQL or Redis servers that must have a commit before it is acknowledged. While
-    fewer are available, the queues wait (docs/howto/replicated-stores.md)."""
+    fewer are available, the queues wait (docs/howto/failover.md)."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "store", SecretText(self.store))

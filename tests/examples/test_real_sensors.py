@@ -46,10 +46,7 @@ def test_readings_of_every_sensor_come_again_after_each_restart(team: Team, rest
 
 
 def test_a_newcomer_gets_last_values_and_a_command_reaches_a_sensor_that_was_down(team):
-    capture = {"capture": "sensors.>", "capture_last": True}
-    team.eve.daemon.post("/v1/queues?realm=team", {"name": "readings", "options": capture})
     with ExitStack() as stack:
-        stack.callback(team.eve.daemon._call, "DELETE", "/v1/queues/readings?realm=team&force=true", None)
 
         def started(*arguments, **options):
             program = Program(*arguments, **options)
@@ -58,7 +55,7 @@ def test_a_newcomer_gets_last_values_and_a_command_reaches_a_sensor_that_was_dow
 
         sensor = started(team.ann, "sensors", "sensor", "cellar", ready="ready")
         newcomer = started(team.bob, "sensors", "last")
-        wait_for("a captured reading", lambda: newcomer.said("sensors.cellar.temp"))
+        wait_for("a retained reading", lambda: newcomer.said("sensors.cellar.temp"))
         assert started(team.bob, "sensors", "command", "hello").wait() == 0
         team.ann.end(signal.SIGKILL)
         operator = started(team.bob, "sensors", "command", "blink")

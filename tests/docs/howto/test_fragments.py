@@ -262,7 +262,7 @@ def test_a_worker_serves_until_sigterm(daemon):
     async def main():
         async with Client.open() as client:
             images = await client.queues.create("images")
-            worker = asyncio.create_task(run("shutdown", "serve()", resize=resize))
+            worker = asyncio.create_task(run("handlers", "serve()", resize=resize))
             while signal.getsignal(signal.SIGINT) is on_interrupt:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             await images.publish(b"cat")
