@@ -1,4 +1,4 @@
-"""The spread of a topic's message: which members have it, and since when (docs/spec/messaging.md §10). Pure."""
+"""The spread of a topic's message: which members have it, and since when (docs/spec/messaging.md §8). Pure."""
 
 from typing import Literal
 
