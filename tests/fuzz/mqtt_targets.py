@@ -15,7 +15,7 @@ from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import MqttError
-from dep2p.protocols.mqtt.site import SiteInterest, SiteUpdate
+from dep2p.protocols.mqtt.site import ListedSite, SiteInterest, SiteUpdate
 from tests.daemon.mqtt.world import PERSISTENT, connect_packet, packet, sized, string
 from tests.fuzz.engine import Target
 
@@ -67,11 +67,14 @@ def _packets(data):
 
 def _update(data):
     def receive(broker):
+        broker.federation.use_hub("other")
         with suppress(MqttError):
             broker.federation.receive("other", update, 0.0)
+            broker.federation.job_states("other", update)
         site = broker.federation.site("other")
         broker.federation.release_wills(site, 10.0, 0.0)
-        broker.federation.forget(site)
+        for each in list(broker.federation.sites.values()):
+            broker.federation.forget(each, 0.0)
 
     try:
         update = msgspec.msgpack.decode(data, type=SiteUpdate)
@@ -83,6 +86,8 @@ def _update(data):
 _MESSAGE = MqttMessage(b"a", b"x", 2, True, _PROPERTIES, 5.0, 7)
 _UPDATE = SiteUpdate(
     *(1, 1, 1, 0.0, SiteInterest(["a.>", "b"], {"$share/g/+": 1})),
+    jobs={"$share/g/+": [1]},
+    sites={"leaf": ListedSite(True, True, SiteInterest(["a"], {"$share/g/+": 1}, hub="other"))},
     wills={7: Will(_MESSAGE, 1, 2)},
     entries=[(1, BacklogEntry(_MESSAGE, 2)), (2, BacklogEntry(_MESSAGE, 2, share="$share/g/+"))],
 )

@@ -12,12 +12,18 @@ from tests.daemon.mqtt.world import Site
 
 
 @asynccontextmanager
-async def hub_and_leaves(count, network, *, has_listener=True, **settings):
+async def hub_and_leaves(count, network, *, has_listener=True, folder=None, **settings):
     async with AsyncExitStack() as stack:
 
         async def start(realm, host):
             node = await stack.enter_async_context(
-                Node.open(realm, identity=host.identity, host=host, limits=Limits(link_idle_timeout_s=5))
+                Node.open(
+                    realm,
+                    identity=host.identity,
+                    host=host,
+                    data_dir=folder and folder / host.peer_id,
+                    limits=Limits(link_idle_timeout_s=5),
+                )
             )
             site = Site(node, **settings)
             return await stack.enter_async_context(site.running()) if has_listener or host is not first else site
@@ -89,3 +95,14 @@ async def test_leaves_that_can_reach_each_other_go_on_without_their_hub(autojump
         await trio.sleep(60)
         await publish_all(await one.connect(), "a", 1)
         assert await reader.payloads(wait_s=60) == NUMBERS
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_leaves_with_disks_exchange_values_without_a_dial(autojump_clock, tmp_path, qos):
+    async with hub_and_leaves(2, MemoryNetwork(), folder=tmp_path) as (hub, one, other):
+        reader, writer = await other.subscriber("a"), await one.connect()
+        for each in NUMBERS[:3]:
+            await writer.publish("a", each, qos, retain=True)
+        assert await reader.payloads(wait_s=5) == NUMBERS[:3]
+        assert await (await other.subscriber("a")).payloads() == NUMBERS[2:3]
+        assert [each.peer for each in one.node.host.connections()] == [hub.node.peer_id]

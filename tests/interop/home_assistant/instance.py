@@ -2,6 +2,7 @@
 
 It runs in the environment of install.sh, and answers each line of input with the states of its switches.
 """
+# pyright: reportMissingImports=false
 
 import asyncio
 import json
