@@ -26,16 +26,17 @@ class GapReports:
         self._note = note
         self._carried: dict[PeerId, tuple[Receipt, dict[str, int]]] = {}
 
-    def _counts(self, peer: PeerId) -> dict[str, int]:
+    def counts(self, peer: PeerId) -> dict[str, int]:
+        """Return the losses by topic."""
         stored = self._notes.get(_NOTE + peer)
         return msgpack.decode(stored, type=dict[str, int]) if stored else {}
 
-    def add(self, peer: PeerId, topic: str) -> None:
-        """Count a lost message."""
-        counts = self._counts(peer)
+    def add(self, peer: PeerId, topic: str, count: int = 1) -> None:
+        """Count lost messages."""
+        counts = self.counts(peer)
         if topic not in counts and len(counts) >= _TOPICS_MAX:
             topic = next(reversed(counts))
-        self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + 1}))
+        self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + count}))
 
     def has(self, peer: PeerId) -> bool:
         """Whether a member has yet to be told of a loss."""
@@ -43,7 +44,7 @@ class GapReports:
 
     def remove(self, peer: PeerId, counts: Mapping[str, int]) -> None:
         """Undo `add` for so many messages of each topic."""
-        left = dict(Counter(self._counts(peer)) - Counter(counts))
+        left = dict(Counter(self.counts(peer)) - Counter(counts))
         self._note(_NOTE + peer, msgpack.encode(left) if left else None)
 
     def to_send_with(self, messages: Sequence[Receipt]) -> tuple[dict[str, int], int]:
@@ -52,7 +53,7 @@ class GapReports:
         if not self.has(peer):
             return {}, 0
         if peer not in self._carried:
-            self._carried[peer] = messages[0], dict(islice(self._counts(peer).items(), GAPS_MAX))
+            self._carried[peer] = messages[0], dict(islice(self.counts(peer).items(), GAPS_MAX))
         carrier, counts = self._carried[peer]
         return (counts, crc32(carrier.body) or 1) if carrier in messages else ({}, 0)
 

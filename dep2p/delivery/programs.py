@@ -34,6 +34,8 @@ _AWAITED_MAX: Final = 131_072
 _ENDED_MAX: Final = 1_024
 _EARLY_MAX: Final = 512
 """Messages reach programs before their commit while those hold fewer than this."""
+_RETURNING: Final = PeerId("programs")
+"""In place of a member, for the gaps that wait for this node's programs."""
 _STUCK_S: Final = 10.0
 _ROOM_CHECK_S: Final = 1.0
 _NOTE: Final = "programs"
@@ -356,8 +358,25 @@ class ProgramFeed:
 
     # What subscriptions report
 
+    def report_gap(self, topic: str, count: int) -> None:
+        """Tell a topic's programs of lost messages. Without one, store the count for a program that returns."""
+        for one in (programs := self._logged.programs(topic)):
+            one.put_missed(count)
+        if not programs:
+            self._context.gaps.add(_RETURNING, topic, count)
+
+    def _report_stored_gaps(self) -> None:
+        gaps = self._context.gaps
+        for topic, count in gaps.counts(_RETURNING).items():
+            if self._logged.programs(topic):
+                gaps.remove(_RETURNING, {topic: count})
+                if self.filters.was_read(topic):
+                    self.report_gap(topic, count)
+
     def subscriptions_changed(self, name: str, *, has_new: bool) -> None:
         """Act on a subscription that has begun or ended."""
+        if has_new:
+            self._report_stored_gaps()
         topic = self._pubsub.topics_by_name.get(name)
         self.filters.set(name, is_open=topic is not None and any(one.is_program for one in topic.subscriptions))
         self._room.wake_all()

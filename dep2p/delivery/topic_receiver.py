@@ -141,11 +141,10 @@ class TopicReceiver:
         if self._told_gaps.get(key) == gaps_id:
             return
         sender, _lane = split_key(key)
-        allowed = [topic for topic in gaps if not self._rights.lacks(sender, RightKind.PUBLISH, topic)]
-        told = [(one, gaps[topic]) for topic in allowed for one in self._pubsub.logged.programs(topic)]
-        for subscription, count in told:
-            subscription.put_missed(count)
-            self._told_gaps[key] = gaps_id
+        self._told_gaps[key] = gaps_id
+        for topic, count in gaps.items():
+            if not self._rights.lacks(sender, RightKind.PUBLISH, topic):
+                self._programs.report_gap(topic, count)
 
     # Checks
 
