@@ -5,7 +5,7 @@ messages of QoS 0 follow through the log.
 In the other direction, a message in the log names the last one in gossip, and its receiver waits for that.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 import trio
@@ -27,10 +27,13 @@ _OVERTAKEN_MAX: Final = 65_536
 class ClientOrder:
     """The last number of each client in each lane. The client of wills is the empty string."""
 
-    def __init__(self, own: PeerId, is_reachable: Callable[[PeerId], bool]) -> None:
+    def __init__(self, own: PeerId, is_reachable: Callable[[PeerId], bool], stored: Iterable[PeerSender]) -> None:
+        """``stored``: the lanes with clients' messages of an earlier run. All clients follow those."""
         self._own = own
         self._is_reachable = is_reachable
-        self._last: dict[str, dict[PeerSender, int]] = {}
+        self._last: dict[str, dict[PeerSender, int]] = {
+            "": {each: each.last_topic_number for each in stored if each.peer != own}
+        }
         self._prune_at = _CLIENTS_MIN
         self.gossiped: dict[str, tuple[float, dict[PeerId, int]]] = {}
         """When each client last used gossip, and the seqno of its last message there for each site. Oldest first."""
@@ -61,10 +64,10 @@ class ClientOrder:
             if lane.peer != self._own:
                 self._last.setdefault(client, {})[lane] = receipt.number
 
-    def must_follow(self, client: str) -> bool:
-        """Whether a message in gossip could overtake an earlier one."""
+    def must_follow(self, client: str, subscribers: Callable[[], Collection[PeerId]]) -> bool:
+        """Whether a message in gossip could overtake an earlier one. Hubs may reach ``subscribers`` that seem down."""
         lanes = [*self._waiting_lanes(client), *self._waiting_lanes("")] if self._last else ()
-        return any(self._is_reachable(lane.peer) for lane in lanes)
+        return any(self._is_reachable(lane.peer) or lane.peer in subscribers() for lane in lanes)
 
     def _waiting_lanes(self, client: str) -> dict[PeerSender, int]:
         if waiting := {

@@ -62,7 +62,8 @@ class RealmPublisher:
         self.ids: LoggedIds = LoggedIds(self._log.context)
         self._own = joined.membership.rights.own
         self._topology = joined.membership.topology
-        self._order = ClientOrder(self._own, self._is_reachable)
+        stored = [each for each in self._log.lanes.values() if each.lane == CLIENT_LANE and each.backlog]
+        self._order = ClientOrder(self._own, self._is_reachable, stored)
         self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._clock = clock
         self._retaining: dict[str, MqttMessage] = {}
@@ -167,7 +168,7 @@ class RealmPublisher:
         for index, message in enumerate(messages):
             is_kept = message.qos or message.will_id
             if follows is None and not is_kept:
-                follows = self._order.must_follow(client)
+                follows = self._order.must_follow(client, partial(self._pubsub.peers, names[index]))
             if not (is_kept or follows or message.retain or names[index] in unwanted):
                 continue
             name, audience = names[index], None
@@ -293,7 +294,9 @@ class RealmPublisher:
     def _reachable_of(self, audience: Audience) -> Audience:
         """Return the readers of a message of QoS 0. A capture takes it as a plain publish."""
         readers = [
-            peer for peer in audience.readers if self._is_reachable(peer) and self._dispatch.realm.has_lanes(peer)
+            peer
+            for peer in audience.readers
+            if (self._is_reachable(peer) or peer in audience.present) and self._dispatch.realm.has_lanes(peer)
         ]
         return replace(audience, readers=readers, capturing=[], served=None)
 
