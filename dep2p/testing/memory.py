@@ -604,8 +604,9 @@ class MemoryHost:
         """Run one inbound stream's handler as a real host does: its failure resets that stream and nothing else."""
         try:
             await handler(stream)
-        except Exception:
-            _logger.exception("stream handler for %s failed", stream.protocol)
+        except Exception as error:
+            level = logging.DEBUG if isinstance(error, StreamClosedError) else logging.ERROR  # any peer can cause that
+            _logger.log(level, "stream handler for %s failed", stream.protocol, exc_info=True)
             self._counters["handler_failures"] = self._counters.get("handler_failures", 0) + 1
             stream.reset()
 

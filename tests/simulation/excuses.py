@@ -12,6 +12,7 @@ from tests.simulation.paths import NEWS_S, Paths
 from tests.simulation.plan import DAY_S, DEFAULT_TTL_S, PROCESS_FAULTS, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
 
 _MQTT_TTL_S = 30 * DAY_S
+_MISSED_VALUE_S = 2.0
 _ENTRY_BYTES = 400
 """What a waiting MQTT message costs beside its payload."""
 _LIMITS = Limits()
@@ -278,6 +279,17 @@ class Excuses:
     def was_restored_since(self, event):
         at_s = self._tried[event.message].at_s if event.message in self._tried else event.at_s
         return bool(self._during(at_s, kinds=["snapshot"]))
+
+    def may_overtake(self, newer, older):
+        """Whether a status has come from the keepers, as a missed value, while a fault held an older one up."""
+        sender, reader, sent_s = (
+            self._actors[newer.message[0]],
+            self._actors[newer.who],
+            self._tried[newer.message].at_s,
+        )
+        is_missed = newer.message not in self._accepted and newer.at_s >= sent_s + _MISSED_VALUE_S
+        is_held = self.paths.is_broken(self.machines(sender, (reader,)), sent_s, newer.at_s)
+        return (is_missed and is_held) or self.was_restored_since(older)
 
     def may_have_missed(self, value, last):
         """Whether a watcher may end without a value: one of QoS 0 is lost with a connection, or with its broker."""

@@ -30,7 +30,7 @@ PROCESS_FAULTS = ("stop", "kill", "power-cut", "snapshot", "freeze", "absence")
 NETWORK_FAULTS = ("partition", "one-way", "thin-link", "uplink")
 ACTOR_FAULTS = ("crash", "stuck")
 FAULTS = (*PROCESS_FAULTS, *NETWORK_FAULTS, *ACTOR_FAULTS, "full-disk", "clock", "removal")
-TWISTS = ("only-leaves", "sleeper", "roaming", "late", "unplug", "overflow")
+TWISTS = ("only-leaves", "hub-listeners", "sleeper", "roaming", "late", "unplug", "overflow")
 """The features that `plan_of` adds to a basic plan."""
 
 
@@ -114,7 +114,7 @@ class Plan(Struct, frozen=True):
     options: tuple[str, ...] = ()
     """Any of ``governed``, ``sealed``, ``small-limits``, ``outsider`` (the last machine may read nothing),
     ``only-leaves`` (a LAN has no full member), ``sleeper`` (a leaf and its reader take turns to be up) and
-    ``overflow`` (an absent reader is sent more than is kept for it)."""
+    ``overflow`` (an absent reader is sent more than is kept for it). With ``hub-listeners``, each hub is a site."""
     senders: tuple[Actor, ...] = ()
     readers: tuple[Actor, ...] = ()
     steps: tuple[Step, ...] = ()
@@ -156,6 +156,8 @@ class Plan(Struct, frozen=True):
         return [hub for hub in hubs if self.are_adjacent(one, hub) and self.are_adjacent(hub, other)]
 
     def is_site(self, machine):
+        if "hub-listeners" in self.options and machine < self.hubs:
+            return True
         return any(each.is_mqtt and machine in each.machines for each in self.actors.values())
 
     def __str__(self):
@@ -168,6 +170,7 @@ def plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
     plan = basic_plan_of(seed, faults, topologies)
     for twist in (
         _with_only_leaves,
+        _with_hub_listeners,
         _with_long_outage,
         _with_sleeper,
         _with_roamer,
@@ -270,6 +273,13 @@ def _with_only_leaves(plan, rng):
     return (
         replace(plan, options=(*plan.options, "only-leaves")) if plan.topology == "lan" and rng.random() < 0.4 else plan
     )
+
+
+def _with_hub_listeners(plan, rng):
+    """Sites that are leaves talk through their hub only if that is a site too."""
+    if any(plan.is_leaf(each) and plan.is_site(each) for each in range(plan.machines)) and rng.random() < 0.5:
+        return replace(plan, options=(*plan.options, "hub-listeners"))
+    return plan
 
 
 def _with_long_outage(plan, rng):

@@ -31,9 +31,9 @@ async def acknowledged(_real, _receipt):
     return DeliveryState.ACKNOWLEDGED
 
 
-def only_own_values(real, copy, value, source):
+def only_own_values(real, copy, value, source, *live):
     if source == copy._keepers.own:
-        real(copy, value, source)
+        real(copy, value, source, *live)
 
 
 def same_first_number(real, *arguments, **options):
@@ -82,6 +82,14 @@ PLANTED = {
         "retain,mqtt-retain",
         ("disagreement: values",),
     ),
+    "session left behind by a failover": (
+        "protocols.mqtt.failover.Failover.receive",
+        nothing,
+        "roaming mqtt2",
+        ("repeat",),
+    ),
+    "unpublished will": ("protocols.mqtt.broker.MqttBroker._publish_will", nothing, "unplug", ("outdated status",)),
+    "unlisted loss": ("protocols.delivery.lost.LostMessages.add", lambda *_arguments: [], "overflow", ("silent loss",)),
     "no redial": (
         "host.connections.reconnect.Reconnector.on_event",
         nothing,

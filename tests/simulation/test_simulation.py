@@ -150,6 +150,34 @@ def test_a_session_that_was_away_gets_the_status_that_has_replaced_a_will():
     history_of(Actor("s", "mqtt-device", 0, "status"), [Actor("r", "mqtt-watcher", 0, "status")], *steps, machines=1)
 
 
+def test_a_gap_waits_for_a_program_that_returns_after_its_daemon():
+    steps = Step(0, "kill", 1, lasts_s=40), Step(15, "send", 0, "s", count=45)
+    history = history_of(
+        Actor("s", "mqtt1", 0, "topic"), [Actor("r", "program", 1, "topic")], *steps, options=("small-limits",)
+    )
+    assert [each.detail.count for each in history.events if each.what == "gap"] == [5]
+
+
+def test_a_status_does_not_overtake_those_from_before_a_restart():
+    steps = Step(0, "one-way", 3, lasts_s=40), Step(6, "send", 2, "s", count=2), Step(15, "kill", 2, lasts_s=1)
+    history_of(
+        Actor("s", "mqtt-device", 2, "status"), [Actor("r", "mqtt-watcher", 3, "status")], *steps, machines=4, hubs=4
+    )
+
+
+@pytest.mark.long
+def test_three_copies_are_equal_after_outages_a_restore_and_wrong_clocks():
+    readers = (
+        *(Actor(f"c{number}", "capture", number, "topic") for number in range(3)),
+        Actor("r", "durable", 3, "topic"),
+    )
+    faults = [Step(0, "clock", 2, "", 50, amount=200), Step(3, "kill", 0, "", 15), Step(8, "partition", 1, "", 30)]
+    faults += [Step(22, "snapshot", 2, "", 8), Step(33, "clock", 3, "", 10, amount=-3_600), Step(35, "kill", 3)]
+    steps = sorted([*faults, *(Step(at_s, "send", 3, "s") for at_s in range(0, 50, 2))], key=lambda each: each.at_s)
+    history = history_of(Actor("s", "publish", 3, "topic", ttl_s=5), readers, *steps, machines=4, hubs=4)
+    assert sum(each.what == "got" for each in history.events) >= 4 * 26
+
+
 def test_shrinking_keeps_only_the_steps_that_matter():
     plan = plan_of(1)
     needed = {plan.steps[1], plan.steps[-2]}

@@ -16,7 +16,6 @@ from dep2p.pubsub.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.realm.membership import MembershipOptions
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
-from tests.simulation.copies.__main__ import in_virtual_time
 
 
 @pytest.fixture
@@ -200,13 +199,6 @@ async def test_history_of_a_removed_author_ends_at_its_removal_whatever_date_it_
             await admin.queues.of().delete("readings")
             async with admin.subscribe("sensors.>", durable="x") as messages:
                 assert gaps_marked(await all_of(messages, 2)) == [b"before", "gap"]
-
-
-@pytest.mark.long
-def test_copies_are_equal_after_outages_restores_and_wrong_clocks():
-    run = in_virtual_time(1)
-    assert run.violations == []
-    assert run.counts["kept"] > 20
 
 
 @pytest.mark.parametrize(("is_missed", "start"), [(True, {}), (False, {}), (True, {"last": True})])
