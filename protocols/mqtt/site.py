@@ -102,6 +102,8 @@ class SiteRecord(Struct):
     """The Unix time since which the site is unreachable."""
     later_epochs: dict[int, int] = {}
     """The epochs that follow, by the number of their first message, in rising order."""
+    has_lanes: bool = False
+    """Whether it read the log when it was last connected."""
 
 
 def _size_of(will: Will | None) -> int:

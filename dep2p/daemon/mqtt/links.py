@@ -150,7 +150,11 @@ class SiteLinks:
 
     def _note_lanes(self, site: MqttSite) -> None:
         listed = self._directory.listed.get(site.peer) if self._directory.hub else None
-        if site.record.interest.hub or (listed is not None and listed.has_lanes):
+        is_connected = self._membership.verified_connection(site.peer) is not None
+        if is_connected and site.record.has_lanes != self._readers.has_lanes(site.peer):
+            site.record.has_lanes = not site.record.has_lanes
+            site.save()
+        if site.record.has_lanes or site.record.interest.hub or (listed is not None and listed.has_lanes):
             self._readers.note_lanes(site.peer)
 
     def review(self, site_timeout_s: float) -> None:

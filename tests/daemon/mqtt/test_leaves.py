@@ -106,3 +106,15 @@ async def test_leaves_with_disks_exchange_values_without_a_dial(autojump_clock, 
         assert await reader.payloads(wait_s=5) == NUMBERS[:3]
         assert await (await other.subscriber("a")).payloads() == NUMBERS[2:3]
         assert [each.peer for each in one.node.host.connections()] == [hub.node.peer_id]
+
+
+async def test_a_restarted_leaf_logs_messages_for_its_absent_hub(autojump_clock):
+    network = MemoryNetwork()
+    async with hub_and_leaves(1, network) as (hub, leaf):
+        await hub.subscriber("a")
+        isolate(network, hub, [leaf])
+        await leaf.crash()
+        leaf.node.joined_realms(None)[0].services.reliable_topics.known._with_lanes.discard(hub.node.peer_id)
+        await leaf.start()
+        await (await leaf.connect()).publish("a", b"x", 1)
+        assert leaf.server.site.publisher.backlog_of(hub.node.peer_id)[0] == 1
