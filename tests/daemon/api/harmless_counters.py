@@ -1,6 +1,8 @@
 """The counters that `dep2p check` leaves out on purpose."""
 
 HARMLESS = (
+    # The leaf keeps these messages and serves their readers itself, or they have arrived after all.
+    "delivery_uploads_failed delivery_cursors_malformed delivery_parcels_malformed delivery_messages_acknowledged_late",
     # Any stranger can cause these, and the limits behind them protect the members.
     "clocks_refused control_dashboard_refused_* control_tls_handshake_failed control_tls_token_wrong",
     "host_connections_replaced_per_peer_max host_dial_address_malformed host_dial_back_*",
