@@ -17,7 +17,6 @@ from dep2p.types import PeerId
 SITE_KIND: Final = "$dep2p/mqtt"
 """The kind of announcement by which a member says that it has an MQTT listener."""
 _NOTE: Final = "reader "
-_SITES_NOTE: Final = "sites with lanes"
 _PAUSE_S: Final = 0.5
 _NAMES_PER_S: Final = 2_000
 """A large realm is reviewed less often."""
@@ -54,8 +53,8 @@ class KnownReaders:
 
     def note_lanes(self, peer: PeerId) -> None:
         """Note that a member has lanes, although this node may never have been connected to it."""
-        if peer not in self._with_lanes or peer not in self._noted:
-            self._noted.add(peer)
+        self._noted.add(peer)
+        if peer not in self._with_lanes:
             self._with_lanes.add(peer)
             self._note_change()
 
@@ -96,7 +95,6 @@ class KnownReaders:
 
     def _restore(self) -> None:
         now = trio.current_time()
-        self._with_lanes.update(msgpack.decode(self._context.notes.get(_SITES_NOTE, b"\x90"), type=list[PeerId]))
         for key, value in self._context.notes.items():
             if key.startswith(_NOTE):
                 reader = self._stored[peer := PeerId(key.removeprefix(_NOTE))] = msgpack.decode(
@@ -140,9 +138,4 @@ class KnownReaders:
         for peer in before:
             self._prefixes.pop(peer, None)
             self._context.note(_NOTE + peer, None)
-        needed = {membership.rights.own, *self._stored, *self._sites, *self._noted}
-        is_known = membership.topology.is_expected_back, membership.topology.is_reachable
-        self._with_lanes -= {peer for peer in self._with_lanes - needed if not any(test(peer) for test in is_known)}
-        # A site's sessions can be known before its subscriptions in pub/sub are.
-        others = sorted(self._with_lanes.intersection(self._sites | self._noted))
-        self._context.note(_SITES_NOTE, msgpack.encode(others) if others else None)
+        self._with_lanes &= {membership.rights.own, *self._stored, *self._sites, *self._noted}
