@@ -96,7 +96,7 @@ def first_event(port: int, token: str) -> str:
     with closing(HTTPConnection("127.0.0.1", port, timeout=STEP_TIMEOUT_S)) as page:
         path = f"/v1/topics/sensors.*.temp/messages?retained=1&access_token={token}"
         page.request("GET", path, headers={"Accept": "text/event-stream", "Origin": ORIGIN})
-        line = next((each.decode() for each in page.getresponse() if each.startswith(b"data:")), "")
+        line = page.getresponse().readline().decode()
     expect('"topic"', line)
     event = json.loads(line.removeprefix("data: "))
     print(f"  the page gets {event['topic']} {event['data']}")

@@ -90,6 +90,13 @@ def test_a_page_follows_a_topic_by_events(served, page):
         assert "D3006" in next(fields)
 
 
+def test_an_event_stream_without_history_begins_with_its_first_message():
+    with serving(ControlBounds(heartbeat_s=3_600)) as api:
+        with api.http.stream("GET", MESSAGES, headers={"accept": "text/event-stream"}) as feed:
+            api.do(api.node.pubsub().deliver, b"hi")
+            assert next(feed.iter_lines()).startswith("data: ")
+
+
 def test_a_page_that_reconnects_without_history_is_told_of_a_gap(page):
     with page.stream("GET", MESSAGES, headers={"last-event-id": "0"}) as feed:
         assert "lagged" in next(line for line in feed.iter_lines() if line.startswith("data:"))

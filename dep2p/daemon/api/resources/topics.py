@@ -96,6 +96,7 @@ class TopicTable:
         self._node = node
         self._subscriptions = subscriptions
         self._bounds = bounds
+        self.heartbeat_s: float = bounds.heartbeat_s
         self._counts = counts
         self._parked: dict[tuple[RealmId | None, str], tuple[TopicInterface, float]] = {}
         """Handles without a reader, and the time at which each leaves its topic."""
@@ -316,7 +317,12 @@ class TopicLines:
             self._bookmarks = messages.bookmarks if isinstance(messages, HistorySubscription) else {}
             gap = self._encoded(HistoryGap(1, _NOT_KEPT)) if reading.resume and reading.catch_up is None else b""
             start = ResumeLine(resume=self._bookmarks.pop(b"", _NO_PLACE))
-            await ending.send_counted(send, gap + reading.form.encode(start))
+            first = gap + reading.form.encode(start)
+            if reading.form is TOPIC_EVENTS and not reading.resume and start.resume == _NO_PLACE:
+                # Simple programs take the first line for a message, so a bare id comes no earlier than a heartbeat.
+                with trio.move_on_after(self._table.heartbeat_s), suppress(StopAsyncIteration):
+                    first = self._encoded(await messages.next_batch(None))
+            await ending.send_counted(send, first)
         with suppress(StopAsyncIteration):
             while True:
                 await ending.send_counted(send, self._encoded(await messages.next_batch(push)))
