@@ -39,6 +39,7 @@ from dep2p.gossipsub.topic_types import (
 from dep2p.gossipsub.tracing.libp2p_events import TraceBuffer
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
+from dep2p.pubsub.backpressure import ROOM_DEADLINE
 from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.pubsub.joined_topics import JoinedTopics
 from dep2p.pubsub.local_delivery import LocalReaders
@@ -324,7 +325,8 @@ class PubSub:
         if wait and self.hubs.is_starting:
             self.hubs.watch(topic)
             await self.hubs.wait_while_starting()
-            await self.hubs.learn(topic)
+            with trio.move_on_at(ROOM_DEADLINE.get()):  # without an answer, the hub gets the message anyway
+                await self.hubs.learn(topic)
         if self.hubs.is_leaf and self.hubs.watch(topic) and wait and on_no_peers != "ok":
             await self.hubs.learn(topic)
         if wait and self.readers is not None and self.readers.must_connect:

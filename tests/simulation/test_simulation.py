@@ -178,6 +178,11 @@ def test_three_copies_are_equal_after_outages_a_restore_and_wrong_clocks():
     assert sum(each.what == "got" for each in history.events) >= 4 * 26
 
 
+def test_a_leafs_first_message_of_qos_0_does_not_wait_for_a_dead_uplink():
+    steps = Step(0, "uplink", 0, lasts_s=15), Step(0.1, "send", 1, "s")
+    history_of(Actor("s", "mqtt0", 1, "topic"), [Actor("r", "program", 1, "topic")], *steps, **LEAVES, latency_s=0.1)
+
+
 def test_shrinking_keeps_only_the_steps_that_matter():
     plan = plan_of(1)
     needed = {plan.steps[1], plan.steps[-2]}
