@@ -155,6 +155,8 @@ class History:
         oldest = await engine.inspector.page(log, log.trimmed + 1, 1, 1)
         age_s = (engine.wall_us() - oldest[0].published_us) / 1e6 if oldest else 0.0
         saved = self.positions.get(owner, request) if request.durable else None
+        if saved is not None and self.positions.collides(owner, request):
+            self._counts["names_collided"] += 1
         run, ends = self.copy.run, self.copy.run_ends()
         kept_until = ends.get(request.runs[self._id], 0) if self._id in request.runs else None
         times_us = int(since_s * 1e6), engine.wall_us()

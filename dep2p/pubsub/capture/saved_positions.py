@@ -88,6 +88,16 @@ class SavedPositions:
         found = [note.saved for note in notes if note is not None and (note is own or not note.saved.is_deleted)]
         return max(found, key=lambda each: each.version, default=None)
 
+    def collides(self, owner: PositionOwner, request: Open) -> bool:
+        """Return whether the owner had the name to itself, and now shares it with another member that uses it."""
+        own, shared = (
+            self._note(_key(request.durable, request.topic, member, request.token)) for member in (owner.member, "")
+        )
+        if not owner.is_administrator or own is None or shared is None:
+            return False
+        is_anothers = shared.member not in ("", owner.member, *owner.predecessors)
+        return is_anothers and not own.saved.is_deleted and not shared.saved.is_deleted
+
     def put(self, owner: PositionOwner, request: Save, wall_us: int) -> int:
         """Store a position with the next commit, unless a later one is there. Return the epoch that is stored then.
 

@@ -75,6 +75,19 @@ async def test_a_position_follows_its_member_through_changes_of_rights(autojump_
             assert await read(archive) == [b"%d" % number]
 
 
+@pytest.mark.parametrize(("other_name", "collides"), [("archive", True), ("other", False)])
+async def test_a_name_that_becomes_shared_with_its_other_user_is_reported(autojump_clock, other_name, collides):
+    async with fleet() as (keeper, archive, kiosk):
+        certify(kiosk, "subscribe", at=[keeper])
+        await reliably(keeper, [b"0"])
+        assert [await read(kiosk), await read(archive, other_name), await read(kiosk)] == [[b"0"], [b"0"], []]
+        await read(keeper, other_name)  # administrators share their names on purpose
+        assert "captures_names_collided" not in keeper.counters()
+        certify(kiosk, "subscribe queue-administer", at=[keeper])
+        await read(kiosk)
+        assert ("captures_names_collided" in keeper.counters()) == collides
+
+
 async def test_a_replacement_continues_from_the_position_of_the_old_device(autojump_clock):
     async with fleet() as (keeper, old, new):
         await keeper.governance().rotate()

@@ -65,6 +65,11 @@ SHOWN: Final = (
         "The subscription was told the reason. Raise the queue's retention_s, or the TTL of reliable publishes.",
     ),
     ShownCounters(
+        "captures_names_collided", "drops", "queues",
+        "A member gained queue-administer and now shares its durable name, so it and another miss what the other reads",
+        "`dep2p queue durable ls` lists that name twice. Use two names, or delete the member's own position by its id.",
+    ),
+    ShownCounters(
         "captures_repairs_refused", "refusals", "queues",
         "A capturing queue has refused messages or durable positions of another copy",
         "They were forged, stored after their author's removal, or over the limit of names. Check the members' clocks.",
