@@ -104,7 +104,7 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
 
         ``reliable``: each of ``critical_peers`` (by default the handle's `critical_peers`, or else the subscribers,
         including those whose nodes went down within ``Limits.pubsub_absent_subscriber_s``) must have handled it, or the
-        returned receipt says why not; if pub/sub does not deliver it to them, it is sent to them directly. All other
+        returned receipt says why not; it waits for them in the outbox. All other
         subscribers get it as usual. Raises NoPeersSubscribedError when there is no critical peer, StoreError when it is
         published but could not be stored for them. ``ttl_s``: seconds until it expires, at most 30 days;
         ``Limits.delivery_age_max_s`` by default.
