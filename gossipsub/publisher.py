@@ -138,6 +138,13 @@ class Publisher:
             self._rate.take()
         self._core.count("published")
 
+    def try_rate(self, now: float, count: int) -> bool:
+        """Do `take_rate` for so many messages if the rate allows all of them; return whether it does."""
+        if is_allowed := self._rate.allows(now, count):
+            self._rate.take(count)
+            self._core.count("published", count)
+        return is_allowed
+
     def compose_logged(self, event: Publish, now: float, *, is_gossiped: bool) -> PublishAccepted:
         """Make a checked message of the log, which has headers. The caller sends and traces it."""
         core, message = self._core, self._with_headers(event)

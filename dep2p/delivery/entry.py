@@ -57,7 +57,7 @@ class LogEntry(ABC):
     def windows(self) -> dict[tuple[str, str], SendWindowRow]:
         """See `Addition`."""
         realm = self.rows[0].realm
-        return {(realm, lane.key): SendWindowRow(lane.core.epoch, lane.core.epoch_end) for lane, _ in self.kept}
+        return {(realm, lane.key): SendWindowRow(lane.core.epoch, lane.core.epoch_end) for lane in dict(self.kept)}
 
     def accept(self) -> None:
         """See `Addition`."""

@@ -217,6 +217,16 @@ class MessageLog:
         used = self._journal.store.used_bytes if self._is_durable else self.context.resident_bytes
         return used < self._bytes_max * _SPARE_UNTIL
 
+    def is_far_from_bounds(self, lanes: Sequence[PeerSender], size_bytes: int) -> bool:
+        """Whether long-lived messages of this size together need no admission."""
+        context = self.context
+        is_open = self._is_durable and context.nursery is not None and not context.is_draining
+        is_limited = self._limits_all_items or self._limits_all_bytes or bool(context.admission.lines)
+        has_room = self._journal.store.used_bytes + size_bytes < self._bytes_max * _SPARE_UNTIL
+        return (
+            is_open and has_room and not is_limited and all(each.core.next_number < NUMBER_MAX // 2 for each in lanes)
+        )
+
     def append_direct(self, entry: SingleEntry) -> bool:
         """Do `append` on disk for a direct message whose turn it is. Returns False near any bound."""
         lane, new = entry.lane, entry.receipt
@@ -282,7 +292,7 @@ class MessageLog:
         except (Dep2pError, ValueError) as error:
             entry.error = error
         else:
-            self._store(entry, lanes, skipped)
+            self.store(entry, lanes, skipped)
         return None
 
     def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
@@ -306,7 +316,8 @@ class MessageLog:
         size_bytes += lane.size_bytes + lane.tail.size_bytes
         return (is_brief or self._limits_all_bytes) and size_bytes > times * limits.delivery_queue_bytes_max
 
-    def _store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: set[PeerSender]) -> None:
+    def store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: set[PeerSender]) -> None:
+        """Number and write the receipts of an admitted entry, each in its lane."""
         entry.kept = kept = list[tuple[PeerSender, Receipt]]()
         for lane, receipt in zip(lanes, entry.receipts, strict=True):
             if lane not in skipped:

@@ -74,7 +74,9 @@ class DeliveryTopics:
         self.known: KnownReaders = KnownReaders(log.context, pubsub, membership)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs)
         self._lanes = ReaderLanes(log, self.known, membership)
-        self._parts = PublisherParts(self._rights.own, log, pubsub, captures, self._lanes, self._programs)
+        self.parts: PublisherParts = PublisherParts(
+            self._rights.own, log, pubsub, captures, self._lanes, self._programs
+        )
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
         self._recent: dict[tuple[object, ...], Audience] = {}
@@ -339,7 +341,7 @@ class DeliveryTopics:
         pubsub = self._pubsub
         data = pubsub.outgoing(topic, body)
         pubsub.logged.check(topic, len(data) + headers.size_bytes)
-        entry = TopicEntry(self._parts, audience, topic, data, headers, ttl_s)
+        entry = TopicEntry(self.parts, audience, topic, data, headers, ttl_s)
         # A leaf that names its readers has not asked about the others.
         has_unknown = bool(audience.named) and pubsub.hubs.watch(topic)
         entry.body, entry.is_gossiped = body, has_unknown or self._lanes.needs_gossip(audience)

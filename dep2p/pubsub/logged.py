@@ -11,7 +11,6 @@ from typing import Final, Protocol
 
 import trio
 
-from dep2p.errors import RateLimitedError
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import RpcMessage
@@ -79,13 +78,9 @@ class LoggedTopics:
         """Wait for the rate limit, and for room in the queues of gossip. Raises RateLimitedError without ``wait``."""
         await self._publishing.pace(topic, size_bytes if is_gossiped else None, wait=wait)
 
-    def try_pace(self) -> bool:
-        """Do `pace` for a message that gossip does not carry. Returns False, with nothing done, if it would wait."""
-        try:
-            self._router.publisher.take_rate(trio.current_time())
-        except RateLimitedError:
-            return False
-        return True
+    def try_pace(self, count: int = 1) -> bool:
+        """Do `pace` for messages that gossip does not carry. Returns False, with nothing done, if it would wait."""
+        return self._router.publisher.try_rate(trio.current_time(), count)
 
     def publish(
         self, topic: str, data: bytes, headers: MessageHeaders, origin: object | None, *, is_own_reader: bool

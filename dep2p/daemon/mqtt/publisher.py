@@ -21,6 +21,7 @@ from dep2p.daemon.mqtt.headers import (
 from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
 from dep2p.delivery.audience import Audience
+from dep2p.delivery.client_window import ClientWindow
 from dep2p.delivery.service import TTL_MAX_S
 from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
@@ -131,7 +132,7 @@ class RealmPublisher:
             self._writing |= dict.fromkeys(retained, written)
             if batch.packets or batch.released:
                 await self._publish_once(batch, client)
-            else:
+            elif retained or not await self._publish_window(batch, client):
                 await self._publish(batch, client)
         finally:
             written.set()
@@ -149,6 +150,30 @@ class RealmPublisher:
                 await self.ids.release(batch.released)
             except StoreError as error:
                 batch.store_error = MqttError(ReasonCode.UNSPECIFIED_ERROR, str(error))
+
+    async def _publish_window(self, batch: Publications, client: str) -> bool:
+        """Publish plain messages of QoS 1 together if they have the same readers, and return whether it did."""
+        names, messages = batch.names, batch.messages
+        if len(names) < 2 or batch.updated or batch.store_error is not None or client in self._order.gossiped:
+            return False
+        if any(each.qos != 1 or each.properties or each.expires_at_s or each.will_id for each in messages):
+            return False
+        (name, message), *others = dict(zip(names, messages, strict=True)).items()
+        audience = await self._audience(name, message)
+        for each in others:
+            if not audience.readers or audience.served is not None or await self._audience(*each) != audience:
+                return False
+        headers = native_headers(MqttMessage(b"", b"", 1), client, self._clock())
+        window = ClientWindow(self._topics.parts, audience, headers, self._ttl_s, self)
+        if self.plain.is_busy or not window.try_append(names, [each.payload for each in messages]):
+            return False
+        self._order.note(client, window)
+        batch.logged = len(names)
+        try:
+            await window.stored()
+        except Dep2pError as error:
+            self._failed(batch, list(range(len(names))), error)
+        return True
 
     async def _publish(self, batch: Publications, client: str) -> None:
         names, messages, now = batch.names, batch.messages, self._clock()
