@@ -116,6 +116,11 @@ class AbsentSubscribers:
         earliest = now - max(self._keep_s, ttl_s)
         return [peer for peer, absent in found if absent.until > now and absent.since > earliest]
 
+    def long_gone(self, topic: str, now: float) -> dict[PeerId, float]:
+        """Return the subscribers that only a long-lived message waits for, each with the length of its absence."""
+        away = {peer: now - self._absent[peer].since for peer in self.of(topic, now, _LONGEST_S)}
+        return {peer: away_s for peer, away_s in away.items() if away_s >= self._keep_s}
+
     def everyone(self, now: float) -> list[tuple[PeerId, Collection[str], float]]:
         """Return each peer with its subscriptions and the time at which it left."""
         for peer in [peer for peer, absent in self._absent.items() if absent.until <= now]:

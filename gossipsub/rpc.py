@@ -130,7 +130,8 @@ class ReaderReport(Struct, frozen=True):
     readers: tuple[tuple[PeerId, ReaderState], ...]
     answers: Extent = Extent.NONE
     hops: int = 0
-    """Between hubs: how many further hubs lie between the sender and these subscribers."""
+    """Between hubs: how many further hubs lie between the sender and these subscribers. To a leaf, about
+    subscribers that count as ended: the minutes for which they have been absent."""
 
     @property
     def is_relayed(self) -> bool:

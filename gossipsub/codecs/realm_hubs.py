@@ -47,7 +47,7 @@ def _items(rpc: Rpc) -> Iterator[tuple[int, bytes]]:
         for start in range(0, len(readers) or 1, _READERS_PER_REPORT):
             part = readers[start : start + _READERS_PER_REPORT]
             answers = report.answers if start + len(part) == len(readers) else Extent.NONE
-            tail = bytes((answers, report.hops))
+            tail = bytes((answers,)) + head(UINT, report.hops)
             yield REPORTS, b"".join((b"\x84", encode_text(report.topic), head(ARRAY, len(part)), *part, tail))
     for watch in rpc.watches:
         yield WATCHES, b"\x82" + encode_text(watch.topic) + bytes((watch.extent,))

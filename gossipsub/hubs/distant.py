@@ -59,6 +59,8 @@ class Distant:
                     self._add(hub, name, peer, report.hops, now)
                     continue
                 self._remove(hub, name, peer, reading, now)
+                if core.is_leaf and report.hops and reading is ReaderState.ENDED:
+                    core.absent.peer_down(peer, (name,), now - 60.0 * report.hops)
                 if report.answers and reading is ReaderState.ABSENT and peer == hub.peer:  # it has just restarted
                     core.absent.peer_down(peer, (name,), now)
                     core.absent.peer_up(peer, now)

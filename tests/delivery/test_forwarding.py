@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dep2p import Lagged, MemberTerms, RightSet
-from dep2p.errors import DeliveryFailedError
+from dep2p.errors import DeliveryFailedError, NoPeersSubscribedError
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
 
 
@@ -177,3 +177,14 @@ async def test_a_hub_gets_no_topic_that_it_may_not_read(fleet):
             await device.publish_reliably(topic, b"", [fleet.identities["reader"].peer_id])
             await trio.sleep(20)
         assert [each.topic for each in second.delivery().outbox()] == ["open"]
+
+
+@in_a_fleet
+async def test_a_leaf_hears_of_a_reader_that_has_been_away_for_hours(fleet):
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
+    await trio.sleep(3_700)
+    async with fleet.running("device", is_leaf=True) as device:
+        with pytest.raises(NoPeersSubscribedError):
+            await device.publish_reliably("a", b"brief")
+        await device.publish_reliably("a", b"0", ttl_s=WEEK_S)
+    assert await wake_and_read(fleet) == [b"0"]

@@ -49,7 +49,7 @@ def in_a_fleet(test):
         async def main():
             fleet = Fleet(tmp_path)
             async with fleet.running("hub") as fleet.hub:
-                with trio.fail_after(3_600):
+                with trio.fail_after(7_200):
                     await test(fleet)
 
         run_seeded(main, seed=1)
