@@ -76,7 +76,8 @@ class StoreHealth:
     @property
     def problem(self) -> str:
         """Why the store fails; empty while it works."""
-        if self.error is not None:
+        # Nothing may be written after space was freed. A disk that is still full has a finding of its own.
+        if self.error is not None and not (isinstance(self.error, StoreFullError) and self.is_problem_old):
             return str(self.error)
         if self.is_silent:
             return self.silence
