@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 _OWN_HEADERS_BYTES: Final = 32
 """Bytes that the single form adds to an app's headers, without the topic's name."""
 _DRAIN_POLL_S: Final = 0.05
-_ASK_S: Final = 10.0
+_ASK_S: Final = 4.0
 _CLIENT_ASK_S: Final = 1.0
 """How long a leaf waits for its hub's answer before it keeps the question for later."""
 _RECENT_S: Final = 0.25
@@ -272,18 +272,15 @@ class DeliveryTopics:
             peers = named = list(dict.fromkeys([await self._find_peer(each) for each in by.critical_peers]))
             if self._subscribers.must_connect:  # for the subscribers that only gossip reaches
                 await self._subscribers.connect(topic)
+            await self._captures.look_up()
         else:
             if self._pubsub.hubs.is_starting:
                 await self._pubsub.hubs.wait_while_starting()
-            is_asked = not self._pubsub.hubs.is_leaf or await self._unasked.ask(topic, _ASK_S)
-            peers = (
-                await self._subscribers.expected(topic, ttl_s) if is_asked else self._subscribers.known(topic, ttl_s)
-            )
+            asked = await self._ask(topic, ttl_s, is_patient=isinstance(wait_for, int))
+            is_asked, peers = asked is not None, self._subscribers.known(topic, ttl_s) if asked is None else asked
             peers += [self._rights.own] * (
                 self._is_expected(topic) or self._pubsub.joined.has_local_readers(topic, origin)
             )
-        if is_asked:
-            await self._captures.look_up()
         capturing, patterns = self._captures.of_topic(topic)
         readers = list(dict.fromkeys([*peers, *capturing]))
         counted = named if by.critical_peers is not None else capturing if isinstance(wait_for, int) else readers
@@ -312,6 +309,17 @@ class DeliveryTopics:
 
     def _is_expected(self, topic: str) -> bool:
         return self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
+
+    async def _ask(self, topic: str, ttl_s: float, *, is_patient: bool) -> list[PeerId] | None:
+        """Return a topic's subscribers, with its captures known. Returns None if this leaf's hub is silent."""
+        if not self._pubsub.hubs.is_leaf:
+            return await self._subscribers.expected(topic, ttl_s)
+        timeout_s = self._membership.topology.timeout_s(_ASK_S * (5 if is_patient else 1), 6)
+        if await self._unasked.ask(topic, timeout_s):
+            with trio.move_on_after(timeout_s):
+                await self._captures.look_up()
+                return await self._subscribers.expected(topic, ttl_s)
+        return None
 
     async def _other_readers(self, topic: str, ttl_s: float) -> list[PeerId]:
         await self._captures.look_up()
