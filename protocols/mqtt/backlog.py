@@ -21,6 +21,7 @@ _META: Final = b"\x01"
 _SHARED_META: Final = b"\x02"
 """The same, but its payload is the number of the partition that has it."""
 PAYLOAD_KEY: Final = "payload:"
+DROPS_KEY: Final = "unrecorded drops"
 SHARED_BYTES_MIN: Final = 1_024
 """A smaller payload is cheaper to repeat than to refer to."""
 RESIDENT_BYTES: Final = 16_384
@@ -72,9 +73,16 @@ class BrokerSpace:
         """Asks for the next page of a session's backlog."""
         self.backlog_bytes_max = backlog_bytes_max
         self.free_bytes: int = bytes_max
+        self.unrecorded_drops: int = 0
+        """Messages that full backlogs have dropped, and that are not among the node's losses yet."""
         self.held_jobs: Counter[int] = Counter()
         """The ids of the jobs in all backlogs."""
         self._tokens = MemberShares[str](bytes_max)
+
+    def add_drops(self, count: int) -> None:
+        """Change `unrecorded_drops`. It is on disk before the messages are acknowledged, so a crash hides none."""
+        self.unrecorded_drops += count
+        self.journal.put(DROPS_KEY, (lambda: self.unrecorded_drops) if self.unrecorded_drops else None)
 
     def charge(self, size_bytes: int, token: str) -> None:
         """Count the memory of a token's client, or free it with a negative size."""

@@ -52,6 +52,7 @@ class Federation:
         self._wills: dict[int, Will] = {}
         self.sites: dict[PeerId, MqttSite] = {}
         self.directory: SiteDirectory = SiteDirectory(self._realm, self.sites)
+        self.restored_cursors: dict[str, tuple[bytes, int]] = {}
         self.cursors: dict[str, tuple[bytes, int]] = {}
         """The epoch and the number of the last message of a client that each lane has brought."""
         self.on_released: Callable[[PeerId, MqttMessage], None] = lambda _peer, _will: None

@@ -7,6 +7,7 @@ from msgspec.msgpack import decode
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import (
+    DROPS_KEY,
     PAYLOAD_KEY,
     RESIDENT_BYTES,
     MqttBacklog,
@@ -137,7 +138,11 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
         if key == LAST_PARTITION_KEY:
             broker.space.journal.last_partition = decode(value, type=int)
         elif key.startswith(LANE_KEY):
-            broker.federation.cursors[name] = decode(value, type=tuple[bytes, int])
+            broker.federation.cursors[name] = broker.federation.restored_cursors[name] = decode(
+                value, type=tuple[bytes, int]
+            )
+        elif key == DROPS_KEY:
+            broker.space.unrecorded_drops += decode(value, type=int)
         elif key.startswith(WILL_KEY):
             will, updated = decode(value, type=tuple[MqttMessage, list[PeerId]])
             broker.dispatch.realm.publish_soon(broker.dispatch.table.route(will.topic).name, will, updated)

@@ -184,6 +184,7 @@ class MqttSession:
         elif not self.backlog.add(entry, shared, self.outlet is None):
             self.dropped += 1
             self._space.counts["messages_dropped_backlog_full"] += 1
+            self._space.add_drops(1)
             self._space.on_dropped(self.client_id, entry.message, "buffer full")
         else:
             self._send_entries(now)

@@ -190,6 +190,7 @@ class MqttSite:
         if not self.backlog.add(entry):
             self.dropped += 1
             self._space.counts["messages_dropped_site_full"] += 1
+            self._space.add_drops(1)
         elif not entry.share:
             self.last_unshared = self.backlog.last
 

@@ -26,6 +26,7 @@ class WaitingJobs:
             self._space.journal.put(JOBS_KEY + text, lambda: {"partition": partition})
         if not self.backlogs[text].add(BacklogEntry(message, message.qos, share=text)):
             self._space.counts["messages_dropped_backlog_full"] += 1
+            self._space.add_drops(1)
 
     def first(self, text: str) -> MqttMessage | None:
         """Return the oldest job."""

@@ -22,6 +22,7 @@ from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.delivery.arrival import Arrival
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
+from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -36,6 +37,15 @@ _STUCK_S: Final = 10.0
 """A full session that acknowledges nothing for this long loses messages, instead of holding up the others."""
 _FULL: Final = "an MQTT session or a shared subscription there is full: raise mqtt.backlog_bytes_max"
 _RECENT_MAX: Final = 32_768
+
+
+def _place_in_link(arrival: Arrival) -> tuple[str, bytes, int]:
+    """Return the name of a cursor, its epoch, and a number that rises with each message of an author."""
+    source = arrival.source
+    assert source.window is not None
+    if arrival.place is not None and source.lane in PARCEL_LANES:
+        return f"{arrival.place[0]}/{source.peer}", source.window.epoch, arrival.number * RECORDS_MAX + arrival.index
+    return source.key, source.window.epoch, arrival.number
 
 
 class LaneReader:
@@ -63,6 +73,8 @@ class LaneReader:
         """How many messages each stuck session had finished."""
         self._recent: OrderedDict[bytes, str] = OrderedDict()
         """The messages of programs with their refusals. A lane repeats them until a program here has handled them."""
+        self._passed: dict[str, tuple[ReceiveWindow, int]] = {}
+        """The last message of a program in each lane that the sessions have not taken, and that may come again."""
         self._waits: list[trio.CancelScope] = []
         self._is_closed = False
 
@@ -90,6 +102,7 @@ class LaneReader:
         for arrival in arrivals:
             native = arrival.message
             if not self._is_followed(native.topic):
+                self._pass(arrival)
                 continue
             arrival.is_kept = True
             if self._comes_otherwise(arrival):
@@ -121,20 +134,31 @@ class LaneReader:
             and (author == self._own or author in self._federation.sites)
         )
 
+    def _pass(self, arrival: Arrival) -> None:
+        if (window := arrival.source.window) is not None:
+            before, number = self._passed.get(arrival.source.key, (None, 0))
+            self._passed[arrival.source.key] = window, max(arrival.number, number if before is window else 0)
+
+    def _note_taken(self, arrival: Arrival, route: TopicRoute) -> None:
+        """Commit the place of a program's message with its deliveries, if the sessions have all before it."""
+        window, number = self._passed.get(arrival.source.key, (None, 0))
+        if arrival.refusal:
+            self._pass(arrival)
+        elif window is None or window is not arrival.source.window or number <= window.floor:
+            self._federation.advance(*_place_in_link(arrival), is_stored=bool(route.targets))
+
     def _is_new(self, arrival: Arrival, route: TopicRoute, message: MqttMessage) -> bool:
-        source, message_id = arrival.source, arrival.message.id
+        message_id, (key, epoch, number) = arrival.message.id, _place_in_link(arrival)
         if arrival.is_from_client:
-            assert source.window is not None
-            key, number, is_stored = source.key, arrival.number, bool(message.qos and route.targets)
-            if arrival.place is not None:
-                if source.lane in PARCEL_LANES:
-                    key, number = f"{arrival.place[0]}/{source.peer}", number * RECORDS_MAX + arrival.index
-                # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
-                lane, run, own_number = arrival.place
-                return self._federation.advance(
-                    key, source.window.epoch, number, is_stored=is_stored
-                ) and self._federation.advance(f"{lane}/run", run, own_number, is_stored=is_stored)
-            return self._federation.advance(key, source.window.epoch, number, is_stored=is_stored)
+            is_stored = bool(message.qos and route.targets)
+            is_new = self._federation.advance(key, epoch, number, is_stored=is_stored)
+            if not is_new or arrival.place is None:
+                return is_new
+            # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
+            return self._federation.advance(f"{arrival.place[0]}/run", *arrival.place[1:], is_stored=is_stored)
+        stored_epoch, stored_number = self._federation.restored_cursors.get(key, (b"", 0))
+        if epoch == stored_epoch and number <= stored_number:
+            return False
         if message_id in self._recent:
             arrival.refusal = self._recent[message_id]
             return False
@@ -156,6 +180,8 @@ class LaneReader:
             self._dispatch.to_own_groups(route, message, arrival.message.id, now, arrival.age_s > 0, arrival.may_reach)
             if counts["messages_dropped_backlog_full"] > dropped:
                 arrival.refusal = self._recent[arrival.message.id] = _FULL
+            if arrival.record is not None:
+                self._note_taken(arrival, route)
         self._traced.message_id = b""
 
     def _is_new_will(self, arrival: Arrival, will_id: int) -> bool:

@@ -64,7 +64,6 @@ class RealmBroker:
         counts: Counter[str],
         on_loss: OnLoss,
     ) -> None:
-        self._dropped = DroppedMessages(counts, store.location, on_loss)
         self._joined = joined
         self._config = config
         self._topics = joined.services.reliable_topics
@@ -98,6 +97,7 @@ class RealmBroker:
         self._false_wills = FalseWills(joined.services.retained, self.broker, self.publisher)
         joined.services.retained.on_replacing = self._false_wills.note
         joined.services.retained.skip_keepers(takes_value_from_record)
+        self._dropped = DroppedMessages(self.broker.space, store.location, on_loss)
         self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self._winners, self.clock)
         self._topics.receiver.expect_broker()
         self._late = LateValues(joined, self.broker.dispatch)
