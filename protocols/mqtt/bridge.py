@@ -23,6 +23,8 @@ _PACKET_BYTES_MAX: Final = 1 << 28
 _REMOTE_OPTIONS: Final = 0x1D
 """QoS 1, no local, retain as published, and retained messages only for a new subscription."""
 _SERVER_KEEP_ALIVE: Final = 0x13
+_MAXIMUM_QOS: Final = 0x24
+_RETAIN_AVAILABLE: Final = 0x25
 _CONNACK_WIDTHS: Final = {0x11: 4, 0x13: 2, 0x21: 2, 0x22: 2, 0x24: 1, 0x25: 1, 0x27: 4, 0x28: 1, 0x29: 1, 0x2A: 1}
 """The properties of CONNACK that are numbers. All others have a length."""
 
@@ -37,6 +39,7 @@ class BridgeTerms(Struct, frozen=True, kw_only=True):
     prefix: str
     filters: tuple[str, ...]
     packet_bytes_max: int
+    is_sending: bool = True
 
 
 def _frames(buffer: bytearray, bytes_max: int) -> Iterator[tuple[int, bytes]]:
@@ -68,6 +71,7 @@ class BridgeTranslator:
         self._prefix = terms.prefix.encode()
         self._inbound, self._outbound = bytearray(), bytearray()
         self._is_accepted = False
+        self._may_retain = True
         self._awaits_suback = bool(terms.filters)
         self._held: list[bytes] = []
         self.keep_alive_s: int = _KEEP_ALIVE_S
@@ -81,13 +85,15 @@ class BridgeTranslator:
         """Return the CONNECT for the other broker."""
         terms = self._terms
         limit = encode_property(Property.MAXIMUM_PACKET_SIZE, terms.packet_bytes_max)
-        return self._connect(terms.client_id, limit, terms.user, terms.password)
+        return self._connect(terms.client_id, _KEEP_ALIVE_S, limit, terms.user, terms.password)
 
-    def _connect(self, client_id: str, properties: bytes, user: str = "", password: str = "") -> bytes:
+    def _connect(
+        self, client_id: str, keep_alive_s: int, properties: bytes, user: str = "", password: str = ""
+    ) -> bytes:
         head = prefixed("MQTT") + bytes((4 + self._terms.is_v5, bool(user) << 7 | bool(password) << 6))
         properties = self._properties(properties + encode_property(Property.SESSION_EXPIRY, _NEVER_EXPIRES_S))
         names = b"".join(prefixed(each) for each in (client_id, user, password) if each)
-        return encode_packet(packets.CONNECT, head + self.keep_alive_s.to_bytes(2) + properties + names)
+        return encode_packet(packets.CONNECT, head + keep_alive_s.to_bytes(2) + properties + names)
 
     def _properties(self, data: bytes) -> bytes:
         return encode_varint(len(data)) + data if self._terms.is_v5 else b""
@@ -124,12 +130,15 @@ class BridgeTranslator:
             else:
                 for _ in range(2 if key == Property.USER else 1):
                     properties.binary()
+        if numbers.get(_MAXIMUM_QOS) == 0 and self._terms.is_sending:
+            raise violation("the other broker takes only QoS 0: allow QoS 1 there")
+        self._may_retain = numbers.get(_RETAIN_AVAILABLE) != 0
         self._is_accepted, self.keep_alive_s = True, numbers.get(_SERVER_KEEP_ALIVE) or _KEEP_ALIVE_S
         # The prefix can also lengthen the packet's length field.
         size = max(1, numbers.get(Property.MAXIMUM_PACKET_SIZE, _PACKET_BYTES_MAX) - len(self._prefix) - 1)
         window = numbers.get(Property.RECEIVE_MAXIMUM, packets.PACKET_ID_MAX)
         limits = encode_property(Property.MAXIMUM_PACKET_SIZE, size) + encode_property(Property.RECEIVE_MAXIMUM, window)
-        return self._connect(BRIDGE_CLIENT_ID, limits)
+        return self._connect(BRIDGE_CLIENT_ID, 0, limits)  # the shell watches for silence
 
     def _subscribe(self) -> bytes:
         options = (_REMOTE_OPTIONS if self._terms.is_v5 else 1).to_bytes()
@@ -139,8 +148,8 @@ class BridgeTranslator:
     def _for_us(self, first: int, body: bytes) -> bytes:
         if first == packets.DISCONNECT:
             raise violation(f"it was disconnected with {_reason_text(int.from_bytes(body[:1]))}")
-        if first == packets.PINGRESP:  # so this broker's keep-alive watches the other one
-            return encode_packet(packets.PINGREQ)
+        if first == packets.PINGRESP:
+            return b""
         if first == packets.PUBACK and (code := int.from_bytes(body[2:3])) >= FIRST_FAILURE:
             if code == ReasonCode.QUOTA_EXCEEDED:  # any PUBACK would end the message
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the other broker has no room, so messages wait")
@@ -159,8 +168,9 @@ class BridgeTranslator:
         for first, body in _frames(self._outbound, _PACKET_BYTES_MAX):
             if first & 0xF0 == packets.PUBLISH:
                 length = (int.from_bytes(body[:2]) + len(self._prefix)).to_bytes(2)
+                flags = first if self._may_retain else first & ~1
                 # Until SUBACK, the packet id 1 is in use.
-                (theirs if self.is_up else self._held).append(encode_packet(first, length + self._prefix + body[2:]))
+                (theirs if self.is_up else self._held).append(encode_packet(flags, length + self._prefix + body[2:]))
             elif first not in (packets.CONNACK, packets.PINGRESP, packets.DISCONNECT):
                 theirs.append(encode_packet(first, body))
         return b"".join(theirs)

@@ -1,7 +1,6 @@
 """The bridge to another broker: its settings, its session and its connection."""
 
 import logging
-import math
 import ssl
 from contextlib import suppress
 from functools import partial
@@ -19,6 +18,7 @@ from dep2p.config.validation import split_address
 from dep2p.daemon.mqtt.connection import BROKEN, ListenerParts, MqttConnection
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.errors import ConfigError
+from dep2p.protocols.delivery.sender import SLOWEST_BYTES_PER_S
 from dep2p.protocols.mqtt.acl import AclRights, AclRule
 from dep2p.protocols.mqtt.backlog import BacklogEntry
 from dep2p.protocols.mqtt.bridge import BRIDGE_CLIENT_ID, BRIDGE_LOGIN, BridgeTerms, BridgeTranslator
@@ -88,12 +88,12 @@ def bridge_rights(config: MqttConfig) -> AclRights | None:
 
 
 class _BridgeStream:
-    """The other broker as `ClientBytes`."""
+    """The other broker as `ClientBytes`. It puts off the deadline of ``silence`` while a transfer makes progress."""
 
-    def __init__(self, stream: trio.abc.Stream, translator: BridgeTranslator, handshake: trio.CancelScope) -> None:
+    def __init__(self, stream: trio.abc.Stream, translator: BridgeTranslator, silence: trio.CancelScope) -> None:
         self._stream = stream
         self._translator = translator
-        self._handshake = handshake
+        self._silence = silence
         self._sending = trio.StrictFIFOLock()
         self.error: Exception | None = None
 
@@ -101,8 +101,7 @@ class _BridgeStream:
         try:
             while data := await self._stream.receive_some(max_bytes):
                 ours, answer = self._translator.inward(bytes(data))
-                if self._translator.is_up:
-                    self._handshake.deadline = math.inf
+                self._allow(1.5 * self._translator.keep_alive_s if self._translator.is_up else _HANDSHAKE_S)
                 await self._send(answer)
                 if ours:
                     return ours
@@ -113,9 +112,13 @@ class _BridgeStream:
     async def send_all(self, data: bytes, /) -> None:
         await self._send(self._translator.outward(data))
 
+    def _allow(self, wait_s: float) -> None:
+        self._silence.deadline = max(self._silence.deadline, trio.current_time() + wait_s)
+
     async def _send(self, data: bytes) -> None:
         if data:
             async with self._sending:
+                self._allow(len(data) // SLOWEST_BYTES_PER_S)  # a ping waits behind it in the socket
                 await self._stream.send_all(data)
 
     async def keep_alive(self) -> None:
@@ -184,16 +187,17 @@ class MqttBridge:
             prefix=config.bridge_prefix,
             filters=config.bridge_in,
             packet_bytes_max=self._site.broker.limits.packet_bytes_max,
+            is_sending=bool(self._filters),
         )
         translator = BridgeTranslator(terms, self._refused)
-        with trio.move_on_after(_HANDSHAKE_S) as handshake:
+        with trio.move_on_after(_HANDSHAKE_S) as silence:
             async with await trio.open_tcp_stream(host, port) as socket:
                 stream: trio.abc.Stream = socket
                 if context is not None:
                     stream = trio.SSLStream(socket, context, server_hostname=host, https_compatible=True)
                 await stream.send_all(translator.hello())
-                return await self._converse(_BridgeStream(stream, translator, handshake))
-        return TimeoutError(f"no answer within {_HANDSHAKE_S:.0f} s")
+                return await self._converse(_BridgeStream(stream, translator, silence))
+        return TimeoutError("no answer from the other broker")
 
     async def _converse(self, stream: _BridgeStream) -> Exception:
         connection = MqttConnection(

@@ -1,16 +1,19 @@
 """The bridge's settings, and what it does with another broker's refusals."""
 
 import pytest
+import trio
+import trio.testing
 
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.bridge import bridge_rights
 from dep2p.errors import ConfigError
 from dep2p.protocols.mqtt.bridge import BridgeTerms, BridgeTranslator
 from dep2p.protocols.mqtt.reasons import MqttError
-from tests.daemon.mqtt.world import packet, string
+from tests.daemon.mqtt.world import RawClient, open_sites, packet, string
 
 TERMS = BridgeTerms(is_v5=True, client_id="c", user="", password="", prefix="p/", filters=("a",), packet_bytes_max=99)
 CONNACK = packet(0x20, b"\0\0\3\x13\0\5")
+SUBACK = packet(0x90, b"\0\1\0\1")
 
 
 @pytest.mark.parametrize(
@@ -44,6 +47,7 @@ def test_messages_wait_for_suback_and_refusals_are_reported():
     ("data", "cause"),
     [
         (packet(0x20, b"\0\1"), "UNSUPPORTED_VERSION"),
+        (packet(0x20, b"\0\0\2\x24\0"), "only QoS 0"),
         (b"HTTP/1.1 400" * 9, "not MQTT"),
         (CONNACK + packet(0x40, b"\0\1\x97"), "messages wait"),
         (CONNACK + b"\x30\x7f", "packet_bytes_max"),
@@ -52,3 +56,46 @@ def test_messages_wait_for_suback_and_refusals_are_reported():
 def test_the_connection_ends_with_its_cause(data, cause):
     with pytest.raises(MqttError, match=cause):
         BridgeTranslator(TERMS, print).inward(data)
+
+
+@pytest.fixture
+async def bridged(monkeypatch):
+    """Yield a site, and the other broker's end of the bridge's first connection."""
+    ends = []
+
+    async def dial(_host, _port):
+        ours, theirs = trio.testing.memory_stream_pair()
+        ends.append(RawClient(theirs, 5))
+        return ours
+
+    monkeypatch.setattr(trio, "open_tcp_stream", dial)
+    async with open_sites(bridge="127.0.0.1:1", bridge_tls=False, bridge_in=("in",), bridge_out=("out",)) as (site,):
+        yield site, ends[0]
+
+
+@pytest.mark.parametrize("handshake", [CONNACK, CONNACK + SUBACK], ids=["before SUBACK", "after it"])
+async def test_a_photo_comes_in_over_a_thin_link(autojump_clock, bridged, handshake):
+    site, cloud = bridged
+    reader, data = await site.subscriber("in"), cloud.publish_packet("in", bytes(400_000), 1)
+    await cloud.send(handshake)
+    for start in range(0, len(data), 8_000):
+        await trio.sleep(1)
+        await cloud.send(data[start : start + 8_000])
+    assert [len(each) for each in await reader.payloads()] == [400_000]
+
+
+async def test_silence_ends_a_connection_only_when_a_photo_has_had_time_to_go_out(autojump_clock, bridged):
+    site, cloud = bridged
+    await cloud.send(CONNACK + SUBACK)
+    await (await site.connect()).publish("out", bytes(400_000), 1)
+    await cloud.read(0, wait_s=50)
+    assert not cloud.is_closed
+    await cloud.read(0, wait_s=1_000)
+    assert cloud.is_closed
+
+
+async def test_a_broker_without_retained_messages_gets_them_as_plain_ones(autojump_clock, bridged):
+    site, cloud = bridged
+    await cloud.send(packet(0x20, b"\0\0\2\x25\0") + SUBACK)
+    await (await site.connect()).publish("out", b"on", 1, retain=True)
+    assert [each.retain for each in await cloud.messages()] == [False]
