@@ -118,7 +118,7 @@ class MessageLog:
             if key in heads:
                 _restore_lane(sending, heads[key], window.next_number, *stored.backlogs[key])
             if sending.lane in SLOW_LANES:  # its subscription has ended with the last run
-                sending.drop_all(DROPPED)
+                self.report_unread(sending.drop_all(DROPPED))
         self._journal.forget_lost(context.realm_id, self.lost.restore(stored.lost))
         if count := sum(each.backlog for each in self.lanes.values()):
             self._counts["messages_restored"] += count
@@ -143,6 +143,10 @@ class MessageLog:
     def lanes_of(self, peer: PeerId) -> Sequence[PeerSender]:
         """Return the lanes of one member."""
         return tuple(self._by_peer.get(peer, ()))
+
+    def own_lanes(self) -> list[PeerSender]:
+        """Return the lanes of the messages that this node has accepted itself."""
+        return [each for each in self.lanes.values() if each.lane not in _FOR_OTHERS]
 
     def is_caught_up(self, peer: PeerId) -> bool:
         """Whether no published message waits for a member."""
@@ -430,6 +434,12 @@ class MessageLog:
                 one_line(message.reason),
             )
         return lost
+
+    def report_unread(self, count: int) -> None:
+        """Report the messages that a slow subscription has left in its lane. Their senders have forgotten them."""
+        if count:
+            self._counts["messages_dropped_slow_program"] += count
+            logger.warning("a slow subscription has ended before it read %d messages that another had handled", count)
 
     def take_back_loss(self, message: LostMessage) -> None:
         """Forget a lost message whose acknowledgement has come after all."""

@@ -183,8 +183,8 @@ class ProgramFeed:
         self._unread: dict[bytes, None] = {}
         """Messages that came, and that no program has handled or holds."""
         self._room = WaitQueue()
-        self._stalled: dict[LaneSource, None] = {}
-        """Links that serve only captures and sessions. Their senders keep the messages for a program that is stuck."""
+        self._stalled: dict[LaneSource, set[Subscription]] = {}
+        """The stuck subscriptions that each link passes by. Its sender keeps their messages."""
         self._is_behind = True
         """Whether a message may wait in a lane to this node, and not be with the programs."""
         pubsub.joined.outcomes = self
@@ -244,7 +244,8 @@ class ProgramFeed:
             programs = [one for one in self._logged.programs(message.topic) if one.hears(origin)]
             if not programs or arrival.payload is None:
                 return False
-            if source in self._stalled:
+            if source in self._stalled and not self._stalled[source].isdisjoint(programs):
+                self._stalled[source].update(programs)  # their later messages must not overtake this one
                 source.settle(arrival, "unsubscribed")
                 return True
             size = len(arrival.payload) + message.headers.size_bytes
@@ -257,8 +258,9 @@ class ProgramFeed:
                 self._give(message, arrival.author, payload, origin, sent_to)
                 return True
             stuck_s = stuck_s or trio.current_time() + _STUCK_S
-            if arrival.is_kept and trio.current_time() >= stuck_s:
-                self._stalled[source] = None
+            # A hub forwards all topics of all its leaves on one link.
+            if (arrival.is_kept or arrival.place is not None) and trio.current_time() >= stuck_s:
+                self._stalled.setdefault(source, set()).update(programs)
                 self._context.start(partial(self._resume, source, message.topic))
                 continue
             with trio.move_on_after(_ROOM_CHECK_S):
@@ -284,7 +286,7 @@ class ProgramFeed:
             await trio.sleep(_ROOM_CHECK_S)
             if not min(map(len, self._logged.programs(topic)), default=0):
                 self._resend(topic)
-        del self._stalled[source]
+        self._stalled.pop(source, None)
 
     def offer_early(
         self,

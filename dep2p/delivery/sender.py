@@ -133,6 +133,7 @@ class PeerSender:
         self._uploads = None if peer == context.gate.rights.own else owner.uploads
         self.is_forwarded: bool = False
         """Whether this leaf's hub serves the reader now."""
+        self._unexpired_until_s = -_NEVER
         self._window_items = window_items(context)
         self._is_durable = context.journal.is_durable
         self._is_paging = False
@@ -315,7 +316,8 @@ class PeerSender:
                 self.core.add_stored(receipt)
             if self._uploads is not None:
                 self._uploads.paged_in(self)
-            self.core.on_deadline(trio.current_time())  # an expired message must not be sent
+            if trio.current_time() >= self._unexpired_until_s:
+                self.core.on_deadline(trio.current_time())  # an expired message must not be sent
             self.added()
         self._is_paging = False
         self.came.wake_all()
@@ -463,6 +465,7 @@ class PeerSender:
                     continue  # senders that waited for room have added more
                 if self._uploads is not None:
                     await self._uploads.until_direct(self)
+                    self.resume_expiry()
                     if not self.core.unsettled:
                         return
                 if self.core.is_epoch_over:
@@ -623,11 +626,22 @@ class PeerSender:
         if self.link is not None and self.link.flows():
             self.core.note_flow(now)
 
+    def pause_expiry(self, pause_s: float) -> None:
+        """Let nothing expire for now: the hub may know that it has arrived. The lane must have no link."""
+        self._unexpired_until_s = trio.current_time() + pause_s
+
+    def resume_expiry(self) -> None:
+        """End `pause_expiry`."""
+        if (now := trio.current_time()) < self._unexpired_until_s:
+            self._unexpired_until_s = -_NEVER
+            self.on_deadline(now)
+            self._context.due.schedule(self)
+
     def next_deadline(self) -> float | None:
         """Return the earliest deadline of the messages, and of messages that are held back."""
         at = self.core.next_deadline()
         first = min(_NEVER if at is None else at, self._held_until or _NEVER, self.tail.expiry_s)
-        return None if first == _NEVER else first
+        return None if first == _NEVER else max(first, self._unexpired_until_s)
 
     def on_deadline(self, now: float) -> None:
         """Expire old messages, and resend those without an acknowledgement."""

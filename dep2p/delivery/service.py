@@ -26,7 +26,7 @@ from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
 from dep2p.identity import Identity
 from dep2p.messaging.service import Messaging
-from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES
+from dep2p.protocols.delivery.lanes import LANE_SPAN
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
@@ -381,9 +381,8 @@ class ReliableDelivery:
 
     async def flush(self) -> None:
         """Wait until every message that was accepted before has ended, one way or the other."""
-        for sending in list(self._sending.values()):
-            if sending.lane < PARCEL_LANES.start:
-                await sending.flush()
+        for sending in self._log.own_lanes():
+            await sending.flush()
         await trio.lowlevel.checkpoint()
 
     def drop(self, message_id: str | None = None, *, peer: PeerId | None = None) -> int:

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from dep2p.delivery.arrival import message_of_record
-from dep2p.delivery.log import DROPPED, MessageLog
+from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.record_entry import RecordEntry
 from dep2p.delivery.sender import PeerSender
@@ -67,20 +67,21 @@ class SlowPrograms:
         self._release(message_id)
 
     async def _feed(self, subscription: Subscription, lane: PeerSender) -> None:
-        pause_s = _POLL_S[0]
+        pause_s, unread = _POLL_S[0], 0
         try:
             while lane.backlog:
                 first = next(iter(lane.core.unsettled.values()), None)
                 if first is not None and (subscription.is_over or subscription.has_room(len(first.body))):
                     await self._give(subscription, first)
                     lane.finish([first])
+                    unread += subscription.is_over
                     pause_s = _POLL_S[0]
                 else:
                     await trio.sleep(pause_s)
                     pause_s = min(2 * pause_s, _POLL_S[1])
         finally:
             del self._lanes[subscription]
-            lane.drop_all(DROPPED)
+            self._log.report_unread(unread)  # if the node stops, its next run reports the rest
 
     async def _give(self, subscription: Subscription, kept: Receipt) -> None:
         record = decode_topic_record(kept.body)

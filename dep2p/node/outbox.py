@@ -72,7 +72,7 @@ class Outbox:
         with trio.move_on_after(float("inf") if timeout_s is None else timeout_s):
             for delivery in chosen:
                 await delivery.flush()
-        return sum(delivery.stats().waiting_items for delivery in chosen)
+        return sum(lane.backlog for delivery in chosen for lane in delivery.log.own_lanes())
 
     def drop(self, message_id: str | None = None, *, peer: str | None = None, realm: RealmChoice = None) -> int:
         """Drop one message, all messages for a peer, or all messages; they end as failed. Returns how many."""

@@ -188,3 +188,37 @@ async def test_a_leaf_hears_of_a_reader_that_has_been_away_for_hours(fleet):
             await device.publish_reliably("a", b"brief")
         await device.publish_reliably("a", b"0", ttl_s=WEEK_S)
     assert await wake_and_read(fleet) == [b"0"]
+
+
+@in_a_fleet
+async def test_a_stuck_subscription_holds_back_no_other_leafs_alarm(fleet):
+    photos = [bytes([each]) * 900_000 for each in range(25)]
+    async with fleet.running("reader") as reader, reader.subscribe("a") as stuck, reader.subscribe("alarm") as alarms:
+        async with fleet.running("camera", is_leaf=True) as camera:
+            for each in photos:
+                await camera.publish_reliably("a", each, ttl_s=WEEK_S)
+                await trio.sleep(2)
+            async with fleet.running("detector", is_leaf=True) as detector:
+                await detector.publish_reliably("alarm", b"fire")
+            assert await read(alarms, 30) == [b"fire"]
+            assert [each[0] for each in await read(stuck)] == list(range(25))
+
+
+@in_a_fleet
+async def test_a_waking_leaf_asks_its_hub_before_it_reports_an_expiry(fleet):
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
+    await wake_and_publish(fleet, *numbers(5), ttl_s=100)
+    assert await wake_and_read(fleet) == numbers(5)
+    await trio.sleep(200)
+    async with fleet.running("device", delivery_lost_items_max=2) as device:
+        await device.publish_reliably("a", b"next")
+        assert not device.delivery().counters().get("messages_expired")
+    assert await wake_and_read(fleet) == [b"next"]
+
+
+@in_a_fleet
+async def test_a_hub_flushes_its_outbox_while_it_holds_parcels(fleet):
+    await fleet.leave_subscribed("reader", "a", is_leaf=True)
+    await wake_and_publish(fleet, b"0")
+    assert fleet.hub.delivery().outbox()
+    assert await fleet.hub.outbox.flush() == 0

@@ -242,3 +242,17 @@ async def test_the_slower_of_two_subscriptions_misses_nothing_and_delays_nobody(
         await trio.sleep(5)
         assert not reader.delivery().outbox() + reader.delivery().lost()
         assert await read(fast) == []
+
+
+@in_a_fleet
+async def test_what_a_slow_subscription_leaves_unread_at_a_restart_is_counted(fleet):
+    async with fleet.running("reader") as reader:
+        before = reader.delivery().counts
+        async with reader.subscribe("a") as fast, reader.subscribe("a", buffer_bytes=1_000):
+            await trio.sleep(5)
+            for _ in range(10):
+                await fleet.hub.publish_reliably("a", bytes(1_000))
+            assert len(await read(fast, 5)) == 10
+    async with fleet.running("reader") as reader:
+        assert (before + reader.delivery().counts)["messages_dropped_slow_program"] == 9
+        assert not reader.delivery().outbox()

@@ -71,6 +71,8 @@ class LeafUploads:
         state = self._lanes.get(lane.key)
         if state is None or state.lane is not lane:
             state = self._lanes[lane.key] = UploadedLane(self._log, lane)
+            if lane.link is None and (first := state.first) is not None and first.is_restored:
+                lane.pause_expiry(_STALL_S)
         return state
 
     # For the log
@@ -270,6 +272,7 @@ class LeafUploads:
     ) -> None:
         by_key = {lane_key(author_id(each.member), each.lane): each for each in reports}
         for state in (*asked, *last):
+            state.lane.resume_expiry()
             if (report := by_key.get(state.lane.key)) is None or report.is_refused:
                 state.held, state.direct_until_s = None, trio.current_time() + _DIRECT_S * 2**state.refusals
                 state.refusals = min(state.refusals + 1, 6)

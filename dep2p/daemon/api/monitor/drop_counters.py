@@ -253,7 +253,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "delivery_messages_dropped_slow_program", "drops", "topics",
-        "A slow subscription missed reliable messages that another one had handled, because the outbox had no room",
+        "A slow subscription missed reliable messages that another one had handled: it ended, or the outbox was full",
         "Speed up its program, or raise limits.delivery_disk_bytes_max.",
     ),
     ShownCounters(
