@@ -8,6 +8,7 @@ import trio
 
 from dep2p.base.seams import threads
 from dep2p.config.loader import Config
+from dep2p.config.node_record import STAGED
 from dep2p.daemon.api.context import Control, open_control
 from dep2p.daemon.api.enrolment import follow_invite_file, with_configured_name
 from dep2p.daemon.realm_files import RealmFiles
@@ -34,6 +35,8 @@ async def open_controlled_node(
         serve_vitals(node, config.kept_in)
         serve_seen(node)
         control.nursery.start_soon(watch_drops, control)
+        if config.kept_in is not None and (config.kept_in / STAGED).exists():
+            control.stages.start_sweeping()
         if config.node.invite_file:
             await control.nursery.start(follow_invite_file, control)
         yield control

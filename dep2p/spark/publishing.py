@@ -19,7 +19,7 @@ from dep2p.api.control import queues as calls
 from dep2p.api.control.encoding import encode_headers
 from dep2p.api.queues.staged_rows import StagedRows, StageTarget
 from dep2p.base.files.bounded_files import read_bytes
-from dep2p.errors import ConfigError, Dep2pError
+from dep2p.errors import ConfigError, Dep2pError, QueueNotFoundError
 from dep2p.protocols.queues.attributes import decode_attributes
 from dep2p.protocols.queues.operations.offsets import DescribeProducer
 from dep2p.protocols.queues.wire.frames import WireMessage
@@ -97,8 +97,10 @@ def discard_batch(options: ConnectorOptions, batch: SinkBatch, *, may_return: bo
     """Try to remove the staged rows of a batch that has failed, unless its next attempt needs them."""
     publisher = _id_of(batch.query_id)
     with suppress(Dep2pError), closing(QueueConnection(replace(options, retry_timeout_ms=0))) as connection:
-        if not (may_return and _last_number(connection, batch, publisher)):
-            connection.post("commit", calls.CommitStage(stage=batch.stage, publisher=publisher), calls.StageProgress)
+        with suppress(ConfigError, QueueNotFoundError):  # no attempt can go on with these rows
+            if may_return and _last_number(connection, batch, publisher):
+                return
+        connection.post("commit", calls.CommitStage(stage=batch.stage, publisher=publisher), calls.StageProgress)
 
 
 def _last_number(connection: QueueConnection, batch: SinkBatch, publisher: str) -> int:

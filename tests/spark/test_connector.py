@@ -15,6 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec import msgpack
 
 import dep2p.spark
 from bench.__main__ import main as bench
@@ -22,7 +23,17 @@ from bench.harness.servers import free_port
 from dep2p import Realm
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.api.control.queues import StageInfo, StageRows
-from dep2p.errors import AccessDeniedError, ConfigError, MessageTooLargeError, QueueFullError, QueueMessageNotFoundError
+from dep2p.daemon.api.resources.stages import StageFiles
+from dep2p.daemon.backup.directory import state_files
+from dep2p.errors import (
+    AccessDeniedError,
+    ConfigError,
+    MessageTooLargeError,
+    QueueFullError,
+    QueueMessageNotFoundError,
+    QueueNotFoundError,
+    StoreFullError,
+)
 from dep2p.spark.batches import record_batches, task_batches
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, parse_options
@@ -296,7 +307,7 @@ def test_a_batch_that_is_cut_off_and_comes_again_in_other_tasks_is_published_onc
     assert [each for each in got if each > 90] == sorted(range(93, 100), reverse=not has_order)
     with pytest.raises(ConfigError, match="already has batch 3"):
         write(options, rows, batch=batch._replace(number=2))
-    discard_batch(options, batch._replace(number=2), may_return=False)
+    discard_batch(options, batch._replace(number=2), may_return=True)
     assert not stage_files(hub)
 
 
@@ -332,13 +343,56 @@ def test_abandoned_rows_expire_but_those_of_a_begun_batch_stay_and_their_loss_is
     abandoned = staged(options, batch_of(options, 4), rows)
     for file in stage_files(hub):
         os.utime(file, (0, 0))
-    write(small_queue(hub, "other"), rows[:1])
+    hub.restart()
+    while len(stage_files(hub)) > 1:
+        time.sleep(0.01)
     assert stage_files(hub) == [begun]
     with pytest.raises(QueueMessageNotFoundError, match="0 of 5"):
         commit_tasks(options, abandoned)
     begun.unlink()
     with pytest.raises(ConfigError, match="staged rows were removed"):
         write(options, rows[::-1])
+
+
+def test_staged_rows_enter_no_backup_and_go_when_their_queue_does_not_exist(hub):
+    options, others = hub.options(WriteOptions, "misspelt"), set(stage_files(hub))
+    with pytest.raises(QueueNotFoundError):
+        write(options, [("a", 1)])
+    (file,) = set(stage_files(hub)) - others
+    assert file not in [hub.folder / each for each in state_files(hub.folder)]
+    discard_batch(options, batch_of(options), may_return=True)
+    assert not file.exists()
+
+
+async def test_staged_rows_take_at_most_half_of_the_room_on_a_disk(tmp_path, nursery, monkeypatch):
+    files, call = StageFiles(tmp_path, nursery), StageRows(stage="s", rows=msgpack.encode([(0, b"", bytes(60_000))]))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100_000))
+    await files.add(("one", None, None), call)
+    with pytest.raises(StoreFullError, match="smaller batches"):
+        await files.add(("two", None, None), call)
+
+
+def test_one_batch_goes_to_queues_of_the_same_name_at_two_brokers(hub, request):
+    tasks = {}
+    hub.client.join_realm(Realm.generate("second"))
+    request.addfinalizer(lambda: hub.client.leave_realm("second"))
+    for number, realm in enumerate(("team", "second")):
+        hub.client.queues.of(realm).create("twin")
+        options = hub.options(WriteOptions, "twin", realm=realm)
+        tasks[realm] = options, staged(options, batch_of(options), [("a", number)])
+    for each in tasks.values():
+        commit_tasks(*each)
+    assert [numbers(hub.read("twin", realm=realm)) for realm in tasks] == [[0], [1]]
+
+
+def test_values_from_empty_to_the_largest_are_written_and_a_batch_with_a_larger_one_is_not(hub):
+    hub.queues.create("sizes")
+    options, most = hub.options(WriteOptions, "sizes"), hub.queues.info("sizes").options.message_bytes_max
+    write(options, [], [])
+    with pytest.raises(MessageTooLargeError):
+        write(options, [("a", ""), ("b", "x" * (most + 1))])
+    write(options, [(None, ""), ("k" * 200, "x" * most)])
+    assert {row["key"]: len(row["value"]) for row in hub.read("sizes")} == {None: 0, b"k" * 200: most}
 
 
 @pytest.mark.parametrize("rows", [b"x", b"\x91", b"\x91\x93\x00\xc4\x01x\xc4\x00"])

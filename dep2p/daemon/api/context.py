@@ -12,6 +12,7 @@ import trio
 from dep2p.base.seams import time
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
 from dep2p.config.loader import Config
+from dep2p.config.node_record import STAGED
 from dep2p.daemon.api.fields import as_peer
 from dep2p.daemon.api.resources.feeds import EventFeed, NotifyFeed
 from dep2p.daemon.api.resources.receipts import ReceiptTable
@@ -104,7 +105,7 @@ class Control:
 
         if self.config.kept_in is None:
             raise Problem("D1006", "a node without a data directory stages no rows")
-        return StageFiles(self.config.kept_in / "staged")
+        return StageFiles(self.config.kept_in / STAGED, self.nursery)
 
     def peer(self, text: str, realm: str | None = None) -> PeerId:
         """Return the peer for an id or a member's name. Raises Problem D4004, PeerNotFoundError, NotInRealmError."""

@@ -9,14 +9,16 @@ from typing import Final
 
 from dep2p.base.system.files import is_plain_name, open_descriptor
 from dep2p.base.system.locks import lock_database, lock_file
-from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD
+from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD, STAGED
 from dep2p.errors import StoreError, StoreLockedError
 from dep2p.storage.kinds import MQTT_STORE
 
 RESTORING: Final = "restore.incomplete"
 """Exists while a restore exchanges the files. A daemon does not start then."""
 
-_STAYS: Final = (LOCK, RESTORING, "*.sock", "*.log", "*.log.*", "*.tar", "trace", "lost+found", "replaced-*", ".*")
+_STAYS: Final = (
+    LOCK, RESTORING, STAGED, "*.sock", "*.log", "*.log.*", "*.tar", "trace", "lost+found", "replaced-*", ".*",
+)  # fmt: skip
 """Neither copied by a backup, nor replaced by a restore."""
 _LEFTOVERS: Final = (
     "dashboard.json", "*-spare", "*-held", "*-backup", "*.kept", "*.new", "*.corrupt", "*.damaged-*", "*.format-*",

@@ -1,6 +1,7 @@
 """The files in which the rows of Spark's tasks wait for the commit of their batch (docs/design/spark.md)."""
 
 import hashlib
+import logging
 import shutil
 import sqlite3
 from collections.abc import Callable, Sequence
@@ -22,27 +23,50 @@ from dep2p.protocols.queues.admin import AdminRequest, R
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.api.queues import Queues
 
+_logger = logging.getLogger("dep2p.daemon")
+
 _ABANDONED_S: Final = 86_400.0
+_SWEEP_S: Final = 3_600.0
 _STEP_S: Final = 1.0
 _THREADS_MAX: Final = 16
 
 T = TypeVar("T")
+_Owner = tuple[str, str | None, str | None]
+"""The queue, realm and peer that a call names."""
 
 
 class StageFiles:
     """A file for each unfinished batch. Its methods raise :class:`Problem` and StoreError."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._is_sweeping = False
         self._folder = folder
         self._locks = WeakValueDictionary[Path, trio.Lock]()
         self._threads = trio.CapacityLimiter(_THREADS_MAX)
 
-    async def add(self, queue: str, call: StageRows) -> None:
-        """Store the rows of a task."""
-        await self._with_file(queue, call.stage, partial(self._add, call))
+    def start_sweeping(self) -> None:
+        """Remove abandoned rows from now on, even if no job ever writes again."""
+        if not self._is_sweeping:
+            self._is_sweeping = True
+            self._nursery.start_soon(self._sweep)
 
-    async def commit(self, queues: Queues, queue: str, call: CommitStage) -> int | None:
+    async def _sweep(self) -> None:
+        while True:
+            with suppress(OSError):
+                for path in await threads.run_sync(lambda: list(self._folder.glob("*.sqlite"))):
+                    async with self._locks.setdefault(path, trio.Lock()):
+                        await threads.run_sync(_remove_if_abandoned, path)
+            await trio.sleep(_SWEEP_S)
+
+    async def add(self, owner: _Owner, call: StageRows) -> None:
+        """Store the rows of a task."""
+        self.start_sweeping()
+        await self._with_file(owner, call.stage, partial(self._add, call))
+
+    async def commit(self, queues: Queues, owner: _Owner, call: CommitStage) -> int | None:
         """Publish for about a second, and return `StageProgress.published`. Also raises the errors of a publish."""
+        queue = owner[0]
 
         def ask(request: AdminRequest[R]) -> R:
             return on_loop(queues.ask, request)
@@ -54,11 +78,11 @@ class StageFiles:
             return on_loop(queues.publish_sequenced, queue, messages, publisher, place)
 
         target = StageTarget(queue, ask, destinations, publish)
-        return await self._with_file(queue, call.stage, partial(_commit, call, target))
+        return await self._with_file(owner, call.stage, partial(_commit, call, target))
 
-    async def _with_file(self, queue: str, stage: str, work: Callable[[Path], T]) -> T:
+    async def _with_file(self, owner: _Owner, stage: str, work: Callable[[Path], T]) -> T:
         """The name depends on the queue, so a token reaches only the rows of queues to which it may publish."""
-        path = self._folder / f"{hashlib.sha256(f'{stage} {queue}'.encode()).hexdigest()[:32]}.sqlite"
+        path = self._folder / f"{hashlib.sha256(f'{stage!r} {owner}'.encode()).hexdigest()[:32]}.sqlite"
         lock = self._locks.setdefault(path, trio.Lock())
         async with lock:
             try:
@@ -75,9 +99,7 @@ class StageFiles:
         self._folder.mkdir(0o700, exist_ok=True)
         staged_bytes = len(call.rows)
         for file in self._folder.glob("*.sqlite"):
-            with suppress(FileNotFoundError, sqlite3.Error):  # another call has finished it, or it is damaged
-                if file not in self._locks and _is_abandoned(file):
-                    file.unlink()
+            with suppress(FileNotFoundError):  # another call has finished it
                 staged_bytes += file.stat().st_size
         if staged_bytes > shutil.disk_usage(self._folder).free:
             raise StoreFullError(
@@ -91,11 +113,18 @@ class StageFiles:
                 raise Problem("D1005", f"the field 'rows': {error}", field="rows") from None
 
 
-def _is_abandoned(path: Path) -> bool:
-    if path.stat().st_mtime > time.time() - _ABANDONED_S:
-        return False
-    with closing(StagedRows(path)) as rows:
-        return not rows.is_begun()
+def _remove_if_abandoned(path: Path) -> None:
+    """A batch that is published in part stays, because only its file tells which rows remain."""
+    with suppress(OSError):
+        if path.stat().st_mtime > time.time() - _ABANDONED_S:
+            return
+        is_needed = True
+        with suppress(sqlite3.Error), closing(StagedRows(path)) as rows:
+            is_needed = rows.is_begun()
+        if is_needed:
+            _logger.warning("a batch of Spark is unfinished for over a day: start its job again, or remove %s", path)
+        else:
+            path.unlink()
 
 
 def _commit(call: CommitStage, target: StageTarget, path: Path) -> int | None:

@@ -224,7 +224,7 @@ async def stage(control: Control, request: HttpRequest) -> ASGIApp:
     call, stages = fields.struct(StageRows, "rows"), control.stages
     if call.rows:
         with control.lifecycle.work():
-            await stages.add(path_text(request, "queue"), call)
+            await stages.add(_stage_owner(request), call)
     return json_response(StageInfo(node=control.node.peer_id, bytes_max=control.config.limits.message_bytes_max))
 
 
@@ -233,8 +233,13 @@ async def commit(control: Control, request: HttpRequest) -> ASGIApp:
     queues, fields = await broker_and_body(control, request)
     call = fields.struct(CommitStage, "a commit")
     with control.lifecycle.work():
-        published = await control.stages.commit(queues, path_text(request, "queue"), call)
+        published = await control.stages.commit(queues, _stage_owner(request), call)
     return json_response(StageProgress(published=published))
+
+
+def _stage_owner(request: HttpRequest) -> tuple[str, str | None, str | None]:
+    query = query_fields(request)
+    return path_text(request, "queue"), query.optional_text("realm"), query.optional_text("peer")
 
 
 def wire_message(control: Control, message: BatchMessage) -> WireMessage:
