@@ -88,7 +88,7 @@ class _ReadingsPipeline:
                 await self._driver.stop_node(0, kill=True)
         counts = {"readings": self._count, "windows": len(self._expected)}
         counts |= {"windows_at_job_kill": at_kill, "batches_at_job_kill": committed}
-        return Result("spark-readings", "rows/s", "Spark on JSON files", samples[::2], samples[1::2], counts, 0.3)
+        return Result("spark-readings", "rows/s", "Spark on JSON files", samples[::2], samples[1::2], counts, 0.5)
 
     async def _start_daemon(self) -> None:
         if problem := await self._driver.start_node(0):
