@@ -447,6 +447,11 @@ class MessageLog:
         self._journal.forget_lost(self.context.realm_id, [message])
         self.context.gaps.remove(PeerId(message.peer), {message.topic: 1})
         self._counts["messages_acknowledged_late"] += 1
+        if self.context.trace_log is not None:
+            from dep2p.delivery.trace_events import trace_late_acknowledgement
+
+            epoch = self.lane(PeerId(message.peer), message.number // LANE_SPAN).core.epoch
+            trace_late_acknowledgement(self.context.trace_log, message, epoch, self.context.realm_id)
 
     def notify_watchers(self, message: Receipt, state: DeliveryState) -> None:
         """Report a change to those that follow all of them."""

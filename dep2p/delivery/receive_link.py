@@ -20,7 +20,7 @@ from dep2p.gossipsub.patterns import matches
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.messaging.worker_pool import restore_context
-from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key
+from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES, lane_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX, decode_records
 from dep2p.protocols.delivery.wire import (
@@ -519,8 +519,8 @@ class ReceiveLink:
         if log is None or self.window is None or self.lane in PARCEL_LANES:
             return
         if log.is_sampled(msg := delivery_message_id(self.window.epoch, number)):
-            t = log.t_us()
-            event = DeliveryEvent(SCHEMA_VERSION, log.node, 0, t, msg, self.peer, state, None, None, number, size)
+            t, position = log.t_us(), self.lane * LANE_SPAN + number
+            event = DeliveryEvent(SCHEMA_VERSION, log.node, 0, t, msg, self.peer, state, None, None, position, size)
             event.realm = self._context.realm_id
             if what is self._known and self._known_name:
                 event.name = self._known_name

@@ -4,6 +4,8 @@ from collections.abc import Callable
 
 from dep2p.delivery.arrival import message_of_record
 from dep2p.delivery.receipts import Receipt, Statuses
+from dep2p.protocols.delivery.lanes import LANE_SPAN
+from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import delivery_message_id
@@ -20,6 +22,14 @@ _STATES = {
     DeliveryState.EXPIRED: "expired",
 }
 """The states that a trace records. Others add nothing to these."""
+
+
+def trace_late_acknowledgement(log: TraceLog, lost: LostMessage, epoch: bytes, realm: RealmId) -> None:
+    """Record that a message which has expired at its sender had arrived in time."""
+    if log.is_sampled(msg := delivery_message_id(epoch, lost.number % LANE_SPAN)):
+        event = schema.DeliveryEvent(V, log.node, 0, log.t_us(), msg, lost.peer, "acknowledged", lost.topic)
+        event.position, event.realm = lost.number, realm
+        log.put(event)
 
 
 class TracedStatuses(Statuses):
@@ -46,7 +56,8 @@ class TracedStatuses(Statuses):
         msg = delivery_message_id(self._epoch_of(message), number)
         if log.is_sampled(msg):
             topic, attempt = message.topic or None, message.tries or None
-            event = schema.DeliveryEvent(V, log.node, 0, log.t_us(), msg, peer, word, topic, attempt, number)
+            position = message.lane * LANE_SPAN + number
+            event = schema.DeliveryEvent(V, log.node, 0, log.t_us(), msg, peer, word, topic, attempt, position)
             event.reason, event.name, event.realm = message.reason or None, None if topic else message.name, realm
             log.put(event)
         if word in ("failed", "expired") and message.topic and not message.head:

@@ -56,6 +56,9 @@ logger: logging.Logger = RenamedLogger("dep2p.tracing", formerly="dep2p.trace")
 _FLUSH_S: Final = 1.0
 """The most seconds of events that a kill can lose, and the minimum interval between partial frames."""
 _FIRST_CLOCK_S: Final = 2.0
+_STEP_US: Final = 1_000_000
+_ROUNDS_AFTER_STEP: Final = 3
+"""Rounds of clock readings that follow a step of this node's clock at once. The analysis takes fewer for outliers."""
 _DEPTHS_MAX: Final = 1_024
 """The most non-empty queues in one snapshot. The fullest ones are written."""
 _DIRECTORIES_MAX: Final = 8
@@ -106,6 +109,7 @@ class _TraceRun:
         self.started_ns = started_ns
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
+        self.clock_stepped = trio.Event()
         self.dropped_before = dropped
         self.reported = Counter(dropped)
         self.rtts: dict[PeerId, int] = {}
@@ -331,7 +335,10 @@ class Tracer:
     async def _take_snapshots(self, run: _TraceRun, periodic: "PeriodicEvents") -> None:
         while True:
             await trio.sleep(run.settings.snapshot_s)
+            before_us = self.log.t_us(now := trio.current_time())
             self.log.set_clock()
+            if abs(self.log.t_us(now) - before_us) >= _STEP_US:
+                run.clock_stepped.set()
             periodic.check_for_stall()  # only the wall clock shows that the machine was suspended
             periodic.snapshot(list(self._snapshot(run)))
 
@@ -366,12 +373,15 @@ class Tracer:
 
         await trio.sleep(min(_FIRST_CLOCK_S, run.settings.clock_s))
         while True:
-            periodic.begin_readings(rtts)
-            rtts.clear()
-            for clocks in self._sources.clocks():
-                await clocks.ask_all(note)
+            rounds, run.clock_stepped = _ROUNDS_AFTER_STEP if run.clock_stepped.is_set() else 1, trio.Event()
+            for _ in range(rounds):
+                periodic.begin_readings(rtts)
+                rtts.clear()
+                for clocks in self._sources.clocks():
+                    await clocks.ask_all(note)
             run.rtts = dict(rtts)
-            await trio.sleep(run.settings.clock_s)
+            with trio.move_on_after(run.settings.clock_s):
+                await run.clock_stepped.wait()
 
     # Watching
 

@@ -294,7 +294,7 @@ class DeliveryEvent(NetworkEvent, tag="delivery"):
 
     At the sender: ``created``, ``sending`` (with ``attempt`` from 1), ``acknowledged``, ``failed``, ``expired``,
     ``dropped``. At the receiver: ``received`` (given to the handler) and ``repeated`` (a copy was recognised).
-    ``msg`` is the same at both ends; ``position`` is the sender's count for this receiver, when there is one.
+    ``msg`` is the same at both ends; ``position`` is the number in its id, when there is one.
     A publish has a ``topic``, and a direct message the ``name`` of its handler.
     """
 

@@ -9,7 +9,7 @@ import pandas as pd
 
 from dep2p.spark_analytics.findings.pubsub import silences
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
-from dep2p.spark_analytics.kernels.due import CLOSED
+from dep2p.spark_analytics.kernels.due import covers, discards_of, is_due
 from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
@@ -103,10 +103,10 @@ def story_of(message: str, found: Analysis) -> MessageStory:
     publishes = events[events["k"] == KIND_CODES["publish"]]
     first = next((publishes if len(publishes) else events).itertuples())
     publisher = first.node if len(publishes) else None
-    covers = (spans["topic"] == first.topic) & (spans["begin"] <= first.t) & (spans["end"] >= first.t + found.settle_us)
     scene = _Scene(found, first.topic, first.t, publisher)
-    covers &= (spans["ready"] <= first.t) | spans["node"].isin(list(scene.had))
-    due = {*spans.loc[covers, "node"], *scene.given_up} - {publisher} if publisher else set()
+    spans = spans[(spans["topic"] == first.topic) & covers(spans["begin"], spans["end"], first.t, found.settle_us)]
+    spans = spans[is_due(spans["ready"], first.t, scene.was_refused, spans["node"].isin(list(scene.had)))]
+    due = {*spans["node"], *scene.given_up} - {publisher} if publisher else set()
     missed = ((due | scene.rejected.keys()) - scene.had.keys()) | scene.overflowed.keys() | scene.discarded.keys()
     lost = [MessageLoss(node, *scene.loss(node)) for node in sorted(missed)]
     duplicates = int((events["k"] == KIND_CODES["duplicate"]).sum())
@@ -200,9 +200,11 @@ class _Scene:
         self.overflowed = {
             row.node: row.consumer for row in tables["app_story"].itertuples() if row.reason == BUFFER_FULL
         }
-        lost = tables["app_story"].query(f"k == {KIND_CODES['discard']} and reason != '{CLOSED}'")
-        self.given_up = {row.peer: row.reason for row in lost[lost["peer"].notna()].itertuples()}
-        self.discarded = {row.node: f"{row.consumer}: {row.reason}" for row in lost[lost["peer"].isna()].itertuples()}
+        lost = tables["app_story"].query(f"k == {KIND_CODES['discard']}")
+        fates = discards_of(lost["reason"].eq, lost["peer"].notna())
+        self.was_refused = fates.is_refused.any()
+        self.given_up = {row.peer: row.reason for row in lost[fates.is_given_up].itertuples()}
+        self.discarded = {row.node: f"{row.consumer}: {row.reason}" for row in lost[fates.is_dropped].itertuples()}
         pauses = silences(found)
         pauses = pauses[(pauses["begin"] <= t + found.settle_us) & (pauses["end"] > t)]
         self._silent = dict(zip(pauses["node"], pauses["seconds"], strict=True))

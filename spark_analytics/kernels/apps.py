@@ -28,6 +28,8 @@ from dep2p.spark_analytics.kernels.stages import SilverSplit
 _CHANNEL = "namespace queue channel"
 _WORDS = "name side outcome state session namespace queue"
 _OTHERS = "msg_id seq size duration_us attempt position epoch count channel partition key bytes_in bytes_out"
+_LANE_SPAN = 10**10
+"""The positions of each lane begin at a multiple of this. Only within a lane do messages keep their order."""
 LOSSES = ("failed", "expired", "dropped")
 
 
@@ -118,7 +120,8 @@ def _with_words(rows: pa.Table) -> pa.Table:
 
 def _arrived_rows(rows: pa.Table) -> pa.Table:
     rows = rows.select("node_id peer_id t seq position".split()).filter(_in_state(rows, "received")).drop_null()
-    return with_columns(rows, series=mixed(numbers(rows, "node_id"), numbers(rows, "peer_id")))
+    link = mixed(numbers(rows, "node_id"), numbers(rows, "peer_id"))
+    return with_columns(rows, series=link ^ (numbers(rows, "position") // _LANE_SPAN))
 
 
 def _keyed_rows(rows: pa.Table) -> pa.Table:

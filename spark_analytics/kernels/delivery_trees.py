@@ -58,8 +58,7 @@ class Publishes(NamedTuple):
 def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope) -> Tables:
     """Return the partial results of the publishes and deliveries of whole messages; ``texts`` has their ids as text.
 
-    ``discards``: see `map_readers`. What a reader dropped has not reached it, and what its publisher gave up was due.
-    Times are in µs; -1 stands for what is not known or never happened.
+    ``discards``: see `Discards`. Times are in µs; -1 stands for what is not known or never happened.
     """
     events = Events(*(numbers(copies, name) for name in ("msg_id", "node_id", "peer_id", "topic_id", "t", "k")))
     intervals = scope.subscribed
@@ -253,7 +252,7 @@ def _hops(
 
 
 def _is_dropped(msg: np.ndarray, node: np.ndarray, discards: pa.Table) -> np.ndarray:
-    discards = discards.filter(pc.invert(discards["is_given_up"]))
+    discards = discards.filter(discards["is_dropped"])
     if not len(discards):
         return np.zeros(len(msg), dtype=bool)
     return _is_in(mixed(msg, node), np.sort(mixed(numbers(discards, "msg_id"), numbers(discards, "node_id"))))
@@ -262,7 +261,7 @@ def _is_dropped(msg: np.ndarray, node: np.ndarray, discards: pa.Table) -> np.nda
 def _with_given_up(
     due: np.ndarray, discards: pa.Table, ids: np.ndarray, nodes: np.ndarray, publishes: Publishes, scope: PassScope
 ) -> np.ndarray:
-    """Add the keys (message, node) that publishers have given up, also for a node that is down or has no trace."""
+    """Add the keys (message, node) that publishers have given up."""
     rows = discards.filter(discards["is_given_up"])
     rows = rows.filter(_is_in(numbers(rows, "msg_id"), ids))
     if not len(rows):

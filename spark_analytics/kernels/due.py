@@ -1,13 +1,31 @@
-"""The rules of what is due at a node, for the report and for the view ``deliveries``.
+"""The rules of what is due at a node, for the report, for `dep2p trace why` and for the view ``deliveries``.
 
 They use only operators, so they take numpy's arrays and Spark's columns alike. `metrics.readers` makes the spans.
 """
 
-from typing import Any, TypeAlias
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeAlias
+
+from dep2p.traces.schema import NOT_ACCEPTED
 
 Values: TypeAlias = Any
-CLOSED = "closed"
-"""The one reason of a discard that is no loss: the reader has left."""
+
+
+class Discards(NamedTuple):
+    """What events of the kind ``discard`` mean."""
+
+    is_dropped: Values
+    """The message has not reached a reader at the event's node, even if that node delivered it."""
+    is_given_up: Values
+    """The message is due at the event's peer, even if that is down or has no trace."""
+    is_refused: Values
+    """Its publish has failed."""
+
+
+def discards_of(has_reason: Callable[[str], Values], has_peer: Values) -> Discards:
+    """Classify discards. What a reader leaves behind when it closes is no loss."""
+    is_loss = ~has_reason("closed")
+    return Discards(is_loss & ~has_peer, is_loss & has_peer, has_reason(NOT_ACCEPTED))
 
 
 def covers(begin: Values, end: Values, t0: Values, settle_us: int) -> Values:

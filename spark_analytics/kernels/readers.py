@@ -4,7 +4,7 @@ import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.keys import keys_of
-from dep2p.spark_analytics.kernels.due import CLOSED
+from dep2p.spark_analytics.kernels.due import discards_of
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
@@ -21,7 +21,6 @@ from dep2p.spark_analytics.kernels.restated import is_restated
 from dep2p.spark_analytics.kernels.scope import PassScope, is_kind
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 from dep2p.spark_analytics.kernels.traffic import STORY_EVENTS_MAX, with_reason
-from dep2p.traces.schema import NOT_ACCEPTED
 
 BUFFER_FULL = "buffer full"
 _NUMBERS = ("attempt", "position", "partition")
@@ -31,18 +30,17 @@ _TEXTS = ("msg", "state", "reason", "consumer", "name", "queue", "channel", "sid
 def map_readers(split: SilverSplit, scope: PassScope) -> Tables:
     """Count the messages that readers dropped or publishers gave up, and shuffle them by message."""
     rows = scope.read(split, "app", "msg_id reason consumer state")
-    lost = where(rows, is_kind(rows, "discard") & ~among(rows, "reason", [CLOSED]))
-    is_given_up = numbers(lost, "peer_id") != 0
-    dropped = with_reason(where(lost, ~is_given_up))
+    lost = where(rows, is_kind(rows, "discard"))
+    fates = discards_of(lambda reason: among(lost, "reason", [reason]), numbers(lost, "peer_id") != 0)
+    dropped = with_reason(where(lost, fates.is_dropped))
     counted = scope.selected(with_columns(dropped, consumer=dropped["consumer"].fill_null("")))
-    node = np.where(is_given_up, numbers(lost, "peer_id"), numbers(lost, "node_id"))
-    is_refused = among(lost, "reason", [NOT_ACCEPTED])
-    lost = pa.table({"msg_id": lost["msg_id"], "node_id": node, "is_given_up": is_given_up, "is_refused": is_refused})
+    node = np.where(fates.is_given_up, numbers(lost, "peer_id"), numbers(lost, "node_id"))
+    losses = pa.table({"msg_id": lost["msg_id"], "node_id": node, **fates._asdict()})
     gaps = scope.selected(where(rows, is_kind(rows, "reader") & among(rows, "state", ["gap"])).drop_null())
     return {
         "history_gaps": grouped(gaps, "node_id topic_id consumer reason", gaps=COUNT, first_t=("min", "t")),
         "discards": grouped(counted, "node_id topic_id consumer reason", messages=COUNT, first_t=("min", "t")),
-        "discard_rows": shuffled(lost, "msg_id"),
+        "discard_rows": shuffled(where(losses, fates.is_dropped | fates.is_given_up), "msg_id"),
         "app_story": _story(split, scope),
     }
 

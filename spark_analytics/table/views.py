@@ -11,12 +11,12 @@ from pyspark.sql import functions as F
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, NESTED
-from dep2p.spark_analytics.kernels.due import CLOSED, covers, is_due, is_forwarded
+from dep2p.spark_analytics.kernels.due import covers, discards_of, is_due, is_forwarded
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS
 from dep2p.spark_analytics.table.catalog import DUE_DDL, RUNS_DDL
 from dep2p.spark_analytics.table.scan import TraceTable, date_at, is_kind
-from dep2p.traces.schema import NOT_ACCEPTED, RESTATED
+from dep2p.traces.schema import RESTATED
 
 _ID_LISTS: Final = ("iwant", "idontwant")
 """Silver has the keys of these ids; ``events`` has their count, like that of ``ihave``."""
@@ -52,14 +52,15 @@ def events(table: TraceTable) -> DataFrame:
 def deliveries(table: TraceTable) -> DataFrame:
     """One row for each published message and each node that was due to get it, or got it."""
     is_discard = is_kind("discard")
-    rows = table.of_kinds("publish", "deliver", "discard").where(~is_discard | ~F.col("reason").eqNullSafe(CLOSED))
-    is_given_up = is_discard & F.col("peer_id").isNotNull()
+    fates = discards_of(F.col("reason").eqNullSafe, F.col("peer_id").isNotNull())
+    is_dropped, is_given_up, is_refused = (is_discard & each for each in fates)
+    rows = table.of_kinds("publish", "deliver", "discard").where(~is_discard | is_dropped | is_given_up)
     rows = rows.withColumn("node_id", F.when(is_given_up, F.col("peer_id")).otherwise(F.col("node_id")))
     role = (
         F.when(is_kind("publish"), _PUBLISH)
         .when(is_given_up, _GIVEN_UP)
-        .when(is_discard & (F.col("reason") == NOT_ACCEPTED), _REFUSED)
-        .when(is_discard, _DISCARD)
+        .when(is_refused, _REFUSED)
+        .when(is_dropped, _DISCARD)
         .when(F.col("peer_id").isNull(), _OWN_DELIVERY)
         .otherwise(_RECEPTION)
     )

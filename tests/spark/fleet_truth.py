@@ -10,9 +10,15 @@ from itertools import product
 from pathlib import Path
 from unittest.mock import patch
 
+import trio
 from msgspec.structs import replace
 
+from dep2p.delivery.entry import LogEntry
+from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.spark_analytics.api import analyze
+from tests.daemon.mqtt.world import RawClient
+from tests.simulation.devices import PUBLISH
+from tests.simulation.history import Event, message_in
 from tests.simulation.operator import Operator
 from tests.simulation.plan import plan_of
 from tests.simulation.virtual import simulate
@@ -33,21 +39,36 @@ def topic_plan(seed, **choices):
     return replace(plan, senders=senders, readers=readers, steps=tuple(s for s in plan.steps if s.actor in names))
 
 
+def _owed(history, reader):
+    """Yield what was sent while a reader had a subscription. A program's ends with the program, but outlasts a restart
+    of its daemon, unless that has been removed from the realm and refuses it."""
+    is_program, is_subscribed = reader.kind == "program", False
+    is_removed = any((each.who, each.what) == (reader.machine, "removed") for each in history.events)
+    own = [each for each in history.events if each.who == reader.name]
+    last_s = max((each.at_s for each in own if each.what in ("subscribed", "resumed")), default=0)
+    for event in history.events:
+        if event.what == "tried" and is_subscribed:
+            yield event.message
+        elif event.who == reader.name:
+            has_exited = event.what == "fault" and event.detail in ("crash", "unplug")
+            is_shut_out = event.what == "interrupted" and is_removed and event.at_s > last_s
+            is_subscribed |= event.what == "subscribed"
+            is_subscribed &= not (is_program and (has_exited or is_shut_out))
+
+
 def true_counts(history):
     """Return the delivered and the lost messages of each topic."""
     plan, seen, counts = history.plan, defaultdict(set), Counter()
     times = Counter((each.who, each.message) for each in history.events if each.what == "got")
     for event in history.events:
         seen[event.who, event.what].add(event.message)
-        for reader in plan.readers if event.what == "tried" else ():
-            if seen[reader.name, "subscribed"]:
-                seen[reader.name, "owed"].add(event.message)
+    owed = {each: set(_owed(history, each)) for each in plan.readers}
     for sender, machine in product(plan.senders, range(plan.machines)):
         readers = [each for each in plan.readers if (each.channel, each.machine) == (sender.channel, machine)]
         if readers and machine != sender.machine:
-            missed = set.union(*(seen[each.name, "owed"] - seen[each.name, "got"] for each in readers))
+            missed = set.union(*(owed[each] - seen[each.name, "got"] for each in readers))
             got = seen[sender.name, "tried"] & set.union(*(seen[each.name, "got"] for each in readers)) - missed
-            sent = seen[sender.name, "tried" if sender.kind == "mqtt0" else "accepted"]
+            sent = seen[sender.name, "accepted"] | seen[sender.name, "sent"]
             counts[sender.name, "delivered"] += len(got)
             if sender.kind == "mqtt1":  # a broker must take what is sent again with QoS 1 for a new message
                 for message in got & seen[sender.name, "resent"]:
@@ -73,12 +94,37 @@ async def _until_readers_rest(operator, settle=Operator._settle):
     while not seen or any(each.what == "got" for each in events[seen:]):
         seen = len(events)
         await settle(operator)
+    for number in {each.who for each in events if each.what == "removed"}:  # the operator reads only members' captures
+        async with operator._client(number) as client:
+            await operator._export(client, number)
 
 
 def traced(plan, folder):
-    """Return the history and the report of a plan."""
-    with patch.object(Operator, "_settle", _until_readers_rest):
+    """Return the history and the report of a plan.
+
+    The history also notes what was ``sent`` without an answer: a message of QoS 0 once its client has written it, and a
+    publish once its daemon has stored it, although the call may be cut off.
+    """
+    sent = []
+
+    async def send(client, data, send=RawClient.send):
+        await send(client, data)
+        if data[0] == PUBLISH << 4:
+            start = next(at for at in range(1, 5) if data[at] < 0x80) + 1
+            sent.append((trio.current_time(), message_in(client.parse(data[0], data[start:]).payload)))
+
+    def accept(entry):
+        LogEntry.accept(entry)
+        if not entry.is_from_client:
+            sent.append((trio.current_time(), message_in(bytes(entry.body))))
+
+    with (
+        patch.object(Operator, "_settle", _until_readers_rest),
+        patch.object(RawClient, "send", send),
+        patch.object(TopicEntry, "accept", accept),
+    ):
         history = simulate(plan, traces=folder)
+    history.events += [Event(at_s, message[0], "sent", message) for at_s, message in sent]
     return history, analyze(folder)
 
 

@@ -65,6 +65,20 @@ def test_the_next_run_makes_up_for_a_failed_commit_and_removes_replaced_files(an
     assert rows_of(polars.scan_delta(str(tmp_path / "delta"))) == rows_in(tmp_path / "delta") == ann.written
 
 
+def test_the_table_stays_whole_through_checkpoints_expired_logs_and_a_users_own_optimize(ann, tmp_path, monkeypatch):
+    monkeypatch.setitem(delta._PROPERTIES, "delta.logRetentionDuration", "interval 0 hours")
+    monkeypatch.setitem(delta._PROPERTIES, "delta.checkpointInterval", "2")
+    monkeypatch.setattr(compaction, "FILES_MAX", 100)
+    for _ in range(3):
+        ann.store(0, 0)
+        follow(ann, place := tmp_path / "delta")
+        assert rows_of(polars.scan_delta(str(place))) == ann.written
+        assert list(place.glob("_delta_log/*.checkpoint.parquet"))
+        assert DeltaTable(place).optimize.compact()["numFilesAdded"]
+        DeltaTable(place).vacuum(0, dry_run=False, enforce_retention_duration=False)
+    assert not (place / f"_delta_log/{0:020}.json").exists()
+
+
 def test_a_place_of_somebody_else_is_refused(ann, tmp_path):
     ann.store(0)
     with pytest.raises(InputError, match="holds other files"):

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, LANE_SPAN
 from dep2p.spark_analytics import dataframes
 from dep2p.spark_analytics.api import analyze, why
 from tests.simulation.operator import Operator
@@ -41,6 +42,40 @@ def test_an_outage_loses_only_what_was_accepted(tmp_path, sender, fault, lost):
     )
     assert (counts := reported_counts(report)) == true_counts(history)
     assert (counts["s", "delivered"], counts["s", "lost"]) == (1, lost)
+    assert sum(why(each, tmp_path).due for each in report.tables["spread"]["msg"][-2:]) == sum(
+        report.tables["spread"]["eligible"][-2:]
+    )
+
+
+def test_what_a_hub_forwards_while_the_leaf_sleeps_past_its_expiry_is_not_lost(tmp_path):
+    senders, readers = (Actor("s", "publish", 1, "topic0", ttl_s=25),), (Actor("r", "capture", 2, "topic0"),)
+    steps = Step(1, "send", 1, "s", count=1), Step(3, "stop", 2, lasts_s=15)
+    steps += Step(6, "send", 1, "s", count=5), Step(10, "stop", 1, lasts_s=30)
+    history, report = traced(Plan(0, "leaves", 3, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 7}
+    assert {each.kind for each in report.findings} == {"restarted"} and report.figures["delivery"]["messages"] == 7
+    story = why(report.tables["spread"]["msg"][0], tmp_path)
+    assert (story.lost, story.tree[-1].programs) == ([], ("given to the queue topic0",))
+
+
+def test_lanes_have_their_own_order_and_why_takes_the_ids_of_the_outbox(tmp_path):
+    senders = Actor("a", "mqtt1", 0, "topic0"), Actor("b", "publish", 0, "topic0")
+    steps = Step(1, "send", 0, "a", count=9), Step(3, "send", 0, "b", count=9)
+    _, report = traced(
+        Plan(0, hubs=2, senders=senders, readers=(Actor("r", "mqtt1", 1, "topic0"),), steps=steps), tmp_path
+    )
+    assert (report.figures["delivery"]["received"], report.figures["delivery"]["reordered"]) == (20, 0)
+    story = why(f"{report.tables['delivery']['peer'][0]}:{CLIENT_LANE * LANE_SPAN + 2}", tmp_path)
+    assert [each.state for each in story.steps] == ["created", "sending", "received", "acknowledged"]
+
+
+def test_a_clock_that_is_wrong_for_less_than_a_minute_is_corrected(tmp_path):
+    actors = {"senders": (Actor("s", "publish", 1, "topic0"),), "readers": (Actor("r", "program", 2, "topic0"),)}
+    before, during = (Step(at_s, "send", 1, "s", count=3) for at_s in (1, 60))
+    steps = before, Step(30, "clock", 1, lasts_s=40, amount=3600), during
+    history, report = traced(Plan(0, "lan", 3, steps=steps, **actors), tmp_path)
+    assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 7}
+    assert report.figures["topics"][0]["latency_ms"]["max"] < 1_000
 
 
 @pytest.mark.real
