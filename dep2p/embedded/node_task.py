@@ -78,14 +78,24 @@ class NodeTask:
                 if self._config.kept_in is not None:
                     prepare_data_dir(self._config.data_dir)
                     stack.enter_context(hold_lock(self._config.lock_file, is_embedded=True))
-                async with open_controlled_node(self._config, self._realms, **self._options) as control:
-                    await self._serve(control)
+                try:
+                    async with open_controlled_node(self._config, self._realms, **self._options) as control:
+                        await self._serve(control)
+                finally:
+                    await self._disconnect_given_host()
         except Problem as problem:
             self.end(error_from_problem(problem_of(problem)))
         except BaseException as error:
             self.end(error)
         else:
             self.end(None)
+
+    async def _disconnect_given_host(self) -> None:
+        """A test's host outlives the node. While it stays connected, the other members do not see the node go down."""
+        if (host := self._options.get("host")) is not None:
+            with trio.move_on_after(_LINKS_END_S, shield=True):
+                for connection in list(host.connections()):
+                    await connection.close()
 
     async def _serve(self, control: Control) -> None:
         async with trio.open_nursery() as links:

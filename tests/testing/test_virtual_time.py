@@ -7,7 +7,8 @@ import trio
 
 import dep2p
 from dep2p.base.seams import entropy, threads, time
-from dep2p.testing import MemoryRealm, open_nodes, run_seeded
+from dep2p.client import Client
+from dep2p.testing import MemoryNetwork, MemoryRealm, open_nodes, run_seeded
 
 
 async def arrivals():
@@ -69,3 +70,34 @@ def test_no_shell_goes_around_a_seam_or_replaces_one():
     forbidden = re.compile(r"\b(trio\.to_thread\.run_sync|os\.urandom|(entropy|threads|time)\.replace)\(")
     found = {path.relative_to(root).as_posix() for path in root.rglob("*.py") if forbidden.search(path.read_text())}
     assert found == {"base/seams/threads.py", "testing/virtual_time.py"}
+
+
+@pytest.mark.parametrize("is_leaf", [True, False])
+@pytest.mark.parametrize("pause_s", [1, 7_200])
+def test_a_client_that_has_stopped_is_an_absent_reader_as_on_a_real_network(tmp_path, is_leaf, pause_s):
+    async def main():
+        network, realm, found = MemoryNetwork(latency_s=0.05), dep2p.Realm.generate("farm"), []
+        identities = {name: dep2p.Identity.generate() for name in ("hub", "device", "reader")}
+
+        def member(name, **options):
+            own = identities[name]
+            return Client.embedded(realm, host=network.host(own), identity=own, data_dir=tmp_path / name, **options)
+
+        async def note(message):
+            found.append(message.body)
+
+        async def wake_and_read():
+            async with member("reader", leaf=is_leaf, bootstrap=addrs) as reader:
+                reader.on_message("field.>")(note)
+                await trio.sleep(30)
+
+        async with member("hub") as hub:
+            addrs = await hub.listen_addrs()
+            await wake_and_read()
+            await trio.sleep(pause_s)
+            async with member("device", leaf=True, bootstrap=addrs) as device:
+                await device.publish_reliably("field.temp", b"21", ttl_s=86_400)
+            await wake_and_read()
+        return found
+
+    assert run_seeded(main, seed=1) == [b"21"]
