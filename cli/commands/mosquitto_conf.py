@@ -29,6 +29,10 @@ _OF_LOGINS: Final = (*_LOGIN_FILES, "allow_anonymous")
 _OF_LISTENER: Final = (*_TLS_FILES, "protocol", "cafile", "require_certificate", "use_identity_as_username")
 _GUARDS: Final = ("psk_hint", "crlfile", "bind_interface", "mount_point", "use_subject_as_username")
 """Without one of these, a listener would be more open than it was."""
+_USE_PREFIX: Final = (
+    "import it without mount_point, and set prefix instead; that applies to all listeners, and the topics of the ACL "
+    "file and the bridge must then leave it out"
+)
 _OF_BRIDGE: Final = re.compile("address(es)?|topic|(remote_)?(username|password|clientid)|bridge_.*")
 _UNIT_S: Final = {"h": 3_600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 31_536_000}
 _ADVICE: Final = {
@@ -38,7 +42,6 @@ _ADVICE: Final = {
     "(remote_)?password": "put the password in a file, and name that in bridge_password_file",
     "(auth_)?plugin.*|auth_opt_.*": "plugins are not supported, so their logins and rules do not apply",
     "max_queued_messages": "backlog_bytes_max limits a backlog in bytes",
-    "mount_point": "the setting prefix does this for all listeners of a daemon",
     "tls_version": "every TLS listener accepts both TLS 1.2 and 1.3",
     "message_size_limit": "packet_bytes_max limits the whole packet",
 }
@@ -105,7 +108,7 @@ def _listener(lines: list[_ConfLine], common: dict[str, object] | None) -> dict[
     ):
         raise ValueError("it needs a TCP port, and an IP address or none")
     if guards := [each.option for each in lines if each.option in _GUARDS and each.value != "false"]:
-        raise ValueError(f"{guards[0]} is not supported")
+        raise ValueError(_USE_PREFIX if guards == ["mount_point"] else f"{guards[0]} is not supported")
     found, tls = dict(common or _logins(lines)), _files(lines, _TLS_FILES)
     if has_tls := any(tls.values()):
         authority, is_required = _files(lines, {"cafile": "file"})["file"], _flag(lines, "require_certificate")

@@ -211,7 +211,7 @@ class MqttBroker:
     def _end_moved(self, session: MqttSession, now: float) -> None:
         self._dismiss(session, MqttError(ReasonCode.SESSION_TAKEN_OVER, "the client has moved to another site"), now)
         if not session.is_over:
-            self.space.counts["messages_dropped_session_expired"] += session.backlog.count
+            self.space.counts["messages_dropped_client_moved"] += session.backlog.count
             self.end(session, now)
 
     def _presence_changed(self, session: MqttSession, now: float) -> None:

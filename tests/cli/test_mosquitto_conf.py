@@ -51,3 +51,10 @@ def test_the_command_prints_the_section_of_the_howto(cli, tmp_path):
     (tmp_path / "main").write_text("listener 1883\npassword_file /etc/mosquitto/passwd\nacl_file /etc/mosquitto/acl")
     printed = cli("mqtt", "import", str(tmp_path / "main")).out
     assert f"```toml\n{printed}```" in (HOWTO / "mosquitto.md").read_text()
+
+
+def test_a_mount_point_is_referred_to_the_prefix(tmp_path):
+    (tmp_path / "main").write_text("listener 1883\nmount_point south/")
+    found = import_mosquitto(tmp_path / "main")
+    assert "listen" not in found.settings
+    assert "set prefix instead" in found.remarks[-1]

@@ -93,3 +93,13 @@ async def test_a_user_moves_between_leaves_through_their_hub(autojump_clock, use
             before, client = client, await site.connect("door", **HA, **PERSISTENT)
             assert (client.has_session, await before.end_reason()) == (0, 0x8E)
         assert updated_sites(one) == [hub.node.peer_id]
+
+
+async def test_what_a_moved_client_leaves_behind_is_counted_under_that_cause(autojump_clock):
+    async with open_pair() as (one, other):
+        await one.subscriber("set", "door", **PERSISTENT)
+        await (await one.connect()).publish("set", b"unlock", 1)
+        await other.connect("door", **PERSISTENT)
+        await trio.sleep(5)
+        drops = {name: count for name, count in one.server.counts.items() if "dropped" in name and count}
+        assert drops == {"messages_dropped_client_moved": 1}

@@ -493,6 +493,11 @@ SHOWN: Final = (
         "Raise the client's session expiry, or mqtt.session_expiry_max_s.",
     ),
     ShownCounters(
+        "mqtt_messages_dropped_client_moved", "drops", "topics",
+        "MQTT messages were dropped because their client moved to another site, and sessions do not move",
+        "Retain what such a client must not miss, or keep it at one site.",
+    ),
+    ShownCounters(
         "mqtt_messages_dropped_overtaken", "drops", "topics",
         "MQTT messages of QoS 0 from another site were dropped, because later ones had arrived long before",
         "The link to that site is overloaded. Publish with QoS 1 to keep such messages.",
