@@ -26,7 +26,7 @@ from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
 from dep2p.identity import Identity
 from dep2p.messaging.service import Messaging
-from dep2p.protocols.delivery.lanes import LANE_SPAN
+from dep2p.protocols.delivery.lanes import LANE_SPAN, UNASKED_LANE
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
@@ -57,6 +57,12 @@ def checked_ttl_s(ttl_s: float) -> float:
     if not 0.001 <= ttl_s <= TTL_MAX_S:
         raise ValueError(f"ttl_s is {ttl_s}: it must be from 0.001 to {TTL_MAX_S:.0f} seconds (30 days)")
     return ttl_s
+
+
+def _why_waiting(lane: PeerSender) -> str:
+    if lane.lane == UNASKED_LANE:
+        return "kept until a hub says who else subscribes" + (lane.last_error and f": {lane.last_error}")
+    return "" if lane.link is not None else lane.last_error
 
 
 def _payload_bytes(message: Receipt | LostMessage) -> int:
@@ -500,7 +506,7 @@ class ReliableDelivery:
                 size_bytes=_payload_bytes(message),
                 tries=message.tries,
                 age_s=now - message.created_s,
-                last_error="" if lane.link is not None else lane.last_error,
+                last_error=_why_waiting(lane),
                 backlog=lane.backlog - at,
             )
             for lane in self._sending.values()

@@ -222,3 +222,13 @@ async def test_a_hub_flushes_its_outbox_while_it_holds_parcels(fleet):
     await wake_and_publish(fleet, b"0")
     assert fleet.hub.delivery().outbox()
     assert await fleet.hub.outbox.flush() == 0
+
+
+@in_a_fleet
+async def test_the_outbox_says_why_a_leaf_keeps_a_message_for_itself(fleet):
+    async with fleet.running("device", is_leaf=True) as device:
+        await fleet.cut(device, fleet.hub)
+        await device.publish_reliably("a", b"")
+        (item,) = device.delivery().outbox()
+        assert item.peer == device.peer_id
+        assert "until a hub says who else subscribes" in item.last_error
