@@ -1,14 +1,17 @@
 # mypy: allow-subclassing-any
 """Logs the rows that a watermark discards, which Spark only counts in a query's progress."""
 
+import atexit
 import logging
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 from weakref import WeakSet
 
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import StreamingQueryListener
 
 _logger = logging.getLogger("dep2p.spark")
+_LAST_EVENTS_MS: Final = 10_000
 _watched = WeakSet[SparkSession]()
 
 
@@ -28,6 +31,14 @@ class _LateRowsLog(StreamingQueryListener):
                 "give withWatermark a longer delay",
                 *(progress.batchId, progress.name or str(progress.id), late),
             )
+
+
+@atexit.register
+def _await_last_events() -> None:
+    """Without this, a script that ends with its query misses the last batch, and Spark prints stack traces."""
+    for spark in list[Any](_watched):
+        with suppress(Exception):  # the session has stopped, or it uses Spark Connect and has no such bus
+            spark.sparkContext._jsc.sc().listenerBus().waitUntilEmpty(_LAST_EVENTS_MS)
 
 
 def log_late_rows(spark: SparkSession) -> None:

@@ -740,6 +740,23 @@ def test_the_example_of_the_howto_survives_a_wrong_clock_and_logs_late_readings(
         time.sleep(0.05)
 
 
+def test_an_ending_script_waits_for_the_last_events_of_its_query(registered, monkeypatch):
+    from dep2p.spark import late_rows
+
+    ended = []
+
+    def note_slowly(_listener, event):
+        time.sleep(1)
+        ended.append(str(event.id))
+
+    monkeypatch.setattr(late_rows._LateRowsLog, "onQueryTerminated", note_slowly)
+    monkeypatch.setattr(late_rows, "_LAST_EVENTS_MS", 300_000)
+    query = registered.readStream.format("rate").load().writeStream.format("noop").trigger(once=True).start()
+    query.awaitTermination()
+    late_rows._await_last_events()
+    assert query.id in ended
+
+
 @needs_limits
 @pytest.mark.long
 @pytest.mark.timeout(900)
