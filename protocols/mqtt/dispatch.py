@@ -250,6 +250,7 @@ class MqttDispatch:
                 elif is_final:
                     self.copies.drop(job_id)
                     self.space.counts["messages_dropped_site_gone"] += 1
+                    self.space.add_drops(1)
 
     def reassign(self, session: MqttSession, now: float) -> None:
         """Give the shared messages of a disconnected session to others: to connected ones, or any if it has ended."""

@@ -178,6 +178,8 @@ class MqttSite:
     def discard(self) -> None:
         """Remove the link from memory and from the store."""
         self._space.counts["messages_dropped_site_gone"] += len(self.backlog.entries)
+        if self.backlog.entries:
+            self._space.add_drops(len(self.backlog.entries))
         self.lodge(dict.fromkeys(self.wills))
         self.backlog.discard()
         self._space.journal.put(SITE_KEY + self.peer, None)

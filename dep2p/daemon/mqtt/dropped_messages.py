@@ -10,7 +10,7 @@ from dep2p.base.token_bucket import TokenBucket
 from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.storage.losses import OnLoss
 
-_CAUSE: Final = "their backlog had reached mqtt.backlog_bytes_max or mqtt.memory_bytes_max"
+_CAUSE: Final = "their backlog had reached mqtt.backlog_bytes_max or mqtt.memory_bytes_max, or their site has left"
 
 
 class DroppedMessages:
