@@ -18,8 +18,6 @@ HEARSAY_MAX: Final = 256
 BARE_NUMBER_S: Final = 30 * 86_400.0
 """How long an entry is kept that holds only the number of an expired record."""
 _TIDY_INTERVAL_S: Final = 86_400.0
-_READER_S: Final = 366 * 86_400.0
-"""How long a member that may be a reader stays in the book although this node has never met it."""
 
 
 class AbsentMembers:
@@ -152,8 +150,7 @@ class AbsentMembers:
             age_s = self._book.age_s(entry, now)
             is_hearsay = entry.is_lasting and not self.is_real(entry)
             is_bare = not entry.is_lasting and not entry.envelope
-            hearsay_s = _READER_S if entry.is_leaf or entry.announced else LONG_ABSENCE_S
-            if at < surplus or (is_hearsay and age_s > hearsay_s) or (is_bare and age_s > BARE_NUMBER_S):
+            if at < surplus or (is_hearsay and age_s > LONG_ABSENCE_S) or (is_bare and age_s > BARE_NUMBER_S):
                 if self._is_expected(entry):
                     self._counts["book_full"] += 1
                 self._book.drop(entry.peer)
