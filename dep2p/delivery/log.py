@@ -29,6 +29,7 @@ from dep2p.protocols.delivery.lanes import (
     LANE_SPAN,
     MAIN_LANE,
     PARCEL_LANES,
+    PROGRAM_LANES,
     SLOW_LANES,
     UNASKED_LANE,
     choose_lane,
@@ -312,6 +313,8 @@ class MessageLog:
             lane.renew()
         if core.next_number > NUMBER_MAX or (not self._is_durable and core.is_full):
             return True
+        if lane.lane >= PROGRAM_LANES.start and self._is_durable:  # these limits are for what this node sends
+            return False
         is_brief = ttl_s <= limits.delivery_age_max_s
         # Messages for a missing program leave as much room again for the member's other programs.
         times = 2 if lane.waiting_for_programs and not lane.is_waiting_for_program(name) else 1
