@@ -115,6 +115,13 @@ class RealmPublisher:
             for written in [self._writing[name] for name in batch.names if name in self._writing]:
                 await written.wait()
             await self._publish(batch, "")
+            if (
+                batch.store_error is not None
+            ):  # nobody repeats a will that found the disk full, so it goes out without the disk
+                again = Publications()
+                again.names += [batch.names[index] for index in sorted(batch.failures)]
+                again.messages += [replace(batch.messages[index], qos=0, will_id=0) for index in sorted(batch.failures)]
+                await self._publish(again, "")
             done.set()
             for index, message in enumerate(batch.messages):
                 if message.will_id and batch.updated[index] is not None:
@@ -276,7 +283,7 @@ class RealmPublisher:
         reason = ReasonCode.QUOTA_EXCEEDED if is_full else ReasonCode.UNSPECIFIED_ERROR
         self._counts["publishes_failed"] += len(indexes)
         batch.failures |= dict.fromkeys(indexes, MqttError(reason, str(error)))
-        if isinstance(error, _NOT_KEPT) and batch.messages[indexes[0]].qos:
+        if isinstance(error, _NOT_KEPT) and (batch.messages[indexes[0]].qos or batch.messages[indexes[0]].will_id):
             batch.store_error = batch.failures[indexes[0]]
 
     def _declining(self, name: str, message: MqttMessage) -> list[PeerId]:
