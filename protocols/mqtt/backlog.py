@@ -196,9 +196,16 @@ class MqttBacklog:
         """Whether it may take so much more memory."""
         return self._space.has_room(self.size_bytes, size_bytes, self._token)
 
-    def add(self, entry: BacklogEntry, shared: SharedPayload | None = None, is_absent: bool = False) -> bool:
-        """Append an entry, unless there is no room."""
-        if not self._space.has_room(self.size_bytes, entry.size_bytes, self._token):
+    def add(
+        self,
+        entry: BacklogEntry,
+        shared: SharedPayload | None = None,
+        is_absent: bool = False,
+        *,
+        is_owed: bool = False,
+    ) -> bool:
+        """Append an entry, unless there is no room. One that ``is_owed`` is bounded only by the broker's memory."""
+        if not self._space.has_room(0 if is_owed else self.size_bytes, entry.size_bytes, self._token):
             return False
         self.last += 1
         if shared is not None:

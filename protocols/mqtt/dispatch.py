@@ -228,13 +228,16 @@ class MqttDispatch:
             if site.is_up and site.peer not in waived and self.realm.has_lanes(site.peer):
                 self.copies.keep(JobCopy(site.peer, copy.share, copy.message, copy.message_id, waived=waived), now)
                 return
-        self._take(copy, now)
+        self._take(copy, now, is_owed=True)  # its publisher has a receipt already
 
-    def _take(self, copy: JobCopy, now: float) -> None:
+    def _take(self, copy: JobCopy, now: float, *, is_owed: bool = False) -> None:
         self.copies.drop(copy.message.job_id)
         self.copies.remember(copy.share, copy.message.job_id, JobState.DONE)
-        if (group := self.table.groups.get(copy.share)) is None:
-            self.jobs.add(copy.share, copy.message)
+        if (group := self.table.groups.get(copy.share)) is None or (
+            is_owed and self.jobs.first(copy.share) is not None
+        ):
+            self.jobs.add(copy.share, copy.message, is_owed=is_owed)
+            self.hand_out(copy.share, now)
         else:
             self.to_group(group, [] if group.connected() else self.sites_of(group, copy.message), copy.message, now)
 

@@ -29,7 +29,7 @@ class PatternIndex(Protocol):
 
 def _has_room(session: MqttSession) -> bool:
     most = 0 if session.outlet is None else session.outlet.receive_max
-    return session.backlog.count < (_WORKER_JOBS if most == IN_FLIGHT_MAX else most)
+    return session.backlog.count < (_WORKER_JOBS if most == IN_FLIGHT_MAX else most) and session.backlog.has_room(0)
 
 
 class SharedGroup:

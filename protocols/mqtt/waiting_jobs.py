@@ -18,13 +18,13 @@ class WaitingJobs:
         self._kept_until_s: dict[str, float] = {}
         self.backlogs: dict[str, MqttBacklog] = {}
 
-    def add(self, text: str, message: MqttMessage) -> None:
+    def add(self, text: str, message: MqttMessage, *, is_owed: bool = False) -> None:
         """Append a job, or count its loss."""
         if text not in self.backlogs:
             partition = self._space.journal.new_partition()
             self.backlogs[text] = MqttBacklog(self._space, partition)
             self._space.journal.put(JOBS_KEY + text, lambda: {"partition": partition})
-        if not self.backlogs[text].add(BacklogEntry(message, message.qos, share=text)):
+        if not self.backlogs[text].add(BacklogEntry(message, message.qos, share=text), is_owed=is_owed):
             self._space.counts["messages_dropped_backlog_full"] += 1
             self._space.add_drops(1)
 

@@ -34,7 +34,10 @@ class Members:
         self.dialed: list[PeerId] = []
         self.connected: set[PeerId] = set()
         self.topology = SimpleNamespace(
-            is_leaf=False, is_reachable=self.connected.__contains__, watch=lambda _query: None
+            is_leaf=False,
+            is_reachable=self.connected.__contains__,
+            watch=lambda _query: None,
+            timeout_s=lambda usual_s, _trips: usual_s,
         )
         self.unreachable: set[str] = set()
         self.announced: tuple[TopicGroup, ...] = ()
@@ -59,7 +62,7 @@ class Members:
 class Topics:
     """The part of pub/sub that groups set themselves on."""
 
-    groups: object = None
+    joined = SimpleNamespace(groups=None)
     hubs = SimpleNamespace(version=0)
 
 

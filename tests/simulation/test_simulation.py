@@ -24,7 +24,26 @@ from tests.simulation.real import run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
 
-SEEDS = (*range(16), 19, 28, 47, 88, 17, 22, 30, 128, 67, 10_045, 10_130, 10_190, 10_200, 10_465, 10_582)
+SEEDS = (
+    *range(16),
+    19,
+    28,
+    47,
+    88,
+    17,
+    22,
+    30,
+    128,
+    67,
+    10_045,
+    10_130,
+    10_190,
+    10_200,
+    10_465,
+    10_582,
+    10_908,
+    10_979,
+)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
