@@ -279,6 +279,9 @@ class Topology:
     def add_seed(self, peer: PeerId, addrs: Sequence[str]) -> None:
         """Add a peer of an invite or realm file. It is kept connected unless the hubs lead to it."""
         self._host.add_addrs(peer, addrs, ttl_s=_SEED_TTL_S)
+        if len(self._seeds) == 1 and peer not in self._seeds and not self._overlay.full:
+            # A new leaf may dial another hub, and programs wait until it lists its inviter.
+            self.watch(MemberQuery("peer", next(iter(self._seeds))))
         self._seeds[peer] = None
         self.keep_hubs()
 

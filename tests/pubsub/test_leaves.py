@@ -1,5 +1,6 @@
 """Every way to send works to a leaf, from a leaf and between leaves, also after the loss of a hub."""
 
+from contextlib import AsyncExitStack
 from itertools import combinations
 
 import pytest
@@ -8,6 +9,7 @@ import trio
 from dep2p import Lagged, Limits, NoPeersSubscribedError, SealedNames
 from dep2p.gossipsub.router import Router
 from dep2p.pubsub import topic_readers
+from tests.delivery.test_log import in_a_fleet
 from tests.pubsub.fleet import open_fleet
 from tests.pubsub.nodes import take, until
 from tests.rights.certificates import bodies, certify
@@ -262,3 +264,13 @@ async def test_full_members_that_are_not_connected_lose_nothing_with_one_of_thei
             fleet.network.find(author.pubsub().hubs.connected()[0]).kill()
             await author.publish("t", b"x")
             assert await bodies(messages) == [b"x"]
+
+
+@in_a_fleet
+async def test_a_new_leaf_lists_its_inviter_whichever_hub_it_dials(fleet):
+    async with AsyncExitStack() as stack:
+        for name in "abcde":
+            await stack.enter_async_context(fleet.running(name))
+        for number in range(8):
+            async with fleet.running(f"leaf-{number}", is_leaf=True) as leaf:
+                assert (fleet.hub.peer_id, "up") in [(each.peer, each.state) for each in leaf.members()]
