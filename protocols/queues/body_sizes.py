@@ -15,19 +15,24 @@ _SPARSE: Final = 16
 class BodySizes:
     """Exact for messages of this run. Of earlier ones the store knows only the sum: each counts with their mean."""
 
-    __slots__ = ("_earlier_bytes", "_earlier_items", "_recent", "_recent_from", "_scattered", "earlier_to", "extend")
+    __slots__ = ("_earlier_bytes", "_earlier_items", "_recent", "_recent_from", "_scattered", "earlier_to")
 
     def __init__(self, record: PartitionRecord) -> None:
         self.earlier_to: int = record.last_seq
         """The last number of earlier runs."""
         self._earlier_items = max(1, record.messages)
         self._earlier_bytes = record.bytes
-        self._recent = array("I")
+        self._recent = array("H")
         self._recent_from = record.last_seq + 1
         self._scattered: dict[int, int] = {}
         """Sizes of the few messages that stayed while those around them left."""
-        self.extend: Callable[[list[int]], None] = self._recent.fromlist
-        """Add the sizes of the next numbers."""
+
+    def extend(self, sizes: list[int]) -> None:
+        """Add the sizes of the next numbers. Each takes two bytes until a body needs more."""
+        try:
+            self._recent.fromlist(sizes)
+        except OverflowError:
+            self._recent = array("Q", self._recent) + array("Q", sizes)
 
     def total(self, low: int, high: int) -> int:
         """Return the bytes of a range without gaps."""

@@ -120,7 +120,6 @@ def _check(path: Path) -> None:
 
 def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
     lock_for_writing(db, is_synced=is_synced)
-    db.execute("pragma cache_size=-4096")
     db.execute("begin immediate")
     try:
         version = checked_version(db, path, QUEUES_SQLITE)
