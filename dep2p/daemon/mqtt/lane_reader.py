@@ -6,6 +6,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.daemon.mqtt.client_order import GossipWait
 from dep2p.daemon.mqtt.headers import (
@@ -75,6 +76,8 @@ class LaneReader:
         """The messages of programs with their refusals. A lane repeats them until a program here has handled them."""
         self._passed: dict[str, tuple[ReceiveWindow, int]] = {}
         """The last message of a program in each lane that the sessions have not taken, and that may come again."""
+        self._revived: FIFOCache[tuple[str, bytes], bool] = FIFOCache(_RECENT_MAX)
+        """The topics on which a site's messages have come after wills were published in its place."""
         self._waits: list[trio.CancelScope] = []
         self._is_closed = False
 
@@ -169,8 +172,12 @@ class LaneReader:
 
     def _deliver(self, arrival: Arrival, route: TopicRoute, message: MqttMessage, now: float) -> None:
         will_id = will_id_of(arrival.message.headers)
-        if will_id and arrival.is_from_client and not self._is_new_will(arrival, will_id):
-            return
+        if will_id and arrival.is_from_client:
+            is_revived = self._revived.pop((arrival.author, message.topic), False)
+            if not (self._is_new_will(arrival, will_id) or is_revived):
+                return
+        elif message.retain and (site := self._federation.sites.get(arrival.author)) and site.record.released:
+            self._revived[arrival.author, message.topic] = True
         self._traced.message_id, counts = arrival.message.id, self._dispatch.space.counts
         dropped = counts["messages_dropped_backlog_full"]
         self._dispatch.to_sessions(route, message, None, now)
