@@ -203,7 +203,7 @@ class _Judge:
                 breaks = [each.at_s for each in self._events[reader.name, "interrupted"]]
                 for one, other in pairwise(self._got([reader])):
                     if other.message < one.message and not any(one.at_s <= each <= other.at_s for each in breaks):
-                        if not self._excuses.may_overtake(one, other):
+                        if not (self._excuses.may_overtake(one, other) or self._excuses.was_resent(other)):
                             yield Breach(f"disorder: status to {reader.kind}", f"{other}, after #{one.message[1]}")
 
     def _last_values(self):

@@ -280,6 +280,10 @@ class Excuses:
         at_s = self._tried[event.message].at_s if event.message in self._tried else event.at_s
         return bool(self._during(at_s, kinds=["snapshot"]))
 
+    def was_resent(self, event):
+        """Whether its own client has sent a message again by then, which a broker must take for a new one."""
+        return any(each.message == event.message and each.at_s <= event.at_s for each in self._events["resent"])
+
     def may_overtake(self, newer, older):
         """Whether a status has come from the keepers, as a missed value, while a fault held an older one up."""
         sender, reader, sent_s = (
