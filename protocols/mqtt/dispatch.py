@@ -212,6 +212,17 @@ class MqttDispatch:
             elif peer == self.realm.own or not gets_it(peer) or (job.qos and (can_ask or is_late)):
                 self._take(copy, now)
 
+    def keep_for_workers(
+        self, text: str, message: MqttMessage, message_id: bytes, now: float, gets_it: Callable[[str], bool]
+    ) -> None:
+        """Keep a job for workers that have yet to return after a restart, unless another site with workers gets it."""
+        group, job = self.table.groups.get(text), replace(message, job_id=job_id_of(message_id, text))
+        is_served = group is not None and (group.sessions or any(gets_it(each.peer) for each in group.sites))
+        if not (is_served or self.copies.is_known(text, job.job_id)):
+            self.copies.remember(text, job.job_id, JobState.DONE)
+            self.jobs.add(text, job, is_owed=True)
+            self.hand_out(text, now)
+
     def _site_in_turn(self, group: SharedGroup, sites: list[MqttSite], message_id: bytes, is_late: bool) -> PeerId:
         """Another site may long have done a late job, so one of them is asked first."""
         own, active = self.realm.own, [each.peer for each in group.active(sites)]

@@ -45,6 +45,10 @@ class WaitingJobs:
         """Whether the workers of a shared subscription may be about to return."""
         return now < self._kept_until_s.get(text, now)
 
+    def expected(self, now: float) -> list[str]:
+        """Return all shared subscriptions for which `is_expected` holds."""
+        return [text for text, until_s in self._kept_until_s.items() if now < until_s]
+
     def keep_only(self, subscribed: Container[str], now: float) -> None:
         """Delete the jobs of subscriptions that have ended, as MQTT demands."""
         for text in [each for each in self.backlogs if each not in subscribed and not self.is_expected(each, now)]:

@@ -2,6 +2,7 @@
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -22,6 +23,7 @@ from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.delivery.arrival import Arrival
+from dep2p.gossipsub.patterns import matches
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX
@@ -30,6 +32,7 @@ from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession, message_bytes
+from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.last_values import stamp_of
 
@@ -47,6 +50,12 @@ def _place_in_link(arrival: Arrival) -> tuple[str, bytes, int]:
     if arrival.place is not None and source.lane in PARCEL_LANES:
         return f"{arrival.place[0]}/{source.peer}", source.window.epoch, arrival.number * RECORDS_MAX + arrival.index
     return source.key, source.window.epoch, arrival.number
+
+
+def _was_taken(cursors: dict[str, tuple[bytes, int]], arrival: Arrival) -> bool:
+    key, epoch, number = _place_in_link(arrival)
+    stored_epoch, stored_number = cursors.get(key, (b"", 0))
+    return epoch == stored_epoch and number <= stored_number
 
 
 class LaneReader:
@@ -102,8 +111,11 @@ class LaneReader:
         """See `BrokerReader`."""
         await self._winners.store(arrivals)
         now, came_at_s = self._clock(), trio.current_time()
+        expected = self._dispatch.jobs.expected(now)
         for arrival in arrivals:
             native = arrival.message
+            if expected and arrival.record is not None and not arrival.is_from_client:
+                self._keep_for_workers(arrival, expected, now)
             if not self._is_followed(native.topic):
                 self._pass(arrival)
                 continue
@@ -125,6 +137,18 @@ class LaneReader:
                 return
             if not route.is_local and self._is_new(arrival, route, message):
                 self._deliver(arrival, route, message, now)
+
+    def _keep_for_workers(self, arrival: Arrival, shares: list[str], now: float) -> None:
+        """A capture or a program may confirm a message before the workers have subscribed again."""
+        native = arrival.message
+        if _was_taken(self._federation.restored_cursors, arrival) or native.id in self._recent:
+            return
+        message = mqtt_message(native.topic, arrival.payload or b"", native.headers, now - arrival.age_s)
+        message.is_sealed = is_sealed(native.data)
+        with suppress(MqttError):
+            for text in () if self._dispatch.table.route(message.topic).is_local else shares:
+                if any(matches(name, native.topic) for name in parse_filter(text).names):
+                    self._dispatch.keep_for_workers(text, message, native.id, now, arrival.may_reach)
 
     def _comes_otherwise(self, arrival: Arrival) -> bool:
         """Whether the sessions get a message from its client, in an update, or as a retained value."""
@@ -159,8 +183,7 @@ class LaneReader:
                 return is_new
             # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
             return self._federation.advance(f"{arrival.place[0]}/run", *arrival.place[1:], is_stored=is_stored)
-        stored_epoch, stored_number = self._federation.restored_cursors.get(key, (b"", 0))
-        if epoch == stored_epoch and number <= stored_number:
+        if _was_taken(self._federation.restored_cursors, arrival):
             return False
         if message_id in self._recent:
             arrival.refusal = self._recent[message_id]

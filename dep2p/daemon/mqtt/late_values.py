@@ -6,12 +6,14 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message, mqtt_topic
+from dep2p.delivery.service import TTL_MAX_S
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession
+from dep2p.pubsub.capture.last_values import stamp_of
 
 _WAIT_S: Final = 2.0
 """A value may overtake its live message by this much."""
@@ -64,11 +66,14 @@ class LateValues:
             if value.sender == self._dispatch.realm.own:
                 continue
             message = mqtt_message(value.topic, value.body, value.headers, value.received_at_s)
+            has_expired = now - stamp_of(value.headers) / 1e6 > TTL_MAX_S  # its live message has, in its author's log
             if leaves_out(value.headers, value.sender, self._dispatch.realm.own):
                 if live is not None:  # that message may be newer, and then its value is about to replace this one
                     return False
                 sessions -= {each.session for each in route.targets if each.qos == message.qos == 2} & self.resumed
-            elif comes_by_link(value.headers) or self._joined.pubsub.has_seen(value.id):
+            elif (
+                comes_by_link(value.headers) and (live is not None or not has_expired)
+            ) or self._joined.pubsub.has_seen(value.id):
                 if live is None or live[1] != hash(value.body):
                     continue
                 sessions -= {each.session for each in live[2].targets}
