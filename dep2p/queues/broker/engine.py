@@ -112,6 +112,7 @@ class QueueEngine:
         self._consumers: dict[str, LocalConsumer] = {}
         self._consumer_number = 0
         self.shared_deliveries: SharedDeliveries = SharedDeliveries()
+        self._load_turns: dict[Queue, trio.StrictFIFOLock] = {}
         self._loading: dict[Queue, trio.Event] = {}
         self._before_load: dict[tuple[str, str], list[tuple[Callable[[], None], OnPublished]]] = {}
         """Publishes that wait for their queue to load, in order: a publisher's numbers must rise."""
@@ -354,6 +355,17 @@ class QueueEngine:
                 done.set()
         return queue
 
+    async def _loaded_in_turn(self, namespace: str, name: str) -> Queue:
+        """Do `loaded`, and let publishers go on in the order of their calls."""
+        queue = self.registry.find(namespace, name)
+        turn = self._load_turns.setdefault(queue, trio.StrictFIFOLock())
+        try:
+            async with turn:
+                return await self.loaded(namespace, name)
+        finally:
+            if not turn.locked() and self._load_turns.get(queue) is turn:
+                del self._load_turns[queue]
+
     def load_soon(self, queues: Sequence[tuple[str, str]]) -> None:
         """Load queues, by namespace and name, one after the other, beside everything else."""
         nursery = self._loop.nursery
@@ -387,8 +399,8 @@ class QueueEngine:
         Cancelled, it may or may not have been taken: with a ``publisher`` it can be repeated without harm.
         """
         queue = self.registry.queues.get((namespace, name))
-        if queue is None or not queue.is_loaded:
-            queue = await self.loaded(namespace, name)
+        if queue is None or not queue.is_loaded or queue in self._load_turns:
+            queue = await self._loaded_in_turn(namespace, name)
         message = messages[0] if len(messages) == 1 and publisher is None and not author else None
         if message is not None and not message.dedup_id and len(message.body) <= _JOINED_BODY_BYTES:
             joined = self._joined.get(queue)
@@ -457,6 +469,8 @@ class QueueEngine:
         """Publish one message for each of several callers. Returns no ids if each must `publish` its own."""
         queue, joined = self.registry.queues.get((namespace, name)), WaitedPublish()
         if queue is None or not queue.is_loaded or not queue.joins_publishes or self._loop.room:
+            return []
+        if queue in self._load_turns:
             return []
         try:
             return await joined.wait() if self._take_whole(queue, messages, joined) else []
