@@ -89,7 +89,7 @@ class DeliveryTopics:
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.delivery.forwarding.leaf import LeafUploads
 
-            log.uploads = uploads = LeafUploads(log, self.known, membership.admission.want)
+            log.uploads = uploads = LeafUploads(log, self.known, membership)
             self._tasks.append(uploads.run)
 
     @cached_property

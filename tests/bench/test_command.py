@@ -16,6 +16,11 @@ from bench.network.lab import why_not
 
 _ROOT = Path(__file__).parents[2]
 _TIMEOUT_S = 400
+_FIGURES = {"value", "peer_value", "ratio"}
+_ALWAYS = {"name", "unit", "peer", *_FIGURES}
+_DETAILS = {"p50_ms", "p99_ms", "cpu_us", "fsyncs", "target", "is_reached", "grown_mb", "site_kb", "hub_kb", "readings"}
+_MAY_BE_ZERO = ("memory/peer", "growth/hub/idle/10")
+"""Two peers can fit in memory that the process had already, and a tiny run into one tick of its CPU time."""
 
 NAMES = {
     "apps": {
@@ -69,22 +74,14 @@ def test_the_last_line_is_the_object_of_the_contract(name: str) -> None:
     assert {"cpu", "cores", "python", "commit", "packages", "other_processes_cores"} == set(report["environment"])
     assert {result["name"] for result in report["results"]} == NAMES[name]
     for result in cast("list[dict[str, object]]", report["results"]):
-        assert {"name", "value", "unit", "peer", "peer_value", "ratio"} <= set(result)
-        assert {"p50_ms", "p99_ms", "cpu_us", "fsyncs", "target", "is_reached", "grown_mb"} >= set(result) - {
-            "name",
-            "value",
-            "unit",
-            "peer",
-            "peer_value",
-            "ratio",
-        }
-        for key in ("value", "peer_value", "ratio"):
-            # Two peers can fit in memory that the process had already, and a tiny run into one tick of its CPU time.
-            assert isinstance(result[key], float)
-            may_be_nothing = result["name"] in ("memory/peer", "growth/hub/idle/10") or cast(
-                "str", result["name"]
-            ).endswith("/cpu")
-            assert cast("float", result[key]) > 0 or (may_be_nothing and not result[key])
+        assert _ALWAYS <= set(result) <= _ALWAYS | _DETAILS
+        assert all(isinstance(result[key], float) for key in _FIGURES)
+        if result["name"] == "log/lost":
+            assert result["value"] == 0
+        elif result["name"] in _MAY_BE_ZERO or result["name"].endswith("/cpu"):
+            assert all(result[key] >= 0 for key in _FIGURES)
+        else:
+            assert all(result[key] > 0 for key in _FIGURES)
 
 
 @pytest.mark.real

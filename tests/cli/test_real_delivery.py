@@ -246,6 +246,7 @@ def test_wrong_use_says_what_to_do(people: tuple[Person, Person]) -> None:
 def test_kill_9_of_both_daemons_and_what_was_accepted_arrives_once(people: tuple[Person, Person]) -> None:
     ann, bob = people
     _both_up(ann, bob)
+    wait_for("Bob's address on Ann's disk", lambda: any((ann.directory / "members").glob("*.book")))
     bob.kill(signal.SIGKILL)
     accepted = ann.run("send", bob.peer_id, "late", "1\n", "--reliable", "--timeout", "0")
     assert "not acknowledged yet" in accepted.stderr and "outbox ls" in accepted.stderr

@@ -1,7 +1,7 @@
 """The leaf's part: uploads its lanes to its hub, and decides when a lane must reach its reader by a link of its own."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -21,8 +21,11 @@ from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import lane_key
 from dep2p.protocols.delivery.parcels import ADDRESSES_MAX, LaneReport, ParcelUpload
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
+from dep2p.protocols.realm.hub_messages import MemberQuery
+from dep2p.protocols.realm.lookups import QUERIES_MAX
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.access import author_id
+from dep2p.realm.membership import Membership
 from dep2p.types import PeerId, peer_id_bytes
 
 _NOTE: Final = "hub"
@@ -34,18 +37,20 @@ _RETRY_S: Final = 1.0
 _PATIENCE_S: Final = 0.3
 """Lanes wait so long for another upload to end. They stay in step that way, and so share their messages."""
 _WAKING_S: Final = 4.0
-"""A leaf that runs for longer fetches its readers' certificates, without which it could not serve them itself."""
+"""A leaf that stops within this time spends no bytes on learning about its readers."""
+_LOOKUPS_MAX: Final = QUERIES_MAX // 4
 _UPLOADS_MAX: Final = 4
 
 
 class LeafUploads:
     """A `LaneUploads`."""
 
-    def __init__(self, log: MessageLog, known: KnownReaders, want_certificates: Callable[[list[PeerId]], None]) -> None:
+    def __init__(self, log: MessageLog, known: KnownReaders, membership: Membership) -> None:
         context = self._context = log.context
         self._log = log
         self._known = known
-        self._want_certificates = want_certificates
+        self._membership = membership
+        self._looked_up: set[PeerId] = set()
         self._topology = context.gate.topology
         self._own = context.gate.rights.own
         self._run = b""
@@ -305,11 +310,20 @@ class LeafUploads:
             else:
                 state.is_absent = False
                 self._known.note_lanes(lane.peer)
-                if (
-                    trio.current_time() > self._started_s + _WAKING_S
-                    and self._context.gate.rights.of(lane.peer) is None
-                ):
-                    self._want_certificates([lane.peer])
+                self._learn_about(lane.peer)
+
+    def _learn_about(self, reader: PeerId) -> None:
+        """Fetch a reader's address and certificate, without which this leaf could not serve it when the hub fails."""
+        if reader not in self._looked_up and len(self._looked_up) < _LOOKUPS_MAX:
+            self._looked_up.add(reader)
+            self._context.start(partial(self._look_up, reader))
+        elif trio.current_time() > self._started_s + _WAKING_S and self._context.gate.rights.of(reader) is None:
+            self._membership.admission.want([reader])
+
+    async def _look_up(self, reader: PeerId) -> None:
+        await trio.sleep_until(self._started_s + _WAKING_S)
+        if not self._log.is_connected(reader):
+            await self._membership.look_up(MemberQuery("peer", reader))
 
     def _on_end(self, link: UploadLink) -> None:
         """The next hub, or the next run of this one, may hold less."""
