@@ -106,8 +106,7 @@ class Limits:
     pubsub_publish_burst: int = 10_000
     """Publishes allowed in a burst before ``pubsub_publish_per_s``, if it is set, delays them."""
     pubsub_topics_max: int = 1_024
-    """Topics that this node may be in at once, across all realms; at most 16,384 in one. Patterns do not count.
-    Members of release 0.3.0 and older treat more than 1,024 as a flood."""
+    """Topics that this node may be in at once, across all realms; at most 16,384 in one. Patterns do not count."""
     pubsub_matched_topics_max: int = 128
     """Deprecated and ignored: a pattern matches any number of topics."""
     pubsub_absent_subscriber_s: float = 3_600.0

@@ -112,7 +112,7 @@ class MemberTrace(Struct, frozen=True, kw_only=True):
     """Empty if the member has none."""
     state: MemberTraceState
     """``declined``: its settings refuse collection. ``denied``: this node lacks the right ``trace``. ``unsupported``:
-    it runs a release before 0.3.0."""
+    it must be upgraded first."""
     detail: str = ""
     """The cause and the remedy, if something is wrong. It may be the member's own text."""
     events: int = 0

@@ -306,6 +306,6 @@ def register(sub: typer.Typer) -> None:
         ],
         notes="The first rotation of an open realm records the nodes in `dep2p realm members` as its members; one that "
         "has been offline for over half a day may be missing. From then on, the secret, a passphrase and earlier "
-        "invites no longer admit new nodes, nodes running older versions are excluded, and an admin's node rotates the "
+        "invites no longer admit new nodes, and an admin's node rotates the "
         "key once a day.",
     )(rotate)

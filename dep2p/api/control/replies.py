@@ -346,7 +346,7 @@ class MemberSummary(Reply, frozen=True, kw_only=True):
     is_intermittent: bool = False
     """Whether it comes and goes, so that its absence is no problem."""
     kind: str = ""
-    """``hub``, ``leaf``, or ``full`` for any other member; empty from a daemon of 0.3.0."""
+    """``hub``, ``leaf``, or ``full`` for any other member; empty if the daemon does not report it."""
 
 
 class MemberFields(Reply, frozen=True, kw_only=True):

@@ -265,7 +265,7 @@ _ROWS: Final = (
         "D4002",
         "not a member of the realm",
         "The peer is not a verified member of the realm at this moment, or it does not accept this node as a member.",
-        "See `dep2p realm members`; both sides need the same invite or realm file, and dep2p 0.2.0 or later.",
+        "See `dep2p realm members`; both sides need the same invite or realm file, and compatible releases.",
         403,
         EXIT_REFUSED,
     ),

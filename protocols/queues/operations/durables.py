@@ -9,7 +9,7 @@ class DurableInfo(AdminReply, frozen=True, kw_only=True):
     id: str
     """Tells apart positions that have the same name."""
     name: str
-    """Empty for a position that release 0.3.0 stored, as are ``topic`` and ``member``."""
+    """Empty for a position that was stored without its name, as are ``topic`` and ``member``."""
     topic: str
     member: str
     """The member that saved it last."""

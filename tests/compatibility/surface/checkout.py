@@ -35,7 +35,9 @@ def documents():
     files = [ROOT / "README.md", *ROOT.glob("examples/*.py")]
     for folder in ("howto", "tutorial", "reference"):
         files += [p for p in (ROOT / "docs" / folder).rglob("*") if p.suffix in (".md", ".py", ".ipynb")]
-    return "\n".join(text_of(p) for p in sorted(files) if p.name not in ("benchmarks.md", "upgrade.md"))
+    return "\n".join(
+        text_of(p) for p in sorted(files) if p.name not in ("benchmarks.md", "upgrade.md", "deprecated.md")
+    )
 
 
 @functools.cache
