@@ -321,7 +321,7 @@ class Router:
         """Return to how many more subscribers of a joined topic this node should connect."""
         topic, params = self._core.topics[name], self._core.params
         if all(len(readers) < params.d_hi for readers in topic.reported.values()):
-            # Hubs send to so few subscribers themselves, so each link beyond the least mesh only adds copies.
+            # With this few subscribers, hubs send to all of them, so a larger mesh only adds duplicates.
             return (max(params.d_lo - len(topic.mesh), 0) + 1) // 2  # the others dial, too
         others = sum(state.is_gossip and not state.is_hub for state in topic.peers.values())
         return max(params.d - others if others < params.d_lo else 0, params.d_lo - len(topic.mesh), 0)

@@ -217,7 +217,7 @@ def retrying(handler: Handler, topic: str, delay_s: float) -> Handler:
                 raise
             except Exception:
                 failures += 1
-                if failures.bit_count() == 1:  # ever more rarely
+                if failures.bit_count() == 1:  # at growing intervals
                     logging.getLogger("dep2p.pubsub").exception(
                         "the topic handler %r failed in attempt %d, and is retried every %g s", topic, failures, delay_s
                     )

@@ -60,7 +60,7 @@ class ControlListeners:
             self._guarded.append(app := ControlApp(control, load_token(config.token_file)))
             allowed = AllowedOrigins(app, config.control.origins)
             self.tasks.append(partial(server.serve, allowed, [open_tcp(config.control.tcp)]))
-        if config.control.probes:  # a server of their own, so that strangers take no place of a program
+        if config.control.probes:  # a separate server, so that probes use no program's connection slot
             self.tasks.append(
                 partial(HttpServer(_PROBE_BOUNDS).serve, self._probe, [open_probes(config.control.probes)])
             )

@@ -92,7 +92,7 @@ def _check_files(config: Config) -> None:
     written = {"[log] file": config.log.file, "[pubsub] trace_json": config.pubsub.trace_json}
     if config.control.tcp or config.control.tls:
         if config.token_file.exists():
-            read_token(config.token_file, allows_open=config.control.token_file == "auto")  # a start closes its own
+            read_token(config.token_file, allows_open=config.control.token_file == "auto")  # start-up fixes its mode
         else:
             written["[control] token_file"] = str(config.token_file)
     for setting, path in ((setting, Path(text).expanduser()) for setting, text in written.items() if text):

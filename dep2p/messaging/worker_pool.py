@@ -40,7 +40,7 @@ class Workers:
     def __init__(self) -> None:
         self._idle: list[trio.lowlevel.Task] = []
         self._due: deque[Work] = deque()
-        """One work for each task that was woken. trio runs those tasks in any order, so each takes the oldest."""
+        """One job for each task that was woken. trio runs those tasks in any order, so each takes the oldest."""
         self._nursery: trio.Nursery | None = None
         self._context = contextvars.Context()
         self._time: Callable[[], float] = trio.current_time
@@ -74,11 +74,11 @@ class Workers:
 
     @property
     def has_due(self) -> bool:
-        """Whether a work has yet to begin."""
+        """Whether a job has yet to begin."""
         return bool(self._due)
 
     def start(self, work: Work) -> None:
-        """Run ``work`` in a task of its own for that time, with a fresh copy of the context. Works begin in order."""
+        """Run ``work`` in a pooled task, with a fresh copy of the context. Jobs begin in order."""
         if self._idle:
             self._due.append(work)
             task = self._idle.pop()

@@ -15,7 +15,7 @@ class StoreKind(NamedTuple):
     field: str
     """The field of the node's record that says where the file is."""
     contents: str
-    """What a loss of it loses."""
+    """Its contents, as the report of a loss names them."""
     backup_route: str
     """Where a running daemon serves a copy."""
 

@@ -26,6 +26,7 @@ from dep2p.types import PeerId
 _SNAPSHOT_S_MIN: Final = 1.0
 """Another member cannot keep this node busy with snapshots."""
 _LINGER_S_MAX: Final = 7.0
+"""How long a stopping node waits for a collector's next read, so that the collector gets ``node_stop``."""
 _LINGER_GRACE_S: Final = 1.5
 
 

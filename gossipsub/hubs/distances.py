@@ -7,6 +7,8 @@ waits a few heartbeats after a way to its subscriber was lost.
 
 from typing import Final
 
+from cachetools import FIFOCache
+
 from dep2p.gossipsub.rpc import ReaderReport, ReaderState
 from dep2p.gossipsub.state.router_state import PeerState, RouterState, TopicState
 from dep2p.types import PeerId
@@ -24,9 +26,9 @@ class HubDistances:
     def __init__(self, core: RouterState) -> None:
         self._core = core
         self.held: dict[tuple[str, PeerId], int] = {}
-        """The subscriptions that have lost a way, each with the tick until which it gets no new distant report."""
-        self._ended: dict[tuple[str, PeerId], list[PeerId]] = {}
-        """The hubs that were told of recent ends. A member that stops cleanly unsubscribes, and then becomes absent."""
+        """The subscriptions that have lost a route, each with the tick at which its hold-down time ends."""
+        self._ended = FIFOCache[tuple[str, PeerId], list[PeerId]](_ENDED_MAX)
+        """The hubs that were told of each recent unsubscription. A stopping member unsubscribes before it is absent."""
 
     def snapshot(self, hub: PeerState) -> tuple[ReaderReport, ...]:
         """Return all that another hub is to know."""
@@ -66,11 +68,9 @@ class HubDistances:
             self._core.out.reports.setdefault(hub.peer, []).append(report)
         if reading is ReaderState.ENDED and hub.peer not in self._ended.setdefault(key, []):
             self._ended[key].append(hub.peer)
-            if len(self._ended) > _ENDED_MAX:
-                del self._ended[next(iter(self._ended))]
 
     def end_holds(self) -> None:
-        """Report the distant ways that have outlasted their hold. Runs at the heartbeat."""
+        """Report the multi-hop routes whose hold-down time is over. Runs at the heartbeat."""
         for key in [key for key, tick in self.held.items() if tick <= self._core.tick]:
             del self.held[key]
             self.changed(*key, ReaderState.PRESENT)

@@ -1,9 +1,10 @@
 """Lets a client use any of several sites: its latest connection ends its sessions at the others."""
 
 import math
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
+
+from cachetools import FIFOCache
 
 from dep2p.protocols.mqtt.dispatch import BrokerRealm
 from dep2p.protocols.mqtt.passwords import USER_PREFIX
@@ -28,7 +29,7 @@ class Failover:
         self._sessions = sessions
         self._end = end
         self._realm = realm
-        self._places: OrderedDict[int, tuple[float, MqttSite | None]] = OrderedDict()
+        self._places = FIFOCache[int, tuple[float, MqttSite | None]](_PLACES_MAX)
         """For a hub: when and where each user's client last connected, by a hash. None stands for this site."""
         self.scope: str | None = None
         """Users fail over between the sites with the same scope, which is their prefix. None turns that off."""
@@ -91,8 +92,6 @@ class Failover:
         key, place = hash((scope, stamped[0], client_id)), (stamped[1], site)
         (_, left), latest = sorted((self._places.pop(key, place), place), key=lambda each: each[0])
         self._places[key] = latest
-        if len(self._places) > _PLACES_MAX:
-            self._places.popitem(last=False)
         if left is not None and left is not latest[1] and left.record.interest.hub == self._realm.own:
             left.lacks_moved[client_id] = stamped[0], latest[0]
             self._realm.wake(left)

@@ -4,6 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from cachetools import LRUCache
 from msgspec import Struct
 
 from dep2p.base.token_bucket import TokenBucket
@@ -46,7 +47,7 @@ class DialBackAdmission:
     """
 
     rates: DialBackRates = field(default_factory=DialBackRates)
-    _buckets: dict[str, TokenBucket] = field(default_factory=dict[str, TokenBucket])
+    _buckets: LRUCache[str, TokenBucket] = field(default_factory=lambda: LRUCache[str, TokenBucket](_BUCKETS_MAX))
     _unproven: TokenBucket = field(init=False)
     _at_once: int = 0
     _unproven_at_once: int = 0
@@ -80,14 +81,7 @@ class DialBackAdmission:
             self._unproven_at_once -= 1
 
     def _bucket(self, key: str, per_s: float, burst: int) -> TokenBucket:
-        bucket = self._buckets.pop(key, None)
-        if bucket is None:
-            # The least recently used one is evicted, and starts over with a full bucket.
-            if len(self._buckets) >= _BUCKETS_MAX:
-                del self._buckets[next(iter(self._buckets))]
-            bucket = TokenBucket(per_s, burst)
-        self._buckets[key] = bucket
-        return bucket
+        return self._buckets.setdefault(key, TokenBucket(per_s, burst))  # an evicted one starts over, full
 
 
 def is_testable(addr: str, transports: Collection[str]) -> bool:

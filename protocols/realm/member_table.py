@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from cachetools import FIFOCache
+
 from dep2p.errors import ProtocolError
 from dep2p.protocols.addresses.dialable import AddressScope, plausible_addrs
 from dep2p.protocols.realm.absent_members import AbsentMembers
@@ -163,7 +165,7 @@ class MemberTable:
             self, store, self._sync, rng, features=own_record.features, members_max=members_max
         )
         self._absent.is_leaf = self.overlay.is_leaf
-        self._early: dict[PeerId, tuple[int, Records]] = {}
+        self._early = FIFOCache[PeerId, tuple[int, Records]](_EARLY_RECORDS_MAX)
         self._answer_due = 0.0
 
     # Queries
@@ -465,9 +467,7 @@ class MemberTable:
 
     def _keep_early(self, peer: PeerId, link: int, records: Records, now: float) -> None:
         self._early[peer] = (link, records)
-        if len(self._early) > _EARLY_RECORDS_MAX:
-            del self._early[next(iter(self._early))]
-            self._sync.pulled(now)
+        self._sync.pulled(now)
 
     def _follow_roster(self, event: RosterChanged, now: float) -> list[TableEffect]:
         if event.carries is not None:

@@ -218,7 +218,7 @@ AnyOp = (
     | FinishOp
 )
 RELIABLE_OPS: Final = "publish_reliably"
-"""Stands for ``receipt`` too."""
+"""A daemon with this feature also supports ``receipt``."""
 BATCH_TOPICS: Final = "publish_batch.topics"
 OPTIONAL_SEND: Final = "send.is_optional"
 ANSWER_HEADERS: Final = "reply.headers"

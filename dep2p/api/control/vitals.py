@@ -1,4 +1,4 @@
-"""A daemon's words about its own health, for `dep2p doctor` at a member (docs/spec/messaging.md §8). Pure."""
+"""A daemon's report of its own health, for `dep2p doctor` at a member (docs/spec/messaging.md §8). Pure."""
 
 from typing import Annotated, Final
 

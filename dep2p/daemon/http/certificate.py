@@ -115,7 +115,7 @@ class ListenerCertificate:
         """Raise what `serve` would, and write nothing."""
         with self._reported():
             if not self._is_auto or self.file.exists():
-                ServerTls(self.file, self._key_file, allows_open_key=self._is_auto)  # a start closes its own key
+                ServerTls(self.file, self._key_file, allows_open_key=self._is_auto)  # start-up fixes its mode
             if client_ca_file:
                 load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), Path(client_ca_file).expanduser())
 

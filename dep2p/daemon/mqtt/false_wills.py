@@ -1,4 +1,4 @@
-"""Gives a site the last word about its clients, after others have published their retained wills in an outage."""
+"""Undoes the retained wills that other sites published for this site's clients during an outage."""
 
 from contextlib import suppress
 

@@ -63,7 +63,7 @@ class MqttLogins:
         return [(each.st_ino, each.st_mtime_ns, each.st_ctime_ns, each.st_size) for each in found]
 
     async def watch(self, on_change: Callable[[], None], counts: Counter[str]) -> None:
-        """Reload changed files once they have rested, since `mosquitto_passwd` rewrites them in place."""
+        """Reload changed files once they stop changing, since `mosquitto_passwd` rewrites them in place."""
         seen, failure = self._loaded, ""
         while self._config.password_file or self._config.acl_file:
             await trio.sleep(_POLL_S)
@@ -106,7 +106,7 @@ class MqttLogins:
         return "" if config.allow_anonymous or not (needs_login or config.password_file) else None
 
     async def _verify(self, user: str, password: bytes, host: str) -> bool:
-        """Hash in one thread. Failures delay their host, and above all that user there, but lock nobody out."""
+        """Hash in one thread. Failures are rate-limited by host, and by user and host, but lock nobody out."""
         while True:
             async with self._hashing:
                 buckets = self._bucket((host, None), 20, 100), self._bucket((host, hash(user)), 1, 10)

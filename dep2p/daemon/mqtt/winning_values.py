@@ -1,4 +1,4 @@
-"""Makes the value that has won the last retained message that subscribers get."""
+"""After conflicting retained messages, makes sure that subscribers get the winning value last."""
 
 from collections.abc import Sequence
 from typing import Final

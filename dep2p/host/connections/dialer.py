@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, Generic, Protocol, TypeVar
 
 import trio
+from cachetools import FIFOCache
 from libp2p.io.exceptions import IOException
 
 from dep2p.base.limits import Limits
@@ -129,8 +130,8 @@ class Dialer(Generic[C]):
         self._counters = counters
         self._flights: dict[PeerId, _Flight[C]] = {}
         self._slots = trio.CapacityLimiter(DIALS_IN_FLIGHT_MAX)
-        self.successors: dict[PeerId, tuple[PeerId, str]] = {}
-        """For the last peers at whose address another one answered: that one, and the address."""
+        self.successors = FIFOCache[PeerId, tuple[PeerId, str]](_SUCCESSORS_MAX)
+        """By dialed peer: the different peer that answered in its place, and the address."""
 
     def in_progress(self) -> list[bool]:
         """See `Host.dials_in_progress`."""
@@ -221,8 +222,6 @@ class Dialer(Generic[C]):
         other = peer_that_answered(failure)
         if other is not None and other != self._own_peer and address.transport != "circuit":
             self.successors[peer] = other, f"{address.text}/p2p/{other}"
-            if len(self.successors) > _SUCCESSORS_MAX:
-                del self.successors[next(iter(self.successors))]
 
     def _retire(self, flight: _Flight[C]) -> None:
         """End a flight: from here on a new caller starts a new one."""

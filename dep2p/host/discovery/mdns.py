@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.base.seams import entropy, threads
 
@@ -79,14 +80,12 @@ class MdnsServices:
 
     def __init__(self, report: Callable[[list[str]], None]) -> None:
         self._report = report
-        self._services: dict[str, list[str]] = {}
+        self._services = FIFOCache[str, list[str]](_SERVICES_MAX)
 
     def heard(self, name: str, texts: list[str]) -> None:
         """Report a service with its addresses, which is new or changed; without any it is gone."""
         self._services.pop(name, None)
         if texts:
-            if len(self._services) >= _SERVICES_MAX:
-                del self._services[next(iter(self._services))]
             self._services[name] = texts
             self._report(texts)
 

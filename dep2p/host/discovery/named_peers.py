@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from cachetools import FIFOCache
+
 from dep2p.host.interface import PeerDiscovered
 from dep2p.types import PeerId
 
@@ -16,16 +18,13 @@ class NamedPeers:
     """
 
     def __init__(self, peers_max: int) -> None:
-        self._peers_max = peers_max
-        self._named: dict[PeerId, tuple[float, PeerDiscovered]] = {}
+        self._named = FIFOCache[PeerId, tuple[float, PeerDiscovered]](peers_max)
         """When and how each peer was last reported, most recent last."""
 
     def note(self, event: PeerDiscovered, now: float) -> None:
         """A source has named a peer, perhaps again."""
         self._named.pop(event.peer, None)
         self._expire(now)
-        if len(self._named) >= self._peers_max:
-            del self._named[next(iter(self._named))]
         self._named[event.peer] = (now, event)
 
     def events(self, now: float) -> list[PeerDiscovered]:

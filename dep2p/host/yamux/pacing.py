@@ -27,7 +27,7 @@ _THIN_FIRST_BYTES: Final = 8_192
 """A path with such a round trip may be a thin radio link, where that rate would queue minutes of data. It starts with
 this limit, and its first pongs show how much of that rate it has."""
 _EXTRA_S: Final = 0.3
-"""On a longer round trip the target adds only this, or half the base."""
+"""On a long path, the target exceeds the base round trip only by this, or by half of the base."""
 _GROWTH_MAX: Final = 4
 _SLOW_FACTOR: Final = 1.5
 """A sample is slow when it takes this many target round trips."""

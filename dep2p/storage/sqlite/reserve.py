@@ -51,7 +51,7 @@ class Reserve:
         self._file = -1
 
     def fill(self) -> None:
-        """Make it whole, as it must be before the store takes messages. Raises StoreError."""
+        """Refill the reserve, which must be complete before the store takes messages. Raises StoreError."""
         while not self.is_whole:
             self.is_whole = not self.with_room(lambda: self._change(self._grow), may_spend=False)
 

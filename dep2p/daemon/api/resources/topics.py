@@ -87,8 +87,8 @@ class _Options(TypedDict):
 
 
 class TopicTable:
-    """Readers of topics. A topic that lost its last reader stays joined for a grace, so that a reader that comes back
-    finds the mesh as it was."""
+    """Readers of topics. A topic stays joined for a grace period after its last reader has left, so that a command in
+    a loop does not rebuild the mesh each time."""
 
     def __init__(
         self, node: NodeInterface, subscriptions: SubscriptionRegistry, bounds: ControlBounds, counts: Counter[str]
@@ -120,7 +120,7 @@ class TopicTable:
 
     @property
     def parked_count(self) -> int:
-        """The number of topics that are joined only until their grace is over."""
+        """The number of topics that are joined only for their grace period."""
         return len(self._parked)
 
     @asynccontextmanager
@@ -226,7 +226,7 @@ class TopicTable:
                 await topic.leave()
 
     async def reap(self) -> None:
-        """Leave topics whose grace is over, until cancelled."""
+        """Leave topics whose grace period is over, until cancelled."""
         while True:
             await trio.sleep(min(5.0, self._bounds.topic_idle_timeout_s / 4))
             await self._leave_parked(trio.current_time())
@@ -319,7 +319,7 @@ class TopicLines:
             start = ResumeLine(resume=self._bookmarks.pop(b"", _NO_PLACE))
             first = gap + reading.form.encode(start)
             if reading.form is TOPIC_EVENTS and not reading.resume and start.resume == _NO_PLACE:
-                # Simple programs take the first line for a message, so a bare id comes no earlier than a heartbeat.
+                # Simple programs treat the first line as a message, so an id without one waits for the first heartbeat.
                 with trio.move_on_after(self._table.heartbeat_s), suppress(StopAsyncIteration):
                     first = self._encoded(await messages.next_batch(None))
             await ending.send_counted(send, first)

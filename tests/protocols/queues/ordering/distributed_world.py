@@ -278,7 +278,6 @@ class DistributedWorld:
             self._make_node(partition, low, high)
         self.controller.begin()
         self.publishers = [Publisher(self, index) for index in range(self.plan.publishers)]
-        self._narrowed: dict[int, int] = {}
 
     @property
     def wall_us(self) -> int:
