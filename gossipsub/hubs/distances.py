@@ -7,8 +7,6 @@ waits a few heartbeats after a way to its subscriber was lost.
 
 from typing import Final
 
-from cachetools import FIFOCache
-
 from dep2p.gossipsub.rpc import ReaderReport, ReaderState
 from dep2p.gossipsub.state.router_state import PeerState, RouterState, TopicState
 from dep2p.types import PeerId
@@ -27,7 +25,7 @@ class HubDistances:
         self._core = core
         self.held: dict[tuple[str, PeerId], int] = {}
         """The subscriptions that have lost a route, each with the tick at which its hold-down time ends."""
-        self._ended = FIFOCache[tuple[str, PeerId], list[PeerId]](_ENDED_MAX)
+        self._ended: dict[tuple[str, PeerId], list[PeerId]] = {}
         """The hubs that were told of each recent unsubscription. A stopping member unsubscribes before it is absent."""
 
     def snapshot(self, hub: PeerState) -> tuple[ReaderReport, ...]:
@@ -68,6 +66,8 @@ class HubDistances:
             self._core.out.reports.setdefault(hub.peer, []).append(report)
         if reading is ReaderState.ENDED and hub.peer not in self._ended.setdefault(key, []):
             self._ended[key].append(hub.peer)
+            if len(self._ended) > _ENDED_MAX:
+                del self._ended[next(iter(self._ended))]
 
     def end_holds(self) -> None:
         """Report the multi-hop routes whose hold-down time is over. Runs at the heartbeat."""

@@ -5,8 +5,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from cachetools import FIFOCache
-
 from dep2p.types import PeerId
 
 MEMBERS_MAX: Final = 4_096
@@ -39,7 +37,7 @@ class QuotaLedger:
 
     def __init__(self) -> None:
         self._held: dict[PeerId, Counter[str]] = {}
-        self._refused: FIFOCache[PeerId, Counter[str]] = FIFOCache(MEMBERS_MAX)
+        self._refused: dict[PeerId, Counter[str]] = {}
         self.refused: Counter[str] = Counter()
         """Refusals by quota, of all members together."""
 
@@ -76,6 +74,8 @@ class QuotaLedger:
         self.refused[quota] += count
         refused = self._refused.get(member)
         if refused is None:
+            if len(self._refused) >= MEMBERS_MAX:
+                del self._refused[next(iter(self._refused))]
             refused = self._refused[member] = Counter()
         refused[quota] += count
 

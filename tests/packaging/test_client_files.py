@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from dep2p.base.loading.homes import HOMES
+
 ROOT = Path(__file__).resolve().parents[2]
 SYSTEM_MODULES = set("asyncio errno fcntl grp mmap os pwd resource select signal socket sys termios time".split())
 _spec = importlib.util.spec_from_file_location("source_tree", ROOT / "packaging/source_tree.py")
@@ -27,6 +29,20 @@ def test_no_module_of_the_client_loads_one_that_its_wheel_lacks():
     for name, path in client.items():
         lacking = left_out & set(source_tree.imports(ast.parse(path.read_bytes()).body))
         assert not lacking, name
+
+
+def test_the_public_names_of_the_client_load_only_libraries_that_it_declares():
+    client = modules(source_tree.client_files())
+    waiting = [name for package in ("dep2p", "dep2p.client") for name in HOMES[package]]
+    loaded = set()
+    while waiting:
+        name = waiting.pop()
+        if name not in loaded and name in client:
+            waiting += source_tree.imports(ast.parse(client[name].read_bytes()).body)
+        loaded.add(name)
+    libraries = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - {"dep2p"}
+    project, distributions = source_tree.client_project(), {"nacl": "pynacl"}
+    assert {each for each in libraries if f'"{distributions.get(each, each)}>=' not in project} == set()
 
 
 @pytest.mark.real
