@@ -13,7 +13,7 @@ def losses(
     run: Invocation,
     acknowledge: Annotated[bool, typer.Option("--acknowledge", help="Stop reporting these losses.")] = False,
 ) -> None:
-    """List the stored data that the node has lost to damaged or missing files."""
+    """List the accepted messages that the node has dropped, and what it has lost to damaged or missing files."""
     from dep2p.api.control.losses import DataLosses
 
     if acknowledge:

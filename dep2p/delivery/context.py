@@ -13,7 +13,7 @@ from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.limits import Limits
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.admission import LogAdmission
-from dep2p.delivery.gaps import GapReports
+from dep2p.delivery.gaps import DropReports, GapReports
 from dep2p.delivery.journal import Journal
 from dep2p.errors import SealedContentError
 from dep2p.host.interface import ByteStream, Connection
@@ -68,6 +68,7 @@ class DeliveryContext:
     notes: dict[str, bytes] = field(default_factory=dict[str, bytes])
     """Small values that are stored with the log. Change them by `note`."""
     gaps: GapReports = field(init=False)
+    drops: DropReports = field(init=False)
     zstd: Zstd = field(init=False)
     clock: WallClock = field(default_factory=WallClock)
     due: DueTimes = field(default_factory=DueTimes)
@@ -82,6 +83,7 @@ class DeliveryContext:
 
     def __post_init__(self) -> None:
         self.gaps = GapReports(self.notes, self.note)
+        self.drops = DropReports(self.notes, self.note, self.counts)
         self.zstd = Zstd(self._frame_bytes_max)
 
     def note(self, key: str, value: bytes | None) -> None:

@@ -1,4 +1,4 @@
-"""Tells a member which published messages it will never get. The report travels with its next message."""
+"""Reports of messages that will never arrive: to their reader with its next message, and to the operator."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -6,16 +6,27 @@ from itertools import islice
 from typing import Final
 from zlib import crc32
 
+import trio
 from msgspec import msgpack
 
+from dep2p.api.control.losses import ACCEPTED_MESSAGES, DataLoss
+from dep2p.base.seams import threads
+from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.receipts import Receipt
 from dep2p.protocols.delivery.records import GAPS_MAX
 from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.storage.losses import OnLoss
 from dep2p.types import PeerId
 
 _NOTE: Final = "gaps "
 _TOPICS_MAX: Final = 256
 """Losses on further topics are counted for the last of these."""
+_CAUSES: Final = {
+    "messages_dropped_slow_program": "a slow subscription ended, or the outbox had no room for its backlog",
+    "messages_dropped_program_gone": "their program did not subscribe again after this node's start",
+    "messages_lost_forgotten": "they failed, and `dep2p outbox ls --failed` had no room to keep them",
+}
+"""By counter, which also names the note."""
 
 
 class GapReports:
@@ -63,3 +74,40 @@ class GapReports:
             carrier, counts = self._carried.pop(peer)
             if carrier.state is DeliveryState.ACKNOWLEDGED:
                 self.remove(peer, counts)
+
+
+class DropReports:
+    """Adds what no outbox lists as failed to the node's losses. The counts wait in notes, so a stop hides none."""
+
+    def __init__(
+        self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None], counts: Counter[str]
+    ) -> None:
+        self._notes = notes
+        self._note = note
+        self._counts = counts
+        self._changed = trio.Event()
+
+    def lose(self, counter: str, count: int = 1) -> None:
+        """Count dropped messages."""
+        if count:
+            self._counts[counter] += count
+            self._add(counter, count)
+            self._changed.set()
+
+    def _add(self, counter: str, count: int) -> None:
+        count += int(self._notes.get(counter, 0))
+        self._note(counter, b"%d" % count if count else None)
+
+    async def run(self, place: str, on_loss: OnLoss) -> None:
+        """Serve until cancelled. Drops that go on cost one write a minute."""
+        writes = TokenBucket(1 / 60, burst=20)
+        while True:
+            self._changed = trio.Event()
+            for counter, cause in _CAUSES.items():
+                if count := int(self._notes.get(counter, 0)):
+                    loss = DataLoss(place=place, what=ACCEPTED_MESSAGES, cause=cause, count=count)
+                    await threads.run_sync(on_loss, loss)
+                    self._add(counter, -count)
+            await self._changed.wait()
+            await trio.sleep(max(1.0, writes.wait_s(trio.current_time())))
+            writes.spend()

@@ -26,6 +26,7 @@ from dep2p.storage.delivery_store import (
 )
 from dep2p.storage.group_commit import GroupCommit
 from dep2p.storage.health import StoreHealth
+from dep2p.storage.losses import OnLoss, log_loss
 
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
@@ -167,8 +168,9 @@ class _JournalCommit(GroupCommit[DeliveryBatch]):
 class Journal:
     """Writes to a `DeliveryStore` in a worker thread. A store in memory is written at once."""
 
-    def __init__(self, store: DeliveryStore) -> None:
+    def __init__(self, store: DeliveryStore, on_loss: OnLoss = log_loss) -> None:
         self.store = store
+        self.on_loss = on_loss
         self.is_durable: bool = store.is_durable
         self._changes = _Changes()
         self._commits: GroupCommit[DeliveryBatch] = _JournalCommit(store, self._changes)

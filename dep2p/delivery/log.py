@@ -119,8 +119,8 @@ class MessageLog:
             if key in heads:
                 _restore_lane(sending, heads[key], window.next_number, *stored.backlogs[key])
             if sending.lane in SLOW_LANES:  # its subscription has ended with the last run
-                self.report_unread(sending.drop_all(DROPPED))
-        self._journal.forget_lost(context.realm_id, self.lost.restore(stored.lost))
+                context.drops.lose("messages_dropped_slow_program", sending.drop_all(DROPPED))
+        self._forget(self.lost.restore(stored.lost))
         if count := sum(each.backlog for each in self.lanes.values()):
             self._counts["messages_restored"] += count
             logger.info("the outbox has %d stored messages for %d readers", count, len(heads))
@@ -421,9 +421,7 @@ class MessageLog:
         )
         if message.topic and message.lane != UNASKED_LANE and not (message.was_refused or message.reason == NOT_TAKEN):
             self.context.gaps.add(message.peer, message.topic)
-        forgotten = self.lost.add(lost)
-        self._counts["messages_lost_forgotten"] += len(forgotten)
-        self._journal.forget_lost(self.context.realm_id, forgotten)
+        self._forget(self.lost.add(lost))
         self._lost_unsaid += 1
         if not self._lost_lines.take(trio.current_time()):
             also = f" (and {self._lost_unsaid - 1} others before it)" if self._lost_unsaid > 1 else ""
@@ -438,11 +436,9 @@ class MessageLog:
             )
         return lost
 
-    def report_unread(self, count: int) -> None:
-        """Report the messages that a slow subscription has left in its lane. Their senders have forgotten them."""
-        if count:
-            self._counts["messages_dropped_slow_program"] += count
-            logger.warning("a slow subscription has ended before it read %d messages that another had handled", count)
+    def _forget(self, lost: list[LostMessage]) -> None:
+        self.context.drops.lose("messages_lost_forgotten", len(lost))
+        self._journal.forget_lost(self.context.realm_id, lost)
 
     def take_back_loss(self, message: LostMessage) -> None:
         """Forget a lost message whose acknowledgement has come after all."""

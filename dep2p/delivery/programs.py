@@ -12,7 +12,7 @@ from msgspec import msgpack
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log import MessageLog, logger
 from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
 from dep2p.gossipsub.headers import OwnHeader
@@ -101,7 +101,14 @@ class ProgramFilters:
             self._open[name] = None
             self._ended.pop(name, None)
             self._returning.pop(name, None)
-            self._overdue.pop(name, None)
+            if name in self._overdue:
+                del self._overdue[name]
+                self._context.counts["programs_returned_late"] += 1
+                logger.warning(
+                    "a program subscribed to %r again over a minute after this node's start, and may have missed "
+                    "messages: start it with its node, or give it a durable name",
+                    name,
+                )
             self.on_opened()
         else:
             del self._open[name]
@@ -372,7 +379,7 @@ class ProgramFeed:
         for topic, count in gaps.counts(_RETURNING).items():
             if self._logged.programs(topic):
                 gaps.remove(_RETURNING, {topic: count})
-                if self.filters.was_read(topic):
+                if self.filters.was_read(topic) or self.filters.is_overdue(topic):
                     self.report_gap(topic, count)
 
     def subscriptions_changed(self, name: str, *, has_new: bool) -> None:

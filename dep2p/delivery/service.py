@@ -196,6 +196,7 @@ class ReliableDelivery:
                         sending.resume()
                     task_status.started()
                     nursery.start_soon(self._close_idle)
+                    nursery.start_soon(self.context.drops.run, self._journal.store.location, self._journal.on_loss)
                     await self.context.due.run()
                 finally:  # before the nursery closes, after which it takes no task
                     self.context.nursery = None

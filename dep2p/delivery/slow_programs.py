@@ -62,26 +62,24 @@ class SlowPrograms:
         return True
 
     def _miss(self, subscription: Subscription, message_id: bytes) -> None:
-        self._context.counts["messages_dropped_slow_program"] += 1
+        self._context.drops.lose("messages_dropped_slow_program")
         subscription.put_missed(1)
         self._release(message_id)
 
     async def _feed(self, subscription: Subscription, lane: PeerSender) -> None:
-        pause_s, unread = _POLL_S[0], 0
+        pause_s = _POLL_S[0]
         try:
             while lane.backlog:
                 first = next(iter(lane.core.unsettled.values()), None)
                 if first is not None and (subscription.is_over or subscription.has_room(len(first.body))):
                     await self._give(subscription, first)
                     lane.finish([first])
-                    unread += subscription.is_over
                     pause_s = _POLL_S[0]
                 else:
                     await trio.sleep(pause_s)
                     pause_s = min(2 * pause_s, _POLL_S[1])
         finally:
             del self._lanes[subscription]
-            self._log.report_unread(unread)  # if the node stops, its next run reports the rest
 
     async def _give(self, subscription: Subscription, kept: Receipt) -> None:
         record = decode_topic_record(kept.body)
@@ -93,6 +91,7 @@ class SlowPrograms:
             self._miss(subscription, message.id)
             return
         if subscription.is_over:
+            self._context.drops.lose("messages_dropped_slow_program")
             self._release(message.id)
         else:
             self._put([subscription], message, author, payload)

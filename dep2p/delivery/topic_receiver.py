@@ -319,7 +319,8 @@ class TopicReceiver:
         elif arrival.is_kept or arrival.is_from_client:  # a client's message is only for readers that have not left
             self._programs.forget(arrival)
             if not arrival.is_kept and self._programs.filters.is_overdue(message.topic):
-                self._context.counts["messages_dropped_program_gone"] += 1
+                self._context.drops.lose("messages_dropped_program_gone")
+                self._programs.report_gap(message.topic, 1)
             if self._programs.may_come_by_gossip(arrival):
                 self._pubsub.logged.mark_seen(message)
             settle(arrival, "kept")

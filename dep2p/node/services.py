@@ -157,7 +157,7 @@ class NodeServices:
         """The open SQLite stores."""
         self.session_registry: SessionHandlers = SessionHandlers()
         self._outbox_on_disk = outbox != "memory" and data_dir is not None
-        self.journal: Journal = Journal(MemoryDeliveryStore())
+        self.journal: Journal = Journal(MemoryDeliveryStore(), self.losses.add)
         self.queue_store: NodeQueueStore = NodeQueueStore(
             queues or QueueSettings(), data_dir, host.peer_id, self.fairness, self.losses.add
         )
@@ -169,7 +169,7 @@ class NodeServices:
             store = await StoreCalls(str(path)).open(
                 lambda: SqliteDeliveryStore(path, self.losses.add, is_on_device=is_leaf)
             )
-            self.journal = Journal(store)
+            self.journal = Journal(store, self.losses.add)
             self.files[DELIVERY_STORE] = store
         await nursery.start(self.fairness.run)
         await nursery.start(self.journal.run)

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dep2p.api.control.losses import MQTT_MESSAGES, DataLoss
+from dep2p.api.control.losses import DROPS, DataLoss
 from dep2p.base.files.formats import LOSSES
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.files.stored_json import JsonListFile
@@ -68,7 +68,7 @@ class LossRecord:
             earlier = by_key.pop(_key(loss), None)
             count = loss.count if earlier is None or loss.count is None else loss.count + (earlier.count or 0)
             self.unacknowledged = (*by_key.values(), replace(loss, count=count, noticed_at_s=round(time.time(), 3)))
-            if loss.what != MQTT_MESSAGES:
+            if loss.what not in DROPS:
                 self.latest = self.unacknowledged[-1]
             if self._file is not None:
                 try:

@@ -73,16 +73,22 @@ class BrokerSpace:
         """Asks for the next page of a session's backlog."""
         self.backlog_bytes_max = backlog_bytes_max
         self.free_bytes: int = bytes_max
-        self.unrecorded_drops: int = 0
-        """Messages that full backlogs have dropped, and that are not among the node's losses yet."""
+        self.unrecorded_drops: Counter[str] = Counter()
+        """By counter, the acknowledged messages that were dropped and are not among the node's losses yet."""
         self.held_jobs: Counter[int] = Counter()
         """The ids of the jobs in all backlogs."""
         self._tokens = MemberShares[str](bytes_max)
 
-    def add_drops(self, count: int) -> None:
+    def lose(self, counter: str, count: int = 1, *, qos: int = 1) -> None:
+        """Count dropped messages. Above QoS 0 they were acknowledged, so they become a loss of the node."""
+        self.counts[counter] += count
+        if count and qos:
+            self.add_drops(counter, count)
+
+    def add_drops(self, counter: str, count: int) -> None:
         """Change `unrecorded_drops`. It is on disk before the messages are acknowledged, so a crash hides none."""
-        self.unrecorded_drops += count
-        self.journal.put(DROPS_KEY, (lambda: self.unrecorded_drops) if self.unrecorded_drops else None)
+        self.unrecorded_drops += Counter({counter: count})
+        self.journal.put(DROPS_KEY, (lambda: dict(self.unrecorded_drops)) if self.unrecorded_drops else None)
 
     def charge(self, size_bytes: int, token: str) -> None:
         """Count the memory of a token's client, or free it with a negative size."""

@@ -123,8 +123,7 @@ class MqttBroker:
     def _end_revoked(self, now: float) -> None:
         for token in [each for each in self._by_token if self.rights_of(each) is None]:
             for session in [each for each in self._by_token[token] if each.outlet is None]:
-                self.space.counts["messages_dropped_denied"] += session.backlog.count
-                self.end(session, now)
+                self.space.lose("messages_dropped_denied", self.end(session, now))
 
     def add(self, client_id: str, record: SessionRecord, rights: RightSet) -> MqttSession:
         """Add a new or a stored session."""
@@ -174,7 +173,7 @@ class MqttBroker:
         for seq in seqs:
             entry = session.backlog.entries.get(seq)
             if entry is not None and not session.may_read(self._table.route(entry.message.topic).name):
-                self.space.counts["messages_dropped_denied"] += 1
+                self.space.lose("messages_dropped_denied")
                 session.finish(seq)
 
     def attach(self, session: MqttSession, outlet: Outlet, will: Will | None, connack: bytes, now: float) -> None:
@@ -211,8 +210,7 @@ class MqttBroker:
     def _end_moved(self, session: MqttSession, now: float) -> None:
         self._dismiss(session, MqttError(ReasonCode.SESSION_TAKEN_OVER, "the client has moved to another site"), now)
         if not session.is_over:
-            self.space.counts["messages_dropped_client_moved"] += session.backlog.count
-            self.end(session, now)
+            self.space.lose("messages_dropped_client_moved", self.end(session, now))
 
     def _presence_changed(self, session: MqttSession, now: float) -> None:
         for text in session.record.filters:
@@ -231,16 +229,16 @@ class MqttBroker:
         record = session.record
         left_at_s = record.left_at_s = counted_from(record.left_at_s, now)
         if now >= left_at_s + record.expiry_s:
-            self.space.counts["messages_dropped_session_expired"] += record.expiry_s and session.backlog.count
-            self.end(session, now)
+            unread = self.end(session, now)
+            self.space.lose("messages_dropped_session_expired", unread if record.expiry_s else 0)
             return
         if record.will is not None and now >= left_at_s + record.will.delay_s:
             self._publish_will(session, now)
         wait_s = record.expiry_s if record.will is None else min(record.expiry_s, record.will.delay_s)
         self._due[session] = left_at_s + wait_s
 
-    def end(self, session: MqttSession, now: float) -> None:
-        """Delete a session that has no connection."""
+    def end(self, session: MqttSession, now: float) -> int:
+        """Delete a session that has no connection. Return how many of its messages no client has confirmed or gets."""
         del self.sessions[session.client_id]
         del self._by_token[session.record.token][session]
         if not self._by_token[session.record.token]:
@@ -251,8 +249,10 @@ class MqttBroker:
             self.unsubscribe(session, text)
         self.dispatch.reassign(session, now)
         self._publish_will(session, now)
+        unread = max(0, session.backlog.count - len(session.progress.released))
         session.discard()
         self.dispatch.jobs.keep_only(self._table.groups, now)
+        return unread
 
     # Wills
 

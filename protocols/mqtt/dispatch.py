@@ -169,7 +169,7 @@ class MqttDispatch:
             if group in self.table.route(message.topic).groups:
                 self._assign(group, sites, message, now)
             else:  # another site has sent it under a filter that does not match
-                self.space.counts["messages_dropped_denied"] += 1
+                self.space.lose("messages_dropped_denied", qos=message.qos)
         if group.review_room():
             self.on_room_changed()
 
@@ -187,7 +187,7 @@ class MqttDispatch:
             chosen.deliver(BacklogEntry(message, message.qos, share=group.text))
             self.realm.wake(chosen)
         elif chosen is None:
-            self.space.counts["messages_dropped_denied"] += 1
+            self.space.lose("messages_dropped_denied", qos=message.qos)
 
     def to_own_groups(
         self,
@@ -263,8 +263,7 @@ class MqttDispatch:
                     self.take_over(copy, now)
                 elif is_final:
                     self.copies.drop(job_id)
-                    self.space.counts["messages_dropped_site_gone"] += 1
-                    self.space.add_drops(1)
+                    self.space.lose("messages_dropped_site_gone")
 
     def reassign(self, session: MqttSession, now: float) -> None:
         """Give the shared messages of a disconnected session to others: to connected ones, or any if it has ended."""

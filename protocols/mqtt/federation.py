@@ -226,10 +226,10 @@ class Federation:
         # The site may have lost a right while its messages waited.
         by_topic = {message.topic: message for message in update.messages()}
         allowed = {topic: self._allows(site, RightKind.SUBSCRIBE, each) for topic, each in by_topic.items()}
-        denied = [seq for seq, entry in update.entries if not allowed[entry.message.topic]]
-        for seq in denied:
+        denied = [(seq, entry.qos) for seq, entry in update.entries if not allowed[entry.message.topic]]
+        for seq, qos in denied:
             site.backlog.finish(seq)
-            self._space.counts["messages_dropped_denied"] += 1
+            self._space.lose("messages_dropped_denied", qos=qos)
         if denied:
             update.entries = [each for each in update.entries if each[0] in site.backlog.entries]
         sealed = {topic: self._realm.seals(self._table.route(topic).name) for topic in by_topic}
@@ -345,7 +345,7 @@ class Federation:
         message = entry.message
         route = self._table.route(message.topic)
         if route.is_local or not self._realm.allows(site.peer, RightKind.PUBLISH, route.name):
-            self._space.counts["messages_dropped_denied"] += 1
+            self._space.lose("messages_dropped_denied", qos=message.qos)
         elif message.expires_at_s is not None and message.expires_at_s < now:
             self._space.counts["messages_expired"] += 1
         elif not entry.share:
@@ -361,7 +361,7 @@ class Federation:
         elif group is None and message.qos and self._dispatch.jobs.is_expected(entry.share, now):
             self._dispatch.jobs.add(entry.share, message)
         else:
-            self._space.counts["messages_dropped_session_expired"] += 1
+            self._space.lose("messages_dropped_session_expired", qos=message.qos)
 
     # Outages
 

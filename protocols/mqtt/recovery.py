@@ -142,7 +142,7 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
                 value, type=tuple[bytes, int]
             )
         elif key == DROPS_KEY:
-            broker.space.unrecorded_drops += decode(value, type=int)
+            broker.space.unrecorded_drops.update(decode(value, type=dict[str, int]))
         elif key.startswith(WILL_KEY):
             will, updated = decode(value, type=tuple[MqttMessage, list[PeerId]])
             broker.dispatch.realm.publish_soon(broker.dispatch.table.route(will.topic).name, will, updated)

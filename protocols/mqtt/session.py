@@ -183,8 +183,7 @@ class MqttSession:
                 self.dropped += 1
         elif not self.backlog.add(entry, shared, self.outlet is None):
             self.dropped += 1
-            self._space.counts["messages_dropped_backlog_full"] += 1
-            self._space.add_drops(1)
+            self._space.lose("messages_dropped_backlog_full")
             self._space.on_dropped(self.client_id, entry.message, "buffer full")
         else:
             self._send_entries(now)
@@ -260,7 +259,10 @@ class MqttSession:
             data = encode_publish(outlet.is_v5, shown, flags, packet_id, entry.identifiers, now)
         is_expired = is_new and message.expires_at_s is not None and message.expires_at_s < now
         if is_expired or len(data) > outlet.packet_bytes_max:
-            self._space.counts["messages_expired" if is_expired else "messages_dropped_too_large"] += 1
+            if is_expired:  # its publisher has asked for that
+                self._space.counts["messages_expired"] += 1
+            else:
+                self._space.lose("messages_dropped_too_large")
             self._space.on_dropped(self.client_id, message, "expired" if is_expired else "too large")
             self.finish(seq)
             return

@@ -177,9 +177,8 @@ class MqttSite:
 
     def discard(self) -> None:
         """Remove the link from memory and from the store."""
-        self._space.counts["messages_dropped_site_gone"] += len(self.backlog.entries)
-        if self.backlog.entries:
-            self._space.add_drops(len(self.backlog.entries))
+        for entry in self.backlog.entries.values():
+            self._space.lose("messages_dropped_site_gone", qos=entry.qos)
         self.lodge(dict.fromkeys(self.wills))
         self.backlog.discard()
         self._space.journal.put(SITE_KEY + self.peer, None)
@@ -191,8 +190,7 @@ class MqttSite:
         """Keep a message until the site has it."""
         if not self.backlog.add(entry):
             self.dropped += 1
-            self._space.counts["messages_dropped_site_full"] += 1
-            self._space.add_drops(1)
+            self._space.lose("messages_dropped_site_full", qos=entry.qos)
         elif not entry.share:
             self.last_unshared = self.backlog.last
 

@@ -25,8 +25,7 @@ class WaitingJobs:
             self.backlogs[text] = MqttBacklog(self._space, partition)
             self._space.journal.put(JOBS_KEY + text, lambda: {"partition": partition})
         if not self.backlogs[text].add(BacklogEntry(message, message.qos, share=text), is_owed=is_owed):
-            self._space.counts["messages_dropped_backlog_full"] += 1
-            self._space.add_drops(1)
+            self._space.lose("messages_dropped_backlog_full")
 
     def first(self, text: str) -> MqttMessage | None:
         """Return the oldest job."""
@@ -52,7 +51,7 @@ class WaitingJobs:
     def keep_only(self, subscribed: Container[str], now: float) -> None:
         """Delete the jobs of subscriptions that have ended, as MQTT demands."""
         for text in [each for each in self.backlogs if each not in subscribed and not self.is_expected(each, now)]:
-            self._space.counts["messages_dropped_session_expired"] += len(self.backlogs[text].entries)
+            self._space.lose("messages_dropped_session_expired", len(self.backlogs[text].entries))
             self._kept_until_s.pop(text, None)
             self.backlogs.pop(text).discard()
             self._space.journal.put(JOBS_KEY + text, None)

@@ -5,7 +5,9 @@ from typing import Final
 from dep2p.api.control.reply import Reply
 
 MQTT_MESSAGES: Final = "acknowledged MQTT messages"
-"""What a full backlog loses. Unlike other losses, that is no fault of a store, so the daemon stays ready."""
+ACCEPTED_MESSAGES: Final = "accepted messages"
+DROPS: Final = MQTT_MESSAGES, ACCEPTED_MESSAGES
+"""What the broker and the log drop. Unlike other losses, that is no fault of a store, so the daemon stays ready."""
 
 
 class DataLoss(Reply, frozen=True, kw_only=True):

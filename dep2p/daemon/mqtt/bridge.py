@@ -162,8 +162,7 @@ class MqttBridge:
             retry_s = 1.0 if trio.current_time() - started_at > _RETRY_MAX_S else min(2 * retry_s, _RETRY_MAX_S)
             await trio.sleep(retry_s)
         if (old := broker.sessions.get(BRIDGE_CLIENT_ID)) is not None and old.record.token == BRIDGE_LOGIN:
-            broker.space.counts["messages_dropped_session_expired"] += old.backlog.count
-            broker.end(old, self._site.clock())
+            broker.space.lose("messages_dropped_session_expired", broker.end(old, self._site.clock()))
 
     def _subscribe(self, access: ClientAccess) -> None:
         """Make the session match the settings, so that it collects messages even before the first connection."""

@@ -1,4 +1,4 @@
-"""Records the acknowledged messages that a full backlog has dropped, so that `dep2p check` does not forget them."""
+"""Records the acknowledged messages that the broker has dropped, so that `dep2p check` does not forget them."""
 
 from typing import Final
 
@@ -10,7 +10,16 @@ from dep2p.base.token_bucket import TokenBucket
 from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.storage.losses import OnLoss
 
-_CAUSE: Final = "their backlog had reached mqtt.backlog_bytes_max or mqtt.memory_bytes_max, or their site has left"
+_LIMITS: Final = "mqtt.backlog_bytes_max or mqtt.memory_bytes_max"
+_CAUSES: Final = {
+    "messages_dropped_backlog_full": f"a backlog in `dep2p mqtt clients` had reached {_LIMITS}",
+    "messages_dropped_site_full": f"the backlog for another site had reached {_LIMITS}",
+    "messages_dropped_site_gone": "their site has left, or did not return",
+    "messages_dropped_session_expired": "their session expired, or the last client left their shared subscription",
+    "messages_dropped_client_moved": "their client moved to another site, where it got only what was published later",
+    "messages_dropped_too_large": "they exceeded their client's maximum packet size",
+    "messages_dropped_denied": "a client or a site lacked the right for them",
+}
 
 
 class DroppedMessages:
@@ -24,9 +33,9 @@ class DroppedMessages:
 
     async def record(self, *, is_last: bool = False) -> None:
         """Record the new drops."""
-        count = self._space.unrecorded_drops
-        if count and (is_last or not self._writes.take(trio.current_time())):
-            loss = DataLoss(place=self._place, what=MQTT_MESSAGES, cause=_CAUSE, count=count)
-            with trio.CancelScope(shield=True):
-                await threads.run_sync(self._on_loss, loss)
-            self._space.add_drops(-count)
+        if self._space.unrecorded_drops and (is_last or not self._writes.take(trio.current_time())):
+            for counter, count in list(self._space.unrecorded_drops.items()):
+                loss = DataLoss(place=self._place, what=MQTT_MESSAGES, cause=_CAUSES.get(counter, counter), count=count)
+                with trio.CancelScope(shield=True):
+                    await threads.run_sync(self._on_loss, loss)
+                self._space.add_drops(counter, -count)

@@ -53,13 +53,13 @@ PREFIXES = {
 """What the daemon puts before the names that a file counts; the longest match holds."""
 
 _COUNTER = re.compile(r"(^|[._])(counts|counters|counters_by_name|counts_for\(.*\))$")
-_COUNTING_CALLS = {"count": 0, "_count": 0, "_on_event": 0, "reset_state": 1}
+_COUNTING_CALLS = {"count": 0, "_count": 0, "lose": 0, "_on_event": 0, "reset_state": 1}
 """Methods that count for other files, and the position of the name among their arguments."""
 _QUOTA_CALLS = re.compile(r"(ledger\.(refuse|acquire)|load(_of\(.*\))?\.refused|\._overloaded)$")
 _METHODS = {*_COUNTING_CALLS, "add", "refuse", "refused", "acquire", "_overloaded"}
 _MAY_COUNT = re.compile(
     r"count(s|ers|ers_by_name|s_for\(.*\))(\[|\.add)|count\(|def counters|ledger\.(refuse|acquire)|\.refused\("
-    r"|_on_event\(|reset_state\("
+    r"|\.lose\(|_on_event\(|reset_state\("
 )
 
 

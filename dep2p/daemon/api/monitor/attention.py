@@ -30,7 +30,7 @@ class NodeCondition:
     figures: NodeFigures = field(default_factory=NodeFigures)
     problems: Sequence[str] = ()
     losses: Sequence[str] = ()
-    mqtt_losses: Sequence[str] = ()
+    dropped_messages: Sequence[str] = ()
     store_faults: Sequence[StoreFault] = ()
     store_checks: Sequence[StoreCheckSummary] = ()
     members: Sequence[MemberRow] = ()
@@ -170,7 +170,7 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         text = f"{_counted(node.figures.failed, 'reliable message has', 'reliable messages have')} failed"
         todo = "Read `dep2p outbox ls --failed`, then replay or drop the messages."
         yield _warn("failed", text, todo, "failed")
-    for loss in node.mqtt_losses:
-        todo = "Find the client with `dep2p mqtt clients`, then run `dep2p losses --acknowledge`."
+    for loss in node.dropped_messages:
+        todo = "Remove the cause, resend what is missing, then run `dep2p losses --acknowledge`."
         yield _warn("data_loss", loss, todo, "topics")
     yield from node.drops

@@ -267,6 +267,11 @@ SHOWN: Final = (
         "Start the program with its node, or capture the topic and give the program a durable name.",
     ),
     ShownCounters(
+        "delivery_programs_returned_late", "drops", "log",
+        "A program subscribed again over a minute after this node's start, so publishers had stopped keeping messages",
+        "The log names the topic. Start the program with its node, or capture the topic and use a durable name.",
+    ),
+    ShownCounters(
         "delivery_messages_dropped_no_room_for_readers", "drops", "topics",
         "Reliable publishes reached only their critical peers, because the list of those did not fit into the message",
         "Leave 6 bytes for each critical peer below limits.message_bytes_max and limits.headers_bytes_max.",

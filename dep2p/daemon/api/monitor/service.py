@@ -15,7 +15,7 @@ import trio
 from cachetools import FIFOCache
 
 import dep2p
-from dep2p.api.control.losses import MQTT_MESSAGES
+from dep2p.api.control.losses import DROPS
 from dep2p.api.control.monitor import (
     AnyRow,
     Attention,
@@ -328,8 +328,8 @@ class NodeMonitor:
             ],
             copies=[each for realm in realms for each in node.services(realm.realm_id).captures.lagging()],
             readers=[each for realm in realms for each in node.delivery(realm.realm_id).oldest()],
-            losses=[loss.text for loss in node.losses.unacknowledged if loss.what != MQTT_MESSAGES],
-            mqtt_losses=[loss.text for loss in node.losses.unacknowledged if loss.what == MQTT_MESSAGES],
+            losses=[loss.text for loss in node.losses.unacknowledged if loss.what not in DROPS],
+            dropped_messages=[loss.text for loss in node.losses.unacknowledged if loss.what in DROPS],
             store_faults=store_faults(control),
             store_checks=msgspec.convert(node.queue_store.status(), StoreOwnershipSummary).checks,
             members=members,
