@@ -308,6 +308,7 @@ def restore(
                 f"the backup lacks {name}, so a restore ends its MQTT sessions: their waiting messages are not "
                 "delivered, and clients must subscribe again"
             )
+        run.advise(f"the backup lacks what the node accepted after {made}; what was waiting then is delivered again")
         if restoring.replaced_entries(files):
             ask(
                 run,

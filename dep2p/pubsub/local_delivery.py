@@ -30,6 +30,7 @@ from dep2p.pubsub.peer_links import PubSubLinks
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
 from dep2p.pubsub.trace_sink import RouterTrace
+from dep2p.pubsub.validation import Validation
 from dep2p.types import PeerId
 
 
@@ -39,6 +40,7 @@ class DeliveryOwner(Protocol):
     params: GossipParams
     hubs: PubSubHubs
     logged: LoggedTopics
+    validation: Validation
     retaining: dict[object, list[RouterMessage]]
 
 
@@ -127,6 +129,12 @@ class LocalReaders:
             self._counters["messages_delivered_local"] += len(messages)
             self._put_all(readers, messages, bodies, None, trio.current_time())
 
+    def hear_unjudged(self, message: RouterMessage) -> None:
+        """Note a message before its validators run, so that one that they refuse or delay does not count as missed."""
+        if self.on_heard is not None and not self._owner.logged.is_brought(message.headers):
+            for state in self._matching(message.topic):
+                self.on_heard(state, message.author, int.from_bytes(message.seqno), 1)
+
     def deliver(self, deliver: Deliver, now: float) -> None:
         """Deliver one message that the router has accepted."""
         states, is_read = self._matching(deliver.message.topic), False
@@ -134,9 +142,10 @@ class LocalReaders:
             self._backpressure.hold_back(deliver.peer, deliver.message.topic)
         if not deliver.message.headers.is_plain and self._owner.logged.is_brought(deliver.message.headers):
             return
+        is_unheard = deliver.peer is not None and deliver.message.topic not in self._owner.validation.by_topic
         for state in states:
             state.activity.note(deliver.message, deliver.peer)
-            if self.on_heard is not None and deliver.peer is not None:
+            if self.on_heard is not None and is_unheard:
                 self.on_heard(state, deliver.message.author, int.from_bytes(deliver.message.seqno), 1)
             is_read = is_read or bool(state.subscriptions)
         if is_read:

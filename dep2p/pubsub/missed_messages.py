@@ -12,7 +12,6 @@ import trio
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
 from dep2p.errors import Dep2pError, HandlerError, RateLimitedError
 from dep2p.gossipsub.missed import Heard
-from dep2p.gossipsub.patterns import matches
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.realm.marks import HUBS_FEATURE
@@ -163,7 +162,7 @@ class MissedMessages:
             was_disconnected = False
             await trio.sleep(_REORDER_S)
             await self._pubsub.joined.holds.wait_until_reading()
-            is_settled = heard.is_whole or not self._is_counted(topic)
+            is_settled = heard.is_whole or topic.is_over
             published = 0 if is_settled else (await self._ask(peer, topic.name, heard.checked + 1, heard.fence))[0]
         except RateLimitedError:
             if not topic.is_over:
@@ -181,7 +180,7 @@ class MissedMessages:
         heard.was_cut_off, heard.failures = False, 0
         await trio.sleep(_SETTLE_S)
         await self._pubsub.joined.holds.wait_until_reading()
-        if missed := heard.settle(published if self._is_counted(topic) else 0):
+        if missed := heard.settle(0 if topic.is_over else published):
             self._counts["dropped_in_transit"] += missed
             for subscription in topic.subscriptions:
                 subscription.put_missed(missed)
@@ -189,10 +188,6 @@ class MissedMessages:
     @property
     def _timeout_s(self) -> float:
         return self._membership.topology.timeout_s(_TIMEOUT_S, 3)
-
-    def _is_counted(self, topic: SharedTopic) -> bool:
-        """A message that a validator refused is not missed, and cannot be told from one that is."""
-        return not topic.is_over and not any(matches(topic.name, name) for name in self._pubsub.validators.by_topic)
 
     async def _ask(self, peer: PeerId, name: str, low: int, high: int) -> tuple[int, int]:
         """Return the author's count for a range, and its last number."""

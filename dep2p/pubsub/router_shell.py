@@ -136,6 +136,7 @@ class RouterShell:
             on_held=lambda is_held: (holds.hold if is_held else holds.release)(self.validation),
             access=access,
         )
+        self.validation.on_asked = self.local.hear_unjudged
         self._receiver: RpcReceiver = RpcReceiver(
             self, self.router, self.links, self.validation, access, self.joined.matching
         )

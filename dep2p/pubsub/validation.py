@@ -107,6 +107,8 @@ class Validation:
         """Messages that wait for a certificate or a key, and the time since which they do."""
         self._early_bytes = 0
         self.by_topic: dict[str, list[Validator]] = {}
+        self.on_asked: Callable[[RouterMessage], None] = lambda _message: None
+        """Called with each neighbour's message that goes to validators."""
 
     def __len__(self) -> int:
         return len(self._waiting) + self._at_work + self._passed
@@ -208,6 +210,7 @@ class Validation:
             return
         validators = self.by_topic.get(message.topic)
         if validators:
+            self.on_asked(message)
             self._ask(ticket, message, peer, list(validators))
         else:
             self._judge.judged(ticket, _ACCEPT)

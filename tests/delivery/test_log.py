@@ -256,3 +256,15 @@ async def test_what_a_slow_subscription_leaves_unread_at_a_restart_is_counted(fl
     async with fleet.running("reader") as reader:
         assert (before + reader.delivery().counts)["messages_dropped_slow_program"] == 9
         assert not reader.delivery().outbox()
+    async with fleet.running("reader") as reader:
+        assert [each.count for each in reader.losses.unacknowledged] == [9]
+
+
+@in_a_fleet
+async def test_failed_messages_beyond_their_list_stay_among_the_losses(fleet):
+    async with fleet.running("device", delivery_lost_items_max=2) as device:
+        for body in numbers(5):
+            await device.publish_reliably("a", body, [Identity.generate().peer_id], ttl_s=1)
+        await trio.sleep(10)
+        assert [each.count for each in device.losses.unacknowledged] == [3]
+        assert device.losses.latest is None  # the node stays ready

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dep2p import Identity, Lagged, Limits, Node, NoPeersSubscribedError, Realm
+from dep2p.gossipsub.events import Verdict
 from dep2p.gossipsub.missed import Heard, PublishLog
 from dep2p.protocols.realm import member_table
 from dep2p.protocols.realm.peer_selection import PeerSelection
@@ -75,13 +76,19 @@ async def test_a_request_to_a_topic_names_a_subscriber_that_is_down(autojump_clo
             assert peer in answers.result().missing
 
 
+@pytest.mark.parametrize("validates", [False, True])
 @pytest.mark.parametrize("goes_on", [False, True])
-async def test_a_subscriber_learns_how_many_messages_a_partition_cost(autojump_clock, goes_on):
+async def test_a_subscriber_learns_how_many_messages_a_partition_cost(autojump_clock, goes_on, validates):
     network = MemoryNetwork()
     async with pubsub_nodes(2, network=network) as (author, reader), reader.subscribe("sensors.*") as messages:
         await until(lambda: author.pubsub().peers("sensors.a"))
         await author.publish("sensors.a", b"first")
         assert await take(messages, 1) == [b"first"]
+        if validates:
+            (await reader.join("sensors.a")).add_validator(lambda each: each.body != b"odd" or Verdict.IGNORE)
+            for body in (b"odd", b"odd", b"valid"):
+                await author.publish("sensors.a", body)
+            assert await take(messages, 1) == [b"valid"]
         network.partition(author.peer_id, reader.peer_id)
         await author.disconnect(reader.peer_id)
         await until(lambda: not author.pubsub().peers())
@@ -95,7 +102,7 @@ async def test_a_subscriber_learns_how_many_messages_a_partition_cost(autojump_c
             assert await take(messages, 1) == [b"later"]
         with trio.fail_after(120):
             assert await anext(messages) == Lagged(3)
-        assert reader.counters()["missed_messages_dropped_in_transit"] == 3
+        assert reader.counters()["missed_messages_dropped_in_transit"] == 3 + validates  # for each joined name
 
 
 async def test_an_author_of_other_topics_causes_no_false_notice(autojump_clock):

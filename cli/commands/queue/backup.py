@@ -48,6 +48,7 @@ def restore(
             _report(run, "checked", file, backups.check_backup(file))
             return
         path = _store_path(run)
+        run.advise("the backup lacks the messages that were queued later; what was waiting then is delivered again")
         if path.exists():
             ask(run, f"replace all queues in {printable(str(path))} with the backup?", yes=yes)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -103,3 +103,4 @@ async def test_what_a_moved_client_leaves_behind_is_counted_under_that_cause(aut
         await trio.sleep(5)
         drops = {name: count for name, count in one.server.counts.items() if "dropped" in name and count}
         assert drops == {"messages_dropped_client_moved": 1}
+        assert [(each.count, "moved" in each.cause) for each in one.node.losses.unacknowledged] == [(1, True)]

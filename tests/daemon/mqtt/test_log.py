@@ -2,6 +2,7 @@
 
 import trio
 
+from dep2p import Lagged
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.delivery.test_log import in_a_fleet, read
@@ -30,7 +31,7 @@ async def test_a_backlog_that_is_larger_than_a_connected_session_arrives_whole(a
 async def test_a_backlog_waits_for_a_late_program_and_its_loss_is_counted(fleet):
     async with Site(fleet.hub).running() as site:
         device = await site.connect()
-        for late_s, expected in ((30, [b"open"]), (400, [])):
+        for late_s, expected, lost in ((30, [b"open"], []), (400, [Lagged(1)], [1])):
             await fleet.leave_subscribed("valve", "command")
             assert await device.publish("command", b"open", 1) == 0
             fleet.network.partition(fleet.hub.peer_id, fleet.identities["valve"].peer_id)
@@ -40,7 +41,8 @@ async def test_a_backlog_waits_for_a_late_program_and_its_loss_is_counted(fleet)
                 await trio.sleep(60 + late_s)
                 async with valve.subscribe("command") as commands:
                     assert await read(commands) == expected
-                assert valve.counters().get("delivery_messages_dropped_program_gone", 0) == 1 - len(expected)
+                assert [each.count for each in valve.losses.unacknowledged] == lost
+                assert valve.counters()["delivery_programs_returned_late"] == 1
 
 
 async def test_qos_0_does_not_overtake_qos_1_between_sites(autojump_clock):
