@@ -102,6 +102,7 @@ async def test_a_subscriber_learns_how_many_messages_a_partition_cost(autojump_c
             assert await take(messages, 1) == [b"later"]
         with trio.fail_after(120):
             assert await anext(messages) == Lagged(3)
+        await trio.sleep(120)
         assert reader.counters()["missed_messages_dropped_in_transit"] == 3 + validates  # for each joined name
 
 
