@@ -14,6 +14,7 @@ from dep2p.host.connections.circuit_limit import CircuitLimit
 from dep2p.host.interface import PeerConnected, PeerDisconnected
 from dep2p.host.transports.relay import client
 from dep2p.host.transports.relay.messages import HOP
+from dep2p.identity import Identity
 
 pytestmark = pytest.mark.real
 
@@ -75,6 +76,9 @@ async def test_relay_refuses_a_peer_without_a_reservation(open_host: Any) -> Non
         with pytest.raises(PeerNotFoundError, match="no reservation"):
             await dialler.dial(target.peer_id, [addr])
         assert middle.counters()["relay_refused_no_reservation"] == 1
+        absent = Identity.generate().peer_id
+        with pytest.raises(PeerNotFoundError, match="waits for it to connect"):
+            await middle.dial(absent, [f"{middle.listen_addrs()[0]}/p2p-circuit/p2p/{absent}"])
 
 
 async def test_relay_is_off_by_default(two_hosts: Any) -> None:

@@ -366,6 +366,8 @@ class RelayClient:
         """Return a connection to the relay in the address. Raises UpgradeError."""
         if address.relay is None:
             raise UpgradeError("the address names no relay")
+        if address.relay == self._host.peer_id:
+            raise UpgradeError("this node is its relay, and waits for it to connect")
         base = address.text.removesuffix(f"/p2p/{address.relay}/p2p-circuit")
         try:
             relay = await self._host.dial(address.relay, [base])
