@@ -16,6 +16,7 @@ from dep2p.client.opening import target_of, transport_for
 from dep2p.client.queues.calls import BrokerCalls, queue_path
 from dep2p.client.reconnection.outages import NOT_NOW
 from dep2p.client.topics import TopicPlace
+from dep2p.client.transport import ANSWER_TIMEOUT_S
 from dep2p.config.target import TargetArguments
 from dep2p.errors import (
     DeliveryQueueFullError,
@@ -72,10 +73,12 @@ class QueueConnection:
         """Carry out an administrative request."""
         return self._retried(lambda: self._calls.operate(request), PartitionMovedError)
 
-    def post(self, route: str, body: Struct, reply: type[S]) -> S:
+    def post(self, route: str, body: Struct, reply: type[S], timeout_s: float = ANSWER_TIMEOUT_S) -> S:
         """Call a route below the queue's path."""
         path, fields = f"{queue_path(self.options.queue)}/{route}", reply_fields(body)
-        return self._retried(lambda: self._calls.ask(reply, "POST", path, fields), QueueFullError, RateLimitedError)
+        return self._retried(
+            lambda: self._calls.ask(reply, "POST", path, fields, timeout_s=timeout_s), QueueFullError, RateLimitedError
+        )
 
     def publish(self, topic: str, body: bytes, headers: dict[str, object], *, retain: bool) -> None:
         """Publish to a topic; return when the daemon's outbox or a keeper has the message. A retry may repeat it."""

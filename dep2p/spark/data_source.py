@@ -186,7 +186,8 @@ class _SinkWriter:
             query_id, batch_id = map(context.getLocalProperty, ("sql.streaming.queryId", "streaming.sql.batchId"))
         if not query_id or batch_id is None:
             raise ConfigError("this Spark does not tell tasks their query and batch: use foreachBatch with txnAppId")
-        batch = SinkBatch(query_id, int(batch_id), self._daemon, self._has_order)
+        may_return = self._write_id is None or bool(self._options.txn_app_id)
+        batch = SinkBatch(query_id, int(batch_id), self._daemon, self._has_order, may_return)
         cells = (row for each in iterator for row in self._cells(each))
         return _TaskResult(write_task(self._options, batch, cells))
 
@@ -204,8 +205,7 @@ class _SinkWriter:
 
     def abort(self, messages: Sequence[_TaskResult | None], batchId: int = 0) -> None:
         if self._daemon and (finished := next(filter(None, messages), None)):
-            may_return = self._write_id is None or bool(self._options.txn_app_id)
-            discard_batch(self._options, finished.written.batch, may_return=may_return)
+            discard_batch(self._options, finished.written.batch)
 
 
 class _BatchWriter(_SinkWriter, DataSourceArrowWriter):

@@ -6,6 +6,7 @@ queue's last number tells an attempt how an earlier one has begun.
 
 import hashlib
 import logging
+import os
 from base64 import b64encode
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -30,6 +31,8 @@ _logger = logging.getLogger("dep2p.spark")
 
 _ROW_BITS: Final = 30
 _ROWS_MAX: Final = 1 << _ROW_BITS - 2
+_SORT_TIMEOUT_S: Final = 3_600.0
+"""The first step of a commit sorts the batch. After a timeout, each further attempt would begin that anew."""
 
 
 class SinkBatch(NamedTuple):
@@ -39,6 +42,8 @@ class SinkBatch(NamedTuple):
     number: int
     daemon: calls.StageInfo | None
     has_order: bool = False
+    may_return: bool = True
+    """False for a batch write without ``txnAppId``, which has neither a second attempt nor a next batch."""
 
     @property
     def stage(self) -> str:
@@ -58,11 +63,19 @@ def commit_batch(
     Raises ConfigError if the queue has a later batch of the query or this one with another number of rows, and the
     errors of a publish.
     """
+    if not tasks:
+        with (
+            suppress(Dep2pError),
+            closing(QueueConnection(replace(options, retry_timeout_ms=0))) as connection,
+            _noticing_losses(connection, options, batch),
+        ):
+            pass  # an empty batch is noted, but succeeds even without its queue
+        return
     with closing(QueueConnection(options)) as connection, _noticing_losses(connection, options, batch):
         if batch.daemon is not None:
             for call in unstaged:
                 connection.post("stage", call, calls.StageInfo)
-            _publish(connection, batch, tasks, lambda it: connection.post("commit", it, calls.StageProgress).published)
+            _publish(connection, batch, tasks, partial(_commit_step, connection))
             return
         with closing(StagedRows(None)) as rows:
             for call in unstaged:
@@ -71,34 +84,52 @@ def commit_batch(
             _publish(connection, batch, tasks, lambda it: max(rows.publish(it, target), default=None))
 
 
+def _commit_step(connection: QueueConnection, call: calls.CommitStage) -> int | None:
+    return connection.post("commit", call, calls.StageProgress, _SORT_TIMEOUT_S).published
+
+
 @contextmanager
 def _noticing_losses(connection: QueueConnection, options: WriteOptions, batch: SinkBatch) -> Generator[None]:
-    """Note each published batch in a local checkpoint. A batch that the queue lacks may otherwise have been empty."""
-    folder, publisher = options.checkpoint_location.removeprefix("file:"), _id_of(batch.query_id)
-    if not folder:
+    """Note the queue's last number after each batch. The queue alone cannot tell a lost batch from an empty one."""
+    if not batch.may_return:
         yield
         return
-    note, noted = Path(folder, f".dep2p-{_id_of(f'{batch.query_id}/{options.queue}')}"), batch.number
+    note, noted_batch, noted_last = _note_path(options, batch), -1, 0
     with suppress(OSError, ValueError):
-        noted = int(read_bytes(note, 64))
-    request = DescribeProducer(queue=options.queue, publisher=publisher)
-    if noted < batch.number and connection.ask(request).number <= noted << _ROW_BITS:
+        noted_batch, noted_last = map(int, read_bytes(note, 64).split())
+    request = DescribeProducer(queue=options.queue, publisher=_id_of(batch.query_id))
+    last, doubt = connection.ask(request).number, ""
+    first_unknown = 1 + max(noted_batch, last >> _ROW_BITS if last else -1)
+    if last < noted_last and noted_last >> _ROW_BITS < batch.number:
+        doubt = f"does not know all of batch {noted_last >> _ROW_BITS} of this query, which was published"
+    elif first_unknown < batch.number and (noted_batch < 0 or not options.txn_app_id):  # versions may have gaps
+        doubt = f"has no rows of the batches {first_unknown} to {batch.number - 1}, which is right if they had none"
+    if doubt:
         _logger.warning(
-            "the queue %r does not know batch %d of this query, which was published. If the queue was restored or "
-            "created again, it lacks rows, and a new checkpoint computes them again",
-            *(options.queue, noted),
+            "the queue %r %s. If it was restored or created again, a new checkpoint computes the missing rows again",
+            *(options.queue, doubt),
         )
     yield
+    last = connection.ask(request).number
     with suppress(OSError):
-        note.write_bytes(b"%d" % batch.number)
+        note.parent.mkdir(parents=True, exist_ok=True)
+        note.write_bytes(b"%d %d" % (batch.number, last))
 
 
-def discard_batch(options: ConnectorOptions, batch: SinkBatch, *, may_return: bool) -> None:
+def _note_path(options: WriteOptions, batch: SinkBatch) -> Path:
+    """A Python sink cannot reach Hadoop's file systems, so only a local checkpoint holds the note."""
+    folder = options.checkpoint_location.removeprefix("file:")
+    if not os.path.isdir(folder):
+        folder = os.path.join(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "dep2p", "sinks")
+    return Path(folder, f".dep2p-{_id_of(f'{batch.query_id}/{options.realm}/{options.peer}/{options.queue}')}")
+
+
+def discard_batch(options: ConnectorOptions, batch: SinkBatch) -> None:
     """Try to remove the staged rows of a batch that has failed, unless its next attempt needs them."""
     publisher = _id_of(batch.query_id)
     with suppress(Dep2pError), closing(QueueConnection(replace(options, retry_timeout_ms=0))) as connection:
         with suppress(ConfigError, QueueNotFoundError):  # no attempt can go on with these rows
-            if may_return and _last_number(connection, batch, publisher):
+            if batch.may_return and _last_number(connection, batch, publisher):
                 return
         connection.post("commit", calls.CommitStage(stage=batch.stage, publisher=publisher), calls.StageProgress)
 

@@ -85,7 +85,8 @@ def commit_tasks(options: WriteOptions, tasks: Sequence[WrittenTask]) -> None:
     """Publish the rows of these tasks, in their order. Raises as `commit_batch` does."""
     if last_values := [row for each in tasks for row in each.last_values]:
         _write_topics(options, last_values, is_final=True)
-    elif counts := {each.name: each.rows for each in tasks if each.rows}:
+    elif tasks and options.queue:
+        counts = {each.name: each.rows for each in tasks if each.rows}
         commit_batch(options, tasks[0].batch, counts, [call for each in tasks for call in each.unstaged])
 
 

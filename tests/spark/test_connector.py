@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
@@ -20,9 +21,10 @@ from msgspec import msgpack
 import dep2p.spark
 from bench.__main__ import main as bench
 from bench.harness.servers import free_port
-from dep2p import Realm
+from dep2p import Realm, SealedNames
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
-from dep2p.api.control.queues import StageInfo, StageRows
+from dep2p.api.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
+from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.api.resources.stages import StageFiles
 from dep2p.daemon.backup.directory import state_files
 from dep2p.errors import (
@@ -32,6 +34,7 @@ from dep2p.errors import (
     QueueFullError,
     QueueMessageNotFoundError,
     QueueNotFoundError,
+    SealedContentError,
     StoreFullError,
 )
 from dep2p.spark.batches import record_batches, task_batches
@@ -42,6 +45,7 @@ from dep2p.spark.publishing import SinkBatch, discard_batch
 from dep2p.spark.sink import commit_tasks, find_stage, write_task
 from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
 from dep2p.sync import Client
+from dep2p.testing import open_nodes
 from tests.cli.conftest import cli, home
 from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import HowtoReader
@@ -105,6 +109,11 @@ class Hub:
 def hub():
     with ExitStack() as stack:
         yield Hub(stack)
+
+
+@pytest.fixture(autouse=True)
+def own_cache(tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
 
 
 @pytest.fixture
@@ -299,7 +308,7 @@ def test_a_batch_that_is_cut_off_and_comes_again_in_other_tasks_is_published_onc
         try:
             commit_tasks(options, tasks)
         except QueueFullError:
-            discard_batch(options, batch, may_return=True)
+            discard_batch(options, batch)
         got += taken(hub, name)
         random.Random(1).shuffle(rows)
     write(options, rows, batch=batch)
@@ -307,7 +316,7 @@ def test_a_batch_that_is_cut_off_and_comes_again_in_other_tasks_is_published_onc
     assert [each for each in got if each > 90] == sorted(range(93, 100), reverse=not has_order)
     with pytest.raises(ConfigError, match="already has batch 3"):
         write(options, rows, batch=batch._replace(number=2))
-    discard_batch(options, batch._replace(number=2), may_return=True)
+    discard_batch(options, batch._replace(number=2))
     assert not stage_files(hub)
 
 
@@ -360,16 +369,49 @@ def test_staged_rows_enter_no_backup_and_go_when_their_queue_does_not_exist(hub)
         write(options, [("a", 1)])
     (file,) = set(stage_files(hub)) - others
     assert file not in [hub.folder / each for each in state_files(hub.folder)]
-    discard_batch(options, batch_of(options), may_return=True)
+    discard_batch(options, batch_of(options))
     assert not file.exists()
 
 
 async def test_staged_rows_take_at_most_half_of_the_room_on_a_disk(tmp_path, nursery, monkeypatch):
-    files, call = StageFiles(tmp_path, nursery), StageRows(stage="s", rows=msgpack.encode([(0, b"", bytes(60_000))]))
+    files = StageFiles(tmp_path, nursery, counts := Counter(), [])
+    call = StageRows(stage="s", rows=msgpack.encode([(0, b"", bytes(60_000))]))
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100_000))
-    await files.add(("one", None, None), call)
+    await files.add(None, ("one", None, None), call)
     with pytest.raises(StoreFullError, match="smaller batches"):
-        await files.add(("two", None, None), call)
+        await files.add(None, ("two", None, None), call)
+    assert [shown_as(f"control_{name}").kind for name in counts] == ["refusals"]
+
+
+async def test_a_node_without_the_key_stages_no_rows_of_a_sealed_queue(tmp_path, nursery, monkeypatch):
+    files, call = StageFiles(tmp_path, nursery, Counter(), []), StageRows(stage="s", rows=msgpack.encode([]))
+    async with open_nodes(1, sealed=SealedNames(queues=["pay"])) as (node,):
+        queues = node.queues.of(node.realms[0])
+        monkeypatch.setattr(type(queues._service.sealing._sealer._keys), "sealing_key", lambda *_: None)
+        with pytest.raises(SealedContentError):
+            await files.add(queues, ("pay", None, None), call)
+        assert not os.listdir(tmp_path)
+        await files.add(queues, ("plain", None, None), call)
+
+
+def test_check_shows_a_stalled_batch_until_its_job_finishes_it(hub, cli):
+    options, rows, others = small_queue(hub, "stalled"), [("a", each) for each in range(5)], set(stage_files(hub))
+    with pytest.raises(QueueFullError):
+        write(options, rows)
+    (file,) = set(stage_files(hub)) - others
+    os.utime(file, (time.time() - 600,) * 2)
+    hub.restart()
+    while not hub.client.status().problems:
+        time.sleep(0.01)
+    assert "'stalled' lacks part of a batch" in cli("--data-dir", str(hub.folder), "check").out
+    taken(hub, "stalled")
+    write(options, rows)
+    assert not hub.client.status().problems
+
+
+def test_a_task_may_have_more_rows_than_one_call(hub):
+    write(hub.options(WriteOptions, hub.queues.create("many").name), [("a", n) for n in range(STAGED_ROWS_MAX + 1)])
+    assert numbers(hub.read("many")) == list(range(STAGED_ROWS_MAX + 1))
 
 
 def test_one_batch_goes_to_queues_of_the_same_name_at_two_brokers(hub, request):
@@ -479,15 +521,21 @@ def test_a_stream_moves_between_copies_without_loss_or_repeats_also_within_a_bat
             two.stream("copy").slices(start, end)
 
 
-def test_a_queue_that_has_lost_finished_batches_is_reported(hub, tmp_path, caplog):
-    options = hub.options(WriteOptions, hub.queues.create("lossy").name, checkpointLocation=tmp_path)
-    for number in (0, 0, 4):
-        write(options, [("a", 1)], batch=batch_of(options, number))
+@pytest.mark.parametrize("checkpoint", ["local", "remote", "moved-driver"])
+def test_a_queue_that_has_lost_finished_batches_is_reported(hub, tmp_path, caplog, checkpoint):
+    name, location = hub.queues.create(checkpoint).name, tmp_path if checkpoint == "local" else "hdfs:///job"
+    options = hub.options(WriteOptions, name, checkpointLocation=location)
+    for number, count in ((0, 0), (1, 1), (1, 1), (2, 0), (3, 1), (4, 0)):
+        write(options, [("a", 1)] * count, batch=batch_of(options, number))
     assert not caplog.text
-    hub.queues.delete("lossy")
-    hub.queues.create("lossy")
-    write(options, [("a", 1)], batch=batch_of(options, 5))
-    assert "does not know batch 4" in caplog.text
+    hub.queues.delete(name)
+    hub.queues.create(name)
+    if checkpoint != "remote":
+        shutil.rmtree(os.environ["XDG_CACHE_HOME"])
+    for number in (5, 6):
+        write(options, [("a", 1)], batch=batch_of(options, number))
+    (warning,) = caplog.messages
+    assert ("batches 0 to 4" if checkpoint == "moved-driver" else "all of batch 3") in warning
 
 
 def test_rows_go_to_topics_and_become_their_values(hub):

@@ -33,7 +33,7 @@ PRAGMA synchronous = NORMAL;
 BEGIN;
 CREATE TABLE IF NOT EXISTS rows (task, number, part, key, rank, attributes, body, UNIQUE (task, number));
 CREATE TABLE IF NOT EXISTS sorted (position INTEGER PRIMARY KEY, row);
-CREATE TABLE IF NOT EXISTS sorted_for (publisher, after, tasks);
+CREATE TABLE IF NOT EXISTS sorted_for (publisher, after, tasks, queue);
 """
 _SORT: Final = """
 INSERT INTO sorted (row) SELECT rows.rowid FROM json_each(:tasks) AS tasks CROSS JOIN rows ON task = tasks.key
@@ -74,9 +74,9 @@ class StagedRows:
         """Close the file."""
         self._database.close()
 
-    def is_begun(self) -> bool:
-        """Whether some rows may be published, so that only this file can tell which remain."""
-        return self._database.execute("SELECT 1 FROM sorted_for").fetchone() is not None
+    def begun_queue(self) -> str:
+        """Return the queue if some rows may be published, so that only this file can tell which remain; else ""."""
+        return str(next(self._database.execute("SELECT queue FROM sorted_for"), [""])[0])
 
     def add(self, call: StageRows) -> None:
         """Store rows, unless they are there. Raises ``ValueError`` and ProtocolError if they are malformed."""
@@ -97,7 +97,7 @@ class StagedRows:
         done = max(0, target.ask(DescribeProducer(queue=target.queue, publisher=call.publisher)).number - call.after)
         if done == count:
             yield done
-        if done >= count or not self._sort(call, done, queue.options.message_bytes_max):
+        if done >= count or not self._sort(call, done, target.queue, queue.options.message_bytes_max):
             return
         while done < count:
             messages, place = self._chunk(done, min(_CHUNK_ROWS, queue.options.items_max)), ""
@@ -111,7 +111,7 @@ class StagedRows:
                 raise
             yield done
 
-    def _sort(self, call: CommitStage, done: int, body_bytes_max: int) -> bool:
+    def _sort(self, call: CommitStage, done: int, queue: str, body_bytes_max: int) -> bool:
         """Fix the order of the rows. A batch that is published in part keeps the rows of that attempt."""
         run, tasks = self._database.execute, msgspec.json.encode(call.tasks).decode()
         key = (call.publisher, call.after)
@@ -136,7 +136,7 @@ class StagedRows:
                 before, after = (row[0] for row in self._rows(done - 1, 2))
                 if before and before == after:
                     return False
-            run("INSERT INTO sorted_for VALUES (?, ?, ?)", (*key, tasks))
+            run("INSERT INTO sorted_for VALUES (?, ?, ?, ?)", (*key, tasks, queue))
         return True
 
     def _rows(self, after: int, count: int) -> Iterator[tuple[str, bytes, bytes]]:

@@ -105,7 +105,7 @@ class Control:
 
         if self.config.kept_in is None:
             raise Problem("D1006", "a node without a data directory stages no rows")
-        return StageFiles(self.config.kept_in / STAGED, self.nursery)
+        return StageFiles(self.config.kept_in / STAGED, self.nursery, self.counts, self.problems)
 
     def peer(self, text: str, realm: str | None = None) -> PeerId:
         """Return the peer for an id or a member's name. Raises Problem D4004, PeerNotFoundError, NotInRealmError."""

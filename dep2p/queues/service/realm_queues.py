@@ -130,6 +130,11 @@ class RealmQueues(Queues):
             return self._service.sealing.open_reply(request.queue, reply)
         return reply
 
+    def require_key(self, name: str) -> None:
+        """Raise SealedContentError if this node must seal the queue's payloads, and cannot."""
+        if self._service is not None:
+            self._service.sealing.outgoing(name, [WireMessage(b"", b"")])
+
     async def _ask_stored(self, request: AdminRequest[R]) -> R:
         if self._service is None or not isinstance(request, SIMPLE_REQUESTS):
             return await self.ask_broker(request)

@@ -462,6 +462,11 @@ SHOWN: Final = (
         "Make the programs read faster, or raise limits.control_subscriptions_bytes_max.",
     ),
     ShownCounters(
+        "control_staging_refused", "refusals", "queues",
+        "Rows of a Spark job were refused because the daemon could not stage them",
+        "Free space in the data directory, or write smaller batches with maxOffsetsPerTrigger.",
+    ),
+    ShownCounters(
         "control_log_lines_dropped", "drops", "log",
         "Log lines were dropped",
         "Check the disk of log.file, or choose a higher log.level.",

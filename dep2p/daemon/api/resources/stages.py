@@ -1,9 +1,10 @@
 """The files in which the rows of Spark's tasks wait for the commit of their batch (docs/design/spark.md)."""
 
 import hashlib
-import logging
+import os
 import shutil
 import sqlite3
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -22,11 +23,11 @@ from dep2p.errors import Dep2pError, ProtocolError, StoreError, StoreFullError
 from dep2p.protocols.queues.admin import AdminRequest, R
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.api.queues import Queues
-
-_logger = logging.getLogger("dep2p.daemon")
+from dep2p.queues.service.realm_queues import RealmQueues
 
 _ABANDONED_S: Final = 86_400.0
-_SWEEP_S: Final = 3_600.0
+_STALLED_S: Final = 300.0
+_SWEEP_S: Final = 60.0
 _STEP_S: Final = 1.0
 _THREADS_MAX: Final = 16
 
@@ -38,7 +39,11 @@ _Owner = tuple[str, str | None, str | None]
 class StageFiles:
     """A file for each unfinished batch. Its methods raise :class:`Problem` and StoreError."""
 
-    def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
+    def __init__(self, folder: Path, nursery: trio.Nursery, counts: Counter[str], problems: list[str]) -> None:
+        """``problems``: the daemon's, which get a line for each batch that has stalled."""
+        self._counts = counts
+        self._problems = problems
+        self._stalled: dict[Path, str] = {}
         self._nursery = nursery
         self._is_sweeping = False
         self._folder = folder
@@ -46,7 +51,7 @@ class StageFiles:
         self._threads = trio.CapacityLimiter(_THREADS_MAX)
 
     def start_sweeping(self) -> None:
-        """Remove abandoned rows from now on, even if no job ever writes again."""
+        """Report stalled batches and remove abandoned rows from now on, even if no job ever writes again."""
         if not self._is_sweeping:
             self._is_sweeping = True
             self._nursery.start_soon(self._sweep)
@@ -54,15 +59,29 @@ class StageFiles:
     async def _sweep(self) -> None:
         while True:
             with suppress(OSError):
-                for path in await threads.run_sync(lambda: list(self._folder.glob("*.sqlite"))):
+                found = await threads.run_sync(lambda: list(self._folder.glob("*.sqlite")))
+                for path in sorted({*found, *self._stalled}):
                     async with self._locks.setdefault(path, trio.Lock()):
-                        await threads.run_sync(_remove_if_abandoned, path)
+                        self._report(path, await threads.run_sync(_review, path))
             await trio.sleep(_SWEEP_S)
 
-    async def add(self, owner: _Owner, call: StageRows) -> None:
-        """Store the rows of a task."""
+    def _report(self, path: Path, problem: str) -> None:
+        if path in self._stalled:
+            self._problems.remove(self._stalled.pop(path))
+        if problem:
+            self._stalled[path] = problem
+            self._problems.append(problem)
+
+    async def add(self, queues: Queues, owner: _Owner, call: StageRows) -> None:
+        """Store the rows of a task. Also raises SealedContentError: only a disk that has the key gets plain rows."""
+        if isinstance(queues, RealmQueues):
+            queues.require_key(owner[0])
         self.start_sweeping()
-        await self._with_file(owner, call.stage, partial(self._add, call))
+        try:
+            await self._with_file(self._path(owner, call.stage), partial(self._add, call))
+        except StoreError:
+            self._counts["staging_refused"] += 1
+            raise
 
     async def commit(self, queues: Queues, owner: _Owner, call: CommitStage) -> int | None:
         """Publish for about a second, and return `StageProgress.published`. Also raises the errors of a publish."""
@@ -77,12 +96,16 @@ class StageFiles:
         def publish(messages: Sequence[WireMessage], publisher: tuple[bytes, int], place: str) -> Sequence[object]:
             return on_loop(queues.publish_sequenced, queue, messages, publisher, place)
 
-        target = StageTarget(queue, ask, destinations, publish)
-        return await self._with_file(owner, call.stage, partial(_commit, call, target))
+        path, target = self._path(owner, call.stage), StageTarget(queue, ask, destinations, publish)
+        published = await self._with_file(path, partial(_commit, call, target))
+        self._report(path, "")
+        return published
 
-    async def _with_file(self, owner: _Owner, stage: str, work: Callable[[Path], T]) -> T:
+    def _path(self, owner: _Owner, stage: str) -> Path:
         """The name depends on the queue, so a token reaches only the rows of queues to which it may publish."""
-        path = self._folder / f"{hashlib.sha256(f'{stage!r} {owner}'.encode()).hexdigest()[:32]}.sqlite"
+        return self._folder / f"{hashlib.sha256(f'{stage!r} {owner}'.encode()).hexdigest()[:32]}.sqlite"
+
+    async def _with_file(self, path: Path, work: Callable[[Path], T]) -> T:
         lock = self._locks.setdefault(path, trio.Lock())
         async with lock:
             try:
@@ -113,18 +136,21 @@ class StageFiles:
                 raise Problem("D1005", f"the field 'rows': {error}", field="rows") from None
 
 
-def _remove_if_abandoned(path: Path) -> None:
-    """A batch that is published in part stays, because only its file tells which rows remain."""
+def _review(path: Path) -> str:
+    """Return a file's problem, or "". A half-published batch stays: only its file tells which rows remain."""
     with suppress(OSError):
-        if path.stat().st_mtime > time.time() - _ABANDONED_S:
-            return
-        is_needed = True
-        with suppress(sqlite3.Error), closing(StagedRows(path)) as rows:
-            is_needed = rows.is_begun()
-        if is_needed:
-            _logger.warning("a batch of Spark is unfinished for over a day: start its job again, or remove %s", path)
-        else:
+        if (idle_s := time.time() - path.stat().st_mtime) < _STALLED_S:
+            return ""
+        try:
+            with closing(StagedRows(path)) as rows:
+                queue = rows.begun_queue()
+        except sqlite3.Error as error:
+            return f"A batch of Spark cannot be read ({error}): remove {path}"
+        if queue:
+            return f"The queue {queue!r} lacks part of a batch of Spark: start its job again, or remove {path}"
+        if idle_s > _ABANDONED_S:
             path.unlink()
+    return ""
 
 
 def _commit(call: CommitStage, target: StageTarget, path: Path) -> int | None:
@@ -138,4 +164,6 @@ def _commit(call: CommitStage, target: StageTarget, path: Path) -> int | None:
                     done = further
     if not call.tasks or done == sum(call.tasks.values()):
         path.unlink(missing_ok=True)
+    elif done:
+        os.utime(path)  # a long commit has not stalled
     return done

@@ -220,11 +220,11 @@ async def destinations(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def stage(control: Control, request: HttpRequest) -> ASGIApp:
     """Keep rows of a batch of Spark until its commit."""
-    _, fields = await broker_and_body(control, request)
+    queues, fields = await broker_and_body(control, request)
     call, stages = fields.struct(StageRows, "rows"), control.stages
     if call.rows:
         with control.lifecycle.work():
-            await stages.add(_stage_owner(request), call)
+            await stages.add(queues, _stage_owner(request), call)
     return json_response(StageInfo(node=control.node.peer_id, bytes_max=control.config.limits.message_bytes_max))
 
 
