@@ -64,6 +64,8 @@ class Arrival(Struct, eq=False):
     """Whether such a member only asks about a message that pub/sub brings."""
     is_kept: bool = False
     """Whether a capture or the MQTT broker has it."""
+    is_repeat: bool = False
+    """Whether it has come before on another link."""
     refusal: str = ""
     """Why one of its readers here will never get it."""
     payload: bytes | None = None

@@ -436,9 +436,8 @@ class ReceiveLink:
             if self._is_idle:
                 self._sleeper.wake()
         else:
-            self._settle(
-                number, reason if verdict == "rejected" else None, len(message.data), {HeaderKey.TOPIC: message.topic}
-            )
+            refusal, state = reason if verdict == "rejected" else None, "repeated" if arrival.is_repeat else "received"
+            self._settle(number, refusal, len(message.data), {HeaderKey.TOPIC: message.topic}, state)
             self._sleeper.wake()  # it reports all results of this step together
 
     def send(self, frame: bytes) -> None:
@@ -490,7 +489,9 @@ class ReceiveLink:
             raise
         self._settle(number, reason, size, headers)
 
-    def _settle(self, number: int, reason: str | None, size: int, what: Frame | HeaderMap) -> None:
+    def _settle(
+        self, number: int, reason: str | None, size: int, what: Frame | HeaderMap, state: str = "received"
+    ) -> None:
         """Settle a message: its handler has taken it, or it is rejected; one that is left to its sender stays open."""
         if reason is _LEFT:
             return
@@ -501,7 +502,7 @@ class ReceiveLink:
             window.finish(number)
             self._handled_count += 1
             if self._context.trace_log is not None:
-                self._trace("received", number, size, what)
+                self._trace(state, number, size, what)
             if reporter is self:
                 self._handled.append(number)
             elif reporter is not None:

@@ -175,7 +175,8 @@ class TopicReceiver:
         """Record a delivery, unless the message has no reader now, and stays with its sender."""
         message, topic, now = arrival.message, arrival.message.topic, trio.current_time()
         is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
-        if is_kept or self._pubsub.joined.has_subscription(topic) or self._is_kept_for_programs(arrival):
+        is_read = any(one.trace for each in self._pubsub.joined.matching(topic) for one in each.subscriptions)
+        if is_kept or is_read or self._is_kept_for_programs(arrival):
             self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
 
     def _objection(self, arrival: Arrival) -> str:

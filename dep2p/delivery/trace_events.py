@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from dep2p.delivery.arrival import message_of_record
+from dep2p.delivery.arrival import Arrival, message_of_record
 from dep2p.delivery.receipts import Receipt, Statuses
-from dep2p.protocols.delivery.lanes import LANE_SPAN
+from dep2p.protocols.delivery.lanes import LANE_SPAN, split_key
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
@@ -32,6 +32,17 @@ def trace_late_acknowledgement(log: TraceLog, lost: LostMessage, epoch: bytes, r
         log.put(event)
 
 
+def trace_forwarded(log: TraceLog, arrival: Arrival, realm: RealmId) -> None:
+    """Record a message of a parcel. A parcel lacks the epoch of its author's lane, so the id has the run instead."""
+    assert arrival.place is not None
+    key, run, number = arrival.place
+    if log.is_sampled(msg := delivery_message_id(run, number)):
+        event = schema.DeliveryEvent(V, log.node, 0, log.t_us(), msg, arrival.author, "received", arrival.message.topic)
+        event.position, event.realm = split_key(key)[1] * LANE_SPAN + number, realm
+        event.reason = schema.FORWARDED_BY + arrival.source.peer
+        log.put(event)
+
+
 class TracedStatuses(Statuses):
     """Writes the changes of state of reliable messages, at their sender, to a trace."""
 
@@ -52,6 +63,8 @@ class TracedStatuses(Statuses):
         word = _STATES.get(state)
         if word is None:
             return
+        if message.is_spare and word in ("failed", "expired"):
+            word = "left_to_repair"
         log, peer, number = self._log, message.peer, message.number
         msg = delivery_message_id(self._epoch_of(message), number)
         if log.is_sampled(msg):

@@ -52,6 +52,11 @@ class TopicAccess:
         self._own_topics: set[str] = set()
         self._lines = TokenBucket(_LINES_PER_S, burst=8)
 
+    @property
+    def is_removed(self) -> bool:
+        """Whether an admin has removed this node."""
+        return self.rights.removal(self.rights.own) is not None
+
     def forget_answers(self) -> None:
         """Discard the cached results of rights checks."""
         self._admitted.clear()

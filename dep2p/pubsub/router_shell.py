@@ -2,6 +2,7 @@
 
 import logging
 from collections import Counter, deque
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
@@ -58,6 +59,7 @@ from dep2p.pubsub.publisher import Publishing
 from dep2p.pubsub.rpc_receiver import RpcReceiver
 from dep2p.pubsub.rpc_sender import RpcSender
 from dep2p.pubsub.send_queue import PeerQueue
+from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import RouterTrace
 from dep2p.pubsub.types import DistantReaders
 from dep2p.pubsub.validation import Validation
@@ -109,6 +111,7 @@ class RouterShell:
         self.retaining: dict[object, list[RouterMessage]] = {}
         """By stamp, the retained publishes in progress. Each list gets the message."""
         self.router_trace: RouterTrace = RouterTrace(self.router, self.traces, self.realm_id)
+        self.router_trace.set_removed(access is not None and access.is_removed, ())
         self.rests: bool = False
         self._timer = DeadlineTimer(self._on_time)
         self._bursts_at_s = float("-inf")
@@ -205,9 +208,11 @@ class RouterShell:
         if self.access is not None:
             if self.access.take_own_change() and self.hubs.is_hub:
                 self.handle(SetHub(True))
-            self.access.end_denied(
-                (name, one) for name, topic in self.joined.by_name.items() for one in topic.subscriptions
-            )
+            self.access.end_denied(self._subscriptions())
+            self.router_trace.set_removed(self.access.is_removed, self._subscriptions())
+
+    def _subscriptions(self) -> Iterator[tuple[str, Subscription]]:
+        return ((name, one) for name, topic in self.joined.by_name.items() for one in topic.subscriptions)
 
     def topics_changed(self) -> None:
         """Act on a topic that was joined or left."""

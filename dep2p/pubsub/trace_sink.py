@@ -61,6 +61,7 @@ class RouterTrace:
         self.realm: str = realm_id or PUBLIC_REALM
         self._numbers = itertools.count(1)
         self._readers: dict[Hashable, IndirectReader] = {}
+        self._is_removed = False
         self._router = router
         self._buffer = buffer
         self.log: TraceLog | None = None
@@ -108,11 +109,23 @@ class RouterTrace:
 
     def reader_changed(self, key: Hashable, state: str, reason: str | None = None) -> None:
         """Record an event of an open reader."""
-        if (log := self.log) is not None and key in self._readers:
+        if (log := self.log) is not None and key in self._readers and not self._is_removed:
             (topic, consumer, side), t = self._readers[key], log.t_us()
             log.put_state(
                 ReaderEvent(V, log.node, 0, t, topic, consumer, state, reason=reason, side=side, realm=self.realm)
             )
+
+    def set_removed(self, is_removed: bool, subscriptions: Iterable[tuple[str, Subscription]]) -> None:
+        """Record all readers as closed while this node is removed from its realm, since nothing is due at them."""
+        if is_removed == self._is_removed:
+            return
+        self._is_removed = False
+        for key in self._readers:
+            self.reader_changed(key, "closed" if is_removed else "open")
+        self._is_removed = is_removed
+        for topic, one in subscriptions:
+            self.unwatch(one)
+            self.watch(topic, [one])
 
     def enter(self) -> None:
         """Tell the node's trace that the next events are of this network."""
@@ -124,9 +137,15 @@ class RouterTrace:
         for one in subscriptions:
             if self.log is None:
                 one.trace = None
-            elif one.trace is None:
+            elif one.trace is None and not self._is_removed:
                 one.trace = trace = ReaderTrace(self.log, self.realm, topic, f"#{next(self._numbers)} {one.task_name}")
                 trace.changed("open", None if one.group is None else one.group.group)
+
+    def unwatch(self, subscription: Subscription) -> None:
+        """Record a subscription as closed, although it stays."""
+        if subscription.trace is not None:
+            subscription.trace.changed("closed")
+            subscription.trace = None
 
     def published(self, message: RpcMessage, now: float) -> None:
         """Record a publish for which the router has made no effect."""

@@ -14,6 +14,8 @@ import msgspec
 SCHEMA_VERSION: Final = 1
 PUBLIC_REALM: Final = "public"
 """The ``realm`` of events of the public pub/sub network."""
+FORWARDED_BY: Final = "forwarded by "
+"""With the id of a hub, the reason of a ``received`` message that this hub has kept for a leaf."""
 NOT_ACCEPTED: Final = "not accepted"
 """The reason of a discard at a publisher whose call has failed after its `publish` event."""
 RESTATED: Final = "restated"
@@ -293,8 +295,8 @@ class DeliveryEvent(NetworkEvent, tag="delivery"):
     """A reliable message changed its state.
 
     At the sender: ``created``, ``sending`` (with ``attempt`` from 1), ``acknowledged``, ``failed``, ``expired``,
-    ``dropped``. At the receiver: ``received`` (given to the handler) and ``repeated`` (a copy was recognised).
-    ``msg`` is the same at both ends; ``position`` is the number in its id, when there is one.
+    ``dropped``, ``left_to_repair``. At the receiver: ``received`` (given to the handler) and ``repeated`` (a copy was
+    recognised). ``msg`` is the same at both ends unless a hub forwards it; ``position`` is the number in its id.
     A publish has a ``topic``, and a direct message the ``name`` of its handler.
     """
 

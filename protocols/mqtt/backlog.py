@@ -66,7 +66,9 @@ class BrokerSpace:
         self.journal: BrokerJournal = BrokerJournal()
         self.counts = counts
         self.prefix: SitePrefix = SitePrefix()
-        self.on_dropped: Callable[[str, MqttMessage, str], None] = lambda _client_id, _message, _reason: None
+        self.on_dropped: Callable[[str, bytes, bytes, str], None] = lambda _client_id, _id, _topic, _reason: None
+        self.traced_id = b""
+        """While a trace is on, the id of the pub/sub message that is being passed on."""
         self.on_room: Callable[[str, float], None] = lambda _share, _now: None
         """Called with a shared subscription and the time, when one of its workers may have room again."""
         self.on_unread: Callable[[str], None] = lambda _client_id: None

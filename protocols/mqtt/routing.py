@@ -1,6 +1,7 @@
 """Finds the sessions, shared subscriptions and sites that get the messages of a topic."""
 
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -179,6 +180,11 @@ class RoutingTable:
             del group.sessions[member]
         if not group.sessions and not group.sites:
             self.remove(parse_filter(text).names, self.groups.pop(text))
+
+    def may_have_clients(self, name: str, includes: Callable[[str, str], bool]) -> bool:
+        """Whether a client or a shared subscription reads a name, or any that it includes."""
+        names = chain([name], (each for each in self._readers if includes(name, each)))
+        return any(not isinstance(reader, MqttSite) for each in names for reader in self._readers.get(each, ()))
 
     def local_names(self) -> list[str]:
         """Return the names and patterns that this daemon's clients subscribe to."""

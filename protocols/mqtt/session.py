@@ -3,6 +3,7 @@
 A packet id follows from the entry's number, so a message that is resent after a crash has the same id.
 """
 
+from collections import OrderedDict
 from typing import Final
 from zlib import crc32
 
@@ -108,6 +109,8 @@ class MqttSession:
         self.stored_ids: frozenset[int] = _NO_IDS
         """The received ids from before this start."""
         self._cursor = 0
+        self._traced: OrderedDict[int, tuple[bytes, bytes]] | None = None
+        """The `BrokerSpace.traced_id` and the topic of entries, by their numbers."""
         self._state_bytes = self._missed_bytes = 0
         self._missed: dict[bytes, BacklogEntry] = {}
         """The last retained message of QoS 0 that each topic has had while the client was away. It follows the backlog,
@@ -165,8 +168,21 @@ class MqttSession:
         """Remove the session from memory and from the store."""
         if self.backlog.partition:
             self._space.journal.put(PROGRESS_KEY + self.client_id, None)
+            for seq in sorted({*self.backlog.entries, *(self._traced or ())} - self.progress.released.keys()):
+                if seq in self.backlog.entries or self.backlog.is_unread(seq):
+                    self._report_dropped(seq, "session ended")
         self.backlog.discard()
         self.save()
+
+    def _report_dropped(self, seq: int, reason: str) -> None:
+        known = (self._traced or {}).get(seq) or (b"", self.backlog.entries[seq].message.topic)
+        self._space.on_dropped(self.client_id, *known, reason)
+
+    def _note_traced(self, topic: bytes) -> None:
+        traced = self._traced = self._traced or OrderedDict[int, tuple[bytes, bytes]]()
+        traced[self.backlog.last] = self._space.traced_id, topic
+        while next(iter(traced)) <= self.backlog.floor:
+            traced.popitem(last=False)
 
     def attach(self, outlet: Outlet | None) -> None:
         """Change the connection. Everything unacknowledged will be sent again."""
@@ -179,13 +195,15 @@ class MqttSession:
         if not entry.qos:
             outlet = self.outlet
             if outlet is not None and (reason := outlet.offer(entry.message, entry.retain, entry.identifiers, now)):
-                self._space.on_dropped(self.client_id, entry.message, reason)
+                self._space.on_dropped(self.client_id, self._space.traced_id, entry.message.topic, reason)
                 self.dropped += 1
         elif not self.backlog.add(entry, shared, self.outlet is None):
             self.dropped += 1
             self._space.lose("messages_dropped_backlog_full")
-            self._space.on_dropped(self.client_id, entry.message, "buffer full")
+            self._space.on_dropped(self.client_id, self._space.traced_id, entry.message.topic, "buffer full")
         else:
+            if self._space.traced_id and not entry.share:
+                self._note_traced(entry.message.topic)
             self._send_entries(now)
 
     def _keeps_as_missed(self, entry: BacklogEntry) -> bool:
@@ -263,7 +281,7 @@ class MqttSession:
                 self._space.counts["messages_expired"] += 1
             else:
                 self._space.lose("messages_dropped_too_large")
-            self._space.on_dropped(self.client_id, message, "expired" if is_expired else "too large")
+            self._report_dropped(seq, "expired" if is_expired else "too large")
             self.finish(seq)
             return
         if is_new:

@@ -14,6 +14,7 @@ from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
 from dep2p.spark_analytics.metrics.selection import pattern_regex
+from dep2p.traces.schema import FORWARDED_BY
 
 _LATE_US: Final = 100_000
 """A hop is late when it exceeds three times its message's median hop by this much."""
@@ -148,6 +149,10 @@ def steps_of(message: str, found: Analysis) -> list[MessageStep]:
     if printed.peer:
         receivers = rows["node"].where(rows["state"].isin(["received", "repeated"]), rows["peer"])
         rows = rows[[printed.is_for(str(receiver)) for receiver in receivers]] if len(rows) else rows
+    sent = {(row.node, row.peer): row.msg for row in rows[rows["state"] == "sending"].itertuples()}
+    for row in rows[rows["reason"].str.startswith(FORWARDED_BY)].itertuples():  # its receiver has another id for it
+        hub = found.label(row.reason.removeprefix(FORWARDED_BY))
+        rows.loc[row.Index, ["msg", "reason"]] = sent.get((row.peer, row.node), row.msg), FORWARDED_BY + hub
     rows = rows.assign(first_t=rows.groupby("msg")["t"].transform("min")).sort_values(["first_t", "msg", "t", "seq"])
     steps = []
     for row in rows.itertuples():

@@ -31,6 +31,7 @@ _OTHERS = "msg_id seq size duration_us attempt position epoch count channel part
 _LANE_SPAN = 10**10
 """The positions of each lane begin at a multiple of this. Only within a lane do messages keep their order."""
 LOSSES = ("failed", "expired", "dropped")
+ENDS = ("acknowledged", "left_to_repair", *LOSSES)
 
 
 def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
@@ -155,9 +156,10 @@ def _push_rows(rows: pa.Table) -> pa.Table:
 
 def _delivery(rows: pa.Table) -> Tables:
     """The fate of reliable messages at their senders, by link; and the time until their acknowledgements."""
-    states = {state: _when(rows, "min", state) for state in ("created", "sending", "acknowledged", *LOSSES)}
+    states = {state: _when(rows, "min", state) for state in ("created", "sending", *ENDS)}
     about = {name: ("max", name) for name in ("realm_id", "topic_id", "name")}
     each = grouped(rows, "node_id peer_id msg_id", **about, attempts=("max", "attempt"), **states)
+    each = each.filter(each["left_to_repair"].is_null())  # their topics count whether these arrive
     done = each["acknowledged"].is_valid().to_numpy()
     losses = {state: each[state].is_valid().to_numpy() & ~done for state in LOSSES}
     lost = np.logical_or.reduce(list(losses.values()))

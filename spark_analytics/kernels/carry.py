@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
-from dep2p.spark_analytics.kernels.apps import LOSSES
+from dep2p.spark_analytics.kernels.apps import ENDS
 from dep2p.spark_analytics.kernels.measure import reduce_partition
 from dep2p.spark_analytics.kernels.partials import (
     Tables,
@@ -45,7 +45,7 @@ def reduce_period(scope: PassScope, end_us: int, rows: Tables) -> Tables:
     spreading = np.concatenate([numbers(each, "msg_id")[numbers(each, "t") >= end_us - QUIET_US] for each in timed])
     keys = rows["key_rows"]
     held = {name: among(rows[name], "msg_id", spreading) for name in _PUBSUB} | {
-        "sent_rows": _is_open(rows["sent_rows"], "node_id peer_id", ("acknowledged", *LOSSES), end_us),
+        "sent_rows": _is_open(rows["sent_rows"], "node_id peer_id", ENDS, end_us),
         "queue_rows": _is_open(rows["queue_rows"], "namespace queue channel", _QUEUE_ENDS, end_us),
         "key_rows": among(keys, "key_id", numbers(keys, "key_id")[numbers(keys, "t") >= end_us - KEY_US_MAX]),
     }

@@ -17,7 +17,7 @@ from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.spark_analytics.api import analyze
 from tests.daemon.mqtt.world import RawClient
-from tests.simulation.devices import PUBLISH
+from tests.simulation.devices import PUBLISH, MqttReader
 from tests.simulation.history import Event, message_in
 from tests.simulation.operator import Operator
 from tests.simulation.plan import plan_of
@@ -27,54 +27,52 @@ _READERS = ("program", "capture", "mqtt1", "mqtt2")
 
 
 def topic_plan(seed, **choices):
-    """Return a seed's plan with only its topics, and without readers of history and shared subscriptions.
-
-    Its clients do not roam, because the history does not say on which machine they got a message.
-    """
+    """Return a seed's plan with only its topics, and without readers of history and shared subscriptions."""
     plan = plan_of(seed, **choices)
     readers = tuple(each for each in plan.readers if each.channel.startswith("topic") and each.kind in _READERS)
     senders = tuple(each for each in plan.senders if each.channel in {reader.channel for reader in readers})
-    senders, readers = (tuple(replace(each, is_roaming=False) for each in some) for some in (senders, readers))
     names = {"", *(each.name for each in senders + readers)}
     return replace(plan, senders=senders, readers=readers, steps=tuple(s for s in plan.steps if s.actor in names))
 
 
 def _owed(history, reader):
-    """Yield what was sent while a reader had a subscription. A program's ends with the program, but outlasts a restart
-    of its daemon, unless that has been removed from the realm and refuses it."""
-    is_program, is_subscribed = reader.kind == "program", False
-    is_removed = any((each.who, each.what) == (reader.machine, "removed") for each in history.events)
-    own = [each for each in history.events if each.who == reader.name]
-    last_s = max((each.at_s for each in own if each.what in ("subscribed", "resumed")), default=0)
+    """Yield what was sent while a reader had a subscription, with its machine then, until that was removed from the
+    realm. A program's subscription ends with the program, but outlasts a restart of its daemon."""
+    is_subscribed, machine = False, reader.machine
     for event in history.events:
+        if (event.who, event.what) == (reader.machine, "removed"):
+            return
         if event.what == "tried" and is_subscribed:
-            yield event.message
+            yield event.message, machine
         elif event.who == reader.name:
+            machine = event.detail if event.what == "connected" else machine
             has_exited = event.what == "fault" and event.detail in ("crash", "unplug")
-            is_shut_out = event.what == "interrupted" and is_removed and event.at_s > last_s
             is_subscribed |= event.what == "subscribed"
-            is_subscribed &= not (is_program and (has_exited or is_shut_out))
+            is_subscribed &= not (reader.kind == "program" and has_exited)
 
 
 def true_counts(history):
     """Return the delivered and the lost messages of each topic."""
     plan, seen, counts = history.plan, defaultdict(set), Counter()
-    times = Counter((each.who, each.message) for each in history.events if each.what == "got")
+    times, places = defaultdict(Counter), {each.name: each.machine for each in plan.readers}
     for event in history.events:
         seen[event.who, event.what].add(event.message)
-    owed = {each: set(_owed(history, each)) for each in plan.readers}
+        if event.what == "connected":
+            places[event.who] = event.detail
+        elif event.what == "got":
+            times[event.message, places[event.who]][event.who] += 1
+    lacks = {
+        (r.channel, *pair) for r in plan.readers for pair in _owed(history, r) if pair[0] not in seen[r.name, "got"]
+    }
     for sender, machine in product(plan.senders, range(plan.machines)):
-        readers = [each for each in plan.readers if (each.channel, each.machine) == (sender.channel, machine)]
-        if readers and machine != sender.machine:
-            missed = set.union(*(owed[each] - seen[each.name, "got"] for each in readers))
-            got = seen[sender.name, "tried"] & set.union(*(seen[each.name, "got"] for each in readers)) - missed
+        if machine != sender.machine:
+            missed = {each for each in seen[sender.name, "tried"] if (sender.channel, each, machine) in lacks}
+            got = {each for each in seen[sender.name, "tried"] if times[each, machine]} - missed
             sent = seen[sender.name, "accepted"] | seen[sender.name, "sent"]
             counts[sender.name, "delivered"] += len(got)
             if sender.kind == "mqtt1":  # a broker must take what is sent again with QoS 1 for a new message
                 for message in got & seen[sender.name, "resent"]:
-                    counts[sender.name, "delivered"] += (
-                        min(filter(None, (times[each.name, message] for each in readers))) - 1
-                    )
+                    counts[sender.name, "delivered"] += min(times[message, machine].values()) - 1
             counts[sender.name, "lost"] += len(sent & missed)
     return +counts
 
@@ -118,7 +116,13 @@ def traced(plan, folder):
         if not entry.is_from_client:
             sent.append((trio.current_time(), message_in(bytes(entry.body))))
 
+    def begin(reader, nursery, has_session, begin=MqttReader._begin):
+        sites = reader.actor.machines
+        reader.note("connected", detail=sites[(reader._connections - 1) % len(sites)])
+        begin(reader, nursery, has_session)
+
     with (
+        patch.object(MqttReader, "_begin", begin),
         patch.object(Operator, "_settle", _until_readers_rest),
         patch.object(RawClient, "send", send),
         patch.object(TopicEntry, "accept", accept),

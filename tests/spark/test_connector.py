@@ -386,7 +386,7 @@ async def test_staged_rows_take_at_most_half_of_the_room_on_a_disk(tmp_path, nur
 async def test_a_node_without_the_key_stages_no_rows_of_a_sealed_queue(tmp_path, nursery, monkeypatch):
     files, call = StageFiles(tmp_path, nursery, Counter(), []), StageRows(stage="s", rows=msgpack.encode([]))
     async with open_nodes(1, sealed=SealedNames(queues=["pay"])) as (node,):
-        queues = node.queues.of(node.realms[0])
+        queues = node.queues.of()
         monkeypatch.setattr(type(queues._service.sealing._sealer._keys), "sealing_key", lambda *_: None)
         with pytest.raises(SealedContentError):
             await files.add(queues, ("pay", None, None), call)

@@ -1,14 +1,17 @@
 """The report of whole daemons in virtual time, against what their readers got."""
 
 import tempfile
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
 import trio
 
+from dep2p.client import Client
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, LANE_SPAN
 from dep2p.spark_analytics import dataframes
 from dep2p.spark_analytics.api import analyze, why
+from dep2p.traces.files import read_events
 from tests.simulation.operator import Operator
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.real import RealWorld, run_on_daemons
@@ -56,6 +59,41 @@ def test_what_a_hub_forwards_while_the_leaf_sleeps_past_its_expiry_is_not_lost(t
     assert {each.kind for each in report.findings} == {"restarted"} and report.figures["delivery"]["messages"] == 7
     story = why(report.tables["spread"]["msg"][0], tmp_path)
     assert (story.lost, story.tree[-1].programs) == ([], ("given to the queue topic0",))
+    assert (report.figures["delivery"]["received"], report.figures["delivery"]["reordered"]) == (7, 0)
+    events = (each for file in tmp_path.rglob("*.zst") for each in read_events(file))
+    last = [each for each in events if each.get("state") == "received"][-1]
+    steps = why("{node}:{position}".format(**last), tmp_path).steps
+    assert len({each.message for each in steps}) == 1 and any("forwarded by" in each.text for each in steps)
+
+
+@pytest.mark.parametrize("absence_s", [20, pytest.param(400, marks=pytest.mark.long)])
+def test_what_an_absent_capture_fetches_from_another_copy_is_not_lost(tmp_path, absence_s, monkeypatch):
+    monkeypatch.setattr(Client, "publish_reliably", partialmethod(Client.publish_reliably, wait_for="any"))
+    senders = (Actor("s", "publish", 0, "topic0", ttl_s=10),)
+    readers = Actor("a", "capture", 1, "topic0"), Actor("b", "capture", 2, "topic0")
+    steps = Step(5, "stop", 2, lasts_s=absence_s), Step(9, "send", 0, "s", count=3)
+    history, report = traced(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 8}
+    assert (report.figures["delivery"]["lost"], report.figures["delivery"]["under_way"]) == (0, 0)
+
+
+@pytest.mark.parametrize("reader", ["capture", "mqtt1"])
+def test_nothing_is_due_at_a_removed_member_even_after_its_restart(tmp_path, reader):
+    senders = (Actor("s", "mqtt0", 0, "topic0"),)
+    readers = Actor("stays", "program", 1, "topic0"), Actor("goes", reader, 2, "topic0")
+    steps = Step(1, "send", 0, "s", count=1), Step(5, "removal", 2), Step(10, "send", 0, "s", count=3)
+    steps += Step(15, "stop", 2, lasts_s=1), Step(25, "send", 0, "s", count=3)
+    history, report = traced(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 9}
+
+
+def test_what_waited_in_a_session_that_its_client_has_left_is_lost(tmp_path):
+    senders, readers = (Actor("s", "mqtt1", 0, "topic0"),), (Actor("r", "mqtt2", 1, "topic0", peer=2, is_roaming=True),)
+    before, away = (Step(at_s, "send", 0, "s", count=9, amount=4_000) for at_s in (1, 7))  # some are only on disk
+    steps = before, Step(5, "crash", 1, "r", 9), away, Step(14.5, "send", 0, "s", count=1)
+    history, report = traced(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 11, ("s", "lost"): 9}
+    assert any("session ended" in each.text for each in report.findings)
 
 
 def test_lanes_have_their_own_order_and_why_takes_the_ids_of_the_outbox(tmp_path):

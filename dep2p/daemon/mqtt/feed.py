@@ -1,6 +1,6 @@
 """The node's native subscriptions on behalf of all MQTT clients."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Final
 
@@ -69,6 +69,11 @@ class RealmFeed:
         self._sinks: dict[str, _Sink] = {}
         self._first_match = lru_cache(maxsize=4_096)(self._find_first_match)
         self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def subscriptions(self) -> Mapping[str, Subscription]:
+        """By name or pattern."""
+        return self._sinks
 
     def names(self) -> list[str]:
         """Return the subscribed names and patterns."""

@@ -201,7 +201,8 @@ class LaneReader:
                 return
         elif message.retain and (site := self._federation.sites.get(arrival.author)) and site.record.released:
             self._revived[arrival.author, message.topic] = True
-        self._traced.message_id, counts = arrival.message.id, self._dispatch.space.counts
+        self._traced.passing_on(arrival.message.id)
+        counts = self._dispatch.space.counts
         dropped = counts["messages_dropped_backlog_full"]
         self._dispatch.to_sessions(route, message, None, now)
         if message.retain:
@@ -212,7 +213,7 @@ class LaneReader:
                 arrival.refusal = self._recent[arrival.message.id] = _FULL
             if arrival.record is not None:
                 self._note_taken(arrival, route)
-        self._traced.message_id = b""
+        self._traced.passing_on(b"")
 
     def _is_new_will(self, arrival: Arrival, will_id: int) -> bool:
         """A will may come both from its own site, and from a hub that had lost that site."""

@@ -86,13 +86,14 @@ class RealmBroker:
         self.broker: MqttBroker = MqttBroker(MqttDispatch(space, self, PatternSet[str]()), limits, entropy.rng())
         self._local = confined_names(config)
         self.broker.dispatch.table.is_confined = self._is_confined
-        self._traced = TracedClients(joined.pubsub.router_trace, self.broker.dispatch.table)
-        self.broker.dispatch.table.on_reader, space.on_dropped = self._traced.changed, self._traced.dropped
         self.store: BrokerStore = BrokerStore(store, space.journal, restored_mark)
         space.on_unread = self.store.want_page
         self.publisher: RealmPublisher = RealmPublisher(joined, self.broker, self.clock)
         self._feed = RealmFeed(joined.pubsub, self._rights, self._topics.program_filters, self.publisher, self._take)
         self._feed.on_change = self._on_cover
+        self._traced = TracedClients(
+            joined.pubsub.router_trace, self.broker.dispatch.table, space, self._feed.subscriptions
+        )
         self._winners = WinningValues(joined.services.retained, self.broker)
         self._false_wills = FalseWills(joined.services.retained, self.broker, self.publisher)
         joined.services.retained.on_replacing = self._false_wills.note
@@ -238,13 +239,13 @@ class RealmBroker:
             if gossip.overtaken and not (is_native or message.retain) and gossip.is_overtaken(each):
                 self.broker.space.counts["messages_dropped_overtaken"] += 1
             elif not (route.is_local or is_stale):
-                self._traced.message_id = each.id
+                self._traced.passing_on(each.id)
                 dispatch.to_sessions(route, message, None, now)
                 if message.retain:
                     self._winners.note(route, message, author, stamp_of(each.headers))
                 if is_native:
                     dispatch.to_own_groups(route, message, each.id, now)
-        self._traced.message_id = b""
+        self._traced.passing_on(b"")
         if self._unconfirmed:
             self._has_unconfirmed.set()
 

@@ -13,6 +13,7 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.forwarding.dated_notes import DatedNotes
 from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.signatures import SignedRecords
+from dep2p.delivery.trace_events import trace_forwarded
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key, split_key
@@ -105,6 +106,7 @@ class LeafMessages:
                 new.append(each)
             elif (known := outcomes.of(run, each.number)) is not None:
                 self._context.counts["messages_repeated"] += 1
+                each.is_repeat = True
                 self._confirm(each, known)
             else:
                 outcomes.note_current(run, each.number)
@@ -188,6 +190,8 @@ class LeafMessages:
 
     def _on_forwarded(self, outer: Arrival, unsettled: set[int], arrival: Arrival, reason: str) -> None:
         self._due_cursors[outer.source, self._note(arrival, reason)] = None
+        if self._context.trace_log is not None and not reason:
+            trace_forwarded(self._context.trace_log, arrival, self._context.realm_id)
         unsettled.discard(arrival.index)
         self._write_soon()
         if not unsettled:

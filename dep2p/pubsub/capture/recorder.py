@@ -32,8 +32,6 @@ _WAITING_BYTES_MAX: Final = 64 << 20
 _ROOM_WAIT_S: Final = 5.0
 _STALLED_S: Final = 20.0
 """Once a write takes this long, the queue stops pausing pub/sub until a write succeeds."""
-_LATE_US_MAX: Final = 300_000_000
-"""A trace shows a repaired message of up to this age as a late delivery. Older ones are history being copied."""
 _LINES_PER_S: Final = 1 / 60
 
 
@@ -159,8 +157,9 @@ class Recorder:
         await self._copy.update()
 
     def _trace_repair(self, message: RpcMessage, stored_us: int) -> None:
+        """Record a late delivery. What is older than the queue is only history being copied."""
         trace = self._pubsub.router_trace
-        if trace.log is not None and self._engine.wall_us() - stored_us < _LATE_US_MAX:
+        if trace.log is not None and stored_us >= self._queue.begin_us(None):
             author, now = sender_of(message.author), trio.current_time()
             trace.delivered_directly(message.id, message.topic, message.data, author, now)
 
