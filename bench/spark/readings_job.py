@@ -44,8 +44,9 @@ def main(root: str, master: str, batch_rows: str) -> None:
     conf = {"spark.cores.max": "2", "spark.scheduler.minRegisteredResourcesRatio": "1"}
     spark = open_session(SparkOptions(master, memory="2g", shuffle_partitions=2, quick=False, conf=conf))
     register(spark)
-    for line in sys.stdin:
-        _run(spark, Path(root), int(batch_rows), *line.split())
+    sessions = {"dep2p": spark, "json": spark.newSession()}  # the peer must not pay for the connector's listener
+    for side, name in map(str.split, sys.stdin):
+        _run(sessions[side], Path(root), int(batch_rows), side, name)
         print("done", flush=True)
     close_session(spark)
 

@@ -152,6 +152,13 @@ class _TaskResult(WriterCommitMessage):
     written: WrittenTask = field(repr=False)
 
 
+def _note_dir(options: WriteOptions) -> str:
+    """A Python sink cannot reach Hadoop's file systems, so the driver's cache stands in for a checkpoint there."""
+    if os.path.isdir(checkpoint := options.checkpoint_location.removeprefix("file:")):
+        return checkpoint
+    return os.path.join(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "dep2p", "sinks")
+
+
 class _SinkWriter:
     """What the writers of batches and of streams have in common."""
 
@@ -175,6 +182,7 @@ class _SinkWriter:
                 raise ConfigError(f"the column {name} has the type {kind}: cast it to {types[name][0]}")
         self._options = options
         self._write_id = f"app {options.txn_app_id!r}" if options.txn_app_id else write_id
+        self._note_dir = _note_dir(options)
         self._has_order = "order" in names
         self._columns = [names.index(each) if each in names else None for each in (*_SINK_TYPES, topic)]
         with closing(QueueConnection(options)) as connection:
@@ -187,7 +195,7 @@ class _SinkWriter:
         if not query_id or batch_id is None:
             raise ConfigError("this Spark does not tell tasks their query and batch: use foreachBatch with txnAppId")
         may_return = self._write_id is None or bool(self._options.txn_app_id)
-        batch = SinkBatch(query_id, int(batch_id), self._daemon, self._has_order, may_return)
+        batch = SinkBatch(query_id, int(batch_id), self._daemon, self._has_order, may_return, self._note_dir)
         cells = (row for each in iterator for row in self._cells(each))
         return _TaskResult(write_task(self._options, batch, cells))
 

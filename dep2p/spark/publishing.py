@@ -6,7 +6,6 @@ queue's last number tells an attempt how an earlier one has begun.
 
 import hashlib
 import logging
-import os
 from base64 import b64encode
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -44,6 +43,8 @@ class SinkBatch(NamedTuple):
     has_order: bool = False
     may_return: bool = True
     """False for a batch write without ``txnAppId``, which has neither a second attempt nor a next batch."""
+    note_dir: str = ""
+    """Where the driver notes how far the queue has come."""
 
     @property
     def stage(self) -> str:
@@ -91,10 +92,11 @@ def _commit_step(connection: QueueConnection, call: calls.CommitStage) -> int | 
 @contextmanager
 def _noticing_losses(connection: QueueConnection, options: WriteOptions, batch: SinkBatch) -> Generator[None]:
     """Note the queue's last number after each batch. The queue alone cannot tell a lost batch from an empty one."""
-    if not batch.may_return:
+    if not (batch.may_return and batch.note_dir):
         yield
         return
-    note, noted_batch, noted_last = _note_path(options, batch), -1, 0
+    name = _id_of(f"{batch.query_id}/{options.realm}/{options.peer}/{options.queue}")
+    note, noted_batch, noted_last = Path(batch.note_dir, f".dep2p-{name}"), -1, 0
     with suppress(OSError, ValueError):
         noted_batch, noted_last = map(int, read_bytes(note, 64).split())
     request = DescribeProducer(queue=options.queue, publisher=_id_of(batch.query_id))
@@ -114,14 +116,6 @@ def _noticing_losses(connection: QueueConnection, options: WriteOptions, batch: 
     with suppress(OSError):
         note.parent.mkdir(parents=True, exist_ok=True)
         note.write_bytes(b"%d %d" % (batch.number, last))
-
-
-def _note_path(options: WriteOptions, batch: SinkBatch) -> Path:
-    """A Python sink cannot reach Hadoop's file systems, so only a local checkpoint holds the note."""
-    folder = options.checkpoint_location.removeprefix("file:")
-    if not os.path.isdir(folder):
-        folder = os.path.join(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "dep2p", "sinks")
-    return Path(folder, f".dep2p-{_id_of(f'{batch.query_id}/{options.realm}/{options.peer}/{options.queue}')}")
 
 
 def discard_batch(options: ConnectorOptions, batch: SinkBatch) -> None:

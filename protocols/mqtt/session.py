@@ -175,8 +175,9 @@ class MqttSession:
         self.save()
 
     def _report_dropped(self, seq: int, reason: str) -> None:
-        known = (self._traced or {}).get(seq) or (b"", self.backlog.entries[seq].message.topic)
-        self._space.on_dropped(self.client_id, *known, reason)
+        known = self._traced.get(seq) if self._traced else None
+        message_id, topic = known or (b"", self.backlog.entries[seq].message.topic)
+        self._space.on_dropped(self.client_id, message_id, topic, reason)
 
     def _note_traced(self, topic: bytes) -> None:
         traced = self._traced = self._traced or OrderedDict[int, tuple[bytes, bytes]]()

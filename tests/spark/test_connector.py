@@ -111,11 +111,6 @@ def hub():
         yield Hub(stack)
 
 
-@pytest.fixture(autouse=True)
-def own_cache(tmp_path_factory, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
-
-
 @pytest.fixture
 def registered(spark):
     pytest.importorskip("pyspark.sql.datasource")
@@ -522,18 +517,22 @@ def test_a_stream_moves_between_copies_without_loss_or_repeats_also_within_a_bat
 
 
 @pytest.mark.parametrize("checkpoint", ["local", "remote", "moved-driver"])
-def test_a_queue_that_has_lost_finished_batches_is_reported(hub, tmp_path, caplog, checkpoint):
+def test_a_queue_that_has_lost_finished_batches_is_reported(hub, tmp_path, caplog, monkeypatch, checkpoint):
+    pytest.importorskip("pyspark.sql.datasource")
+    from dep2p.spark.data_source import _note_dir
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     name, location = hub.queues.create(checkpoint).name, tmp_path if checkpoint == "local" else "hdfs:///job"
     options = hub.options(WriteOptions, name, checkpointLocation=location)
     for number, count in ((0, 0), (1, 1), (1, 1), (2, 0), (3, 1), (4, 0)):
-        write(options, [("a", 1)] * count, batch=batch_of(options, number))
+        write(options, [("a", 1)] * count, batch=batch_of(options, number)._replace(note_dir=_note_dir(options)))
     assert not caplog.text
     hub.queues.delete(name)
     hub.queues.create(name)
     if checkpoint != "remote":
-        shutil.rmtree(os.environ["XDG_CACHE_HOME"])
+        shutil.rmtree(tmp_path / "cache", ignore_errors=True)
     for number in (5, 6):
-        write(options, [("a", 1)], batch=batch_of(options, number))
+        write(options, [("a", 1)], batch=batch_of(options, number)._replace(note_dir=_note_dir(options)))
     (warning,) = caplog.messages
     assert ("batches 0 to 4" if checkpoint == "moved-driver" else "all of batch 3") in warning
 
