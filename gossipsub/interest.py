@@ -13,9 +13,9 @@ class RealmInterest:
         self._core = core
         self.on_change: Callable[[], None] = lambda: None
         """The shell calls it when a subscription may have begun or ended."""
-        self.peer_up = core.absent.peer_up
-        self.left_again = core.absent.left_again
-        self.next_end_s = core.absent.next_end_s
+        self.peer_up: Callable[[PeerId, float], None] = core.absent.peer_up
+        self.left_again: Callable[[PeerId, float], None] = core.absent.left_again
+        self.next_end_s: Callable[[], float] = core.absent.next_end_s
 
     def subscribers_of(self, name: str) -> Collection[PeerId]:
         """Return the known subscribers of exactly this topic or pattern."""

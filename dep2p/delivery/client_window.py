@@ -21,6 +21,10 @@ _MARGIN_BYTES: Final = 4_096
 class ClientWindow(LogEntry):
     """Messages with the same headers and readers, all of whom are other members."""
 
+    name: str
+    size_bytes: int
+    receipts: Sequence[Receipt]
+
     def __init__(
         self, parts: PublisherParts, audience: Audience, headers: MessageHeaders, ttl_s: float, origin: object
     ) -> None:

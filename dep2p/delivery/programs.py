@@ -71,7 +71,7 @@ class ProgramFilters:
     """What this node's programs subscribe to, and did lately. After a start they are expected back for a while."""
 
     def __init__(self, context: DeliveryContext, on_gone: Callable[[str], None]) -> None:
-        self.armed_at = math.inf
+        self.armed_at: float = math.inf
         self._context = context
         self._on_gone = on_gone
         self.on_opened: Callable[[], None] = lambda: None

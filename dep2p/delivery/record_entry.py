@@ -39,8 +39,9 @@ class RecordEntry(LogEntry):
         lanes_of: Callable[[str], list[PeerSender]],
         uploads: LaneUploads | None = None,
     ) -> None:
-        self.name, self.ttl_s = record.topic, ttl_s
-        self.size_bytes = len(record.data) + len(record.headers) + OVERHEAD_BYTES
+        self.name: str = record.topic
+        self.ttl_s = ttl_s
+        self.size_bytes: int = len(record.data) + len(record.headers) + OVERHEAD_BYTES
         self._record = record
         self.is_long_lived = True
         self._lanes_of = lanes_of

@@ -51,10 +51,13 @@ class TopicEntry(LogEntry):
     def __init__(
         self, parts: PublisherParts, audience: Audience, topic: str, data: bytes, headers: MessageHeaders, ttl_s: float
     ) -> None:
-        self.name, self.size_bytes, self.ttl_s = topic, len(data) + headers.size_bytes + OVERHEAD_BYTES, ttl_s
+        self.name = topic
+        self.size_bytes: int = len(data) + headers.size_bytes + OVERHEAD_BYTES
+        self.ttl_s = ttl_s
         self._parts = parts
         self._audience = audience
-        self.is_from_client = self.is_long_lived = audience.is_from_client
+        self.is_from_client: bool = audience.is_from_client
+        self.is_long_lived: bool = audience.is_from_client
         self._data = data
         self._headers = headers
 

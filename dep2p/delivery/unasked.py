@@ -55,7 +55,9 @@ class UnaskedReceipt(Receipt, eq=False, kw_only=True):
 
     def end(self, state: DeliveryState, reason: str) -> None:
         """Report the outcome."""
-        self.state, self.reason, self.parts = state, reason, ()
+        self.state: DeliveryState = state
+        self.reason: str = reason
+        self.parts = ()
         self.ended()
 
 

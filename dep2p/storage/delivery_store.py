@@ -476,7 +476,7 @@ class SqliteDeliveryStore:
                 raise
             raise raised from error
         self._deletion = DeletionWatch(path, RELIABLE, on_loss)
-        self.start = self._tally.start
+        self.start: tuple[int, int] | None = self._tally.start
         self._reserve = Reserve(path, self._db, reserve_bytes, self._explain)
         with contextlib.suppress(StoreError):  # a node that only receives needs it too
             self._reserve.fill()

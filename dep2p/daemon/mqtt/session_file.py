@@ -1,5 +1,6 @@
 """The SQLite file of a realm's MQTT sessions. A damaged record costs one session or site, and each loss is reported."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 from dep2p.api.control.losses import DataLoss
@@ -19,8 +20,9 @@ class SessionFile(SqliteStore):
     def __init__(self, data_dir: Path, on_loss: OnLoss, path: Path) -> None:
         super().__init__(path)
         self._data_dir = data_dir
-        self.on_loss, self.contents = on_loss, MQTT_STORE.contents
-        self.expendable = lambda _key: "records of MQTT sessions or sites"
+        self.on_loss: OnLoss = on_loss
+        self.contents: str = MQTT_STORE.contents
+        self.expendable: Callable[[str], str] = lambda _key: "records of MQTT sessions or sites"
 
     def open(self) -> None:
         """Open the file, and compare it with the node's record. Raises StoreError."""

@@ -130,7 +130,7 @@ class Dialer(Generic[C]):
         self._counters = counters
         self._flights: dict[PeerId, _Flight[C]] = {}
         self._slots = trio.CapacityLimiter(DIALS_IN_FLIGHT_MAX)
-        self.successors = FIFOCache[PeerId, tuple[PeerId, str]](_SUCCESSORS_MAX)
+        self.successors: FIFOCache[PeerId, tuple[PeerId, str]] = FIFOCache(_SUCCESSORS_MAX)
         """By dialed peer: the different peer that answered in its place, and the address."""
 
     def in_progress(self) -> list[bool]:
