@@ -243,8 +243,11 @@ class TopicReaders:
     def _readers(self, topic: str, others: list[PeerId]) -> list[PeerId]:
         others += [peer for name in self._routes(topic) for peer in self._announced[name] if self._has_record(peer)]
         if not self._topology.is_leaf:
-            others = [peer for peer in others if self._membership.rights.of(peer) is not None]
+            others = [peer for peer in others if self._is_member(peer)]
         return [peer for peer in dict.fromkeys([*self._pubsub.peers(topic), *others]) if self._may_read(peer, topic)]
+
+    def _is_member(self, peer: PeerId) -> bool:
+        return self._membership.rights.of(peer) is not None or self._membership.lapsed_rights_of(peer) is not None
 
     async def _expected_back(self, absent: list[PeerId]) -> list[PeerId]:
         """Leave out the members that are gone for good. A leaf expects those about which it cannot ask."""

@@ -10,6 +10,7 @@ from tests.simulation.contract import breaches_of
 from tests.simulation.loss_reports import SESSION_BOUND, Report
 from tests.simulation.plan import (
     CHANNELS,
+    DAY_S,
     FAULTS,
     LARGE_TOPOLOGIES,
     TOPOLOGIES,
@@ -62,6 +63,16 @@ def test_a_seed_keeps_the_contract(seed):
 @pytest.mark.parametrize("topology", LARGE_TOPOLOGIES)
 def test_a_large_topology_keeps_the_contract(topology):
     assert breaches_of(simulate(plan_of(2, topologies=[topology]))) == []
+
+
+@pytest.mark.parametrize("topology", ["nat", "leaves"])
+@pytest.mark.parametrize("reader", ["program", "capture", "mqtt1"])
+def test_a_site_keeps_messages_for_readers_whose_certificates_it_has_seen_expire(topology, reader):
+    senders, readers = (Actor("s", "mqtt1", 1, "topic"),), (Actor("r", reader, 2, "topic"),)
+    outages = Step(5, "partition", 1, lasts_s=25 * DAY_S + 150), Step(6, "absence", 1, lasts_s=1, amount=25 * DAY_S)
+    steps = Step(0, "send", 1, "s"), *outages, Step(8, "send", 1, "s")
+    history = simulate(Plan(0, topology, 3, options=("governed",), senders=senders, readers=readers, steps=steps))
+    assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2, 3]
 
 
 def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():

@@ -308,7 +308,7 @@ class Captures:
 
     def of_topic(self, topic: str) -> tuple[list[PeerId], list[str]]:
         """Return the members that capture a topic, also absent ones and this node, and their patterns."""
-        found = self._captures(lambda pattern: matches(pattern, topic))
+        found = self._captures(lambda pattern: matches(pattern, topic), with_lapsed=True)
         return list({each[0]: None for each in found}), list({each[1]: None for each in found})
 
     def own_queues(self) -> tuple[object, ...]:
@@ -454,7 +454,9 @@ class Captures:
     def _sources(self, is_wanted: Callable[[str], bool]) -> list[CaptureSource]:
         return [CaptureSource(peer, Capture(pattern, last)) for peer, pattern, last in self._captures(is_wanted)]
 
-    def _captures(self, is_wanted: Callable[[str], bool]) -> dict[tuple[PeerId, str, bool], None]:
+    def _captures(
+        self, is_wanted: Callable[[str], bool], *, with_lapsed: bool = False
+    ) -> dict[tuple[PeerId, str, bool], None]:
         """Return the member and pattern of each capture, and whether it keeps only last values."""
         found: dict[tuple[PeerId, str, bool], None] = {}
         for own in map(_capture_of, self._running):
@@ -463,12 +465,14 @@ class Captures:
         for is_last_only, kind in CAPTURE_KINDS.items():
             for pattern, peers in self._membership.announced(kind).items():
                 for peer in peers if is_wanted(pattern) else ():
-                    if self._may_capture(pattern, peer):
+                    if self._may_capture(pattern, peer, with_lapsed=with_lapsed):
                         found[peer, pattern, is_last_only] = None
         return found
 
-    def _may_capture(self, pattern: str, peer: PeerId) -> bool:
+    def _may_capture(self, pattern: str, peer: PeerId, *, with_lapsed: bool = False) -> bool:
         rights = self._membership.rights.of(peer)
+        if rights is None and with_lapsed:
+            rights = self._membership.lapsed_rights_of(peer)
         return (
             rights is not None
             and rights.allows(RightKind.SUBSCRIBE, pattern)

@@ -107,6 +107,17 @@ class LedgerStanding:
             return denial_text("this node", RightKind.SERVE, service)
         return "this node was removed from the realm" if self.is_removed(self._own) else None
 
+    def lapsed_rights_of(self, peer: PeerId) -> RightSet | None:
+        """Return the rights that a renewal will give back to a member whose certificate has expired; else None.
+
+        A node that is cut off for long sees every certificate expire, and must still keep messages for their holders.
+        """
+        roster = self._core.roster
+        if peer in roster.valid or peer not in roster.listed or peer not in self._core.ledger.certificates:
+            return None
+        grant = roster.listed[peer].grant
+        return grant.rights.for_name(grant.name)
+
     def is_removed(self, peer: PeerId) -> bool:
         """Whether an admin has removed the peer."""
         return peer in self._core.ledger.removals
