@@ -7,7 +7,8 @@ A message is accepted when a reliable call returns, or an MQTT client has its PU
 2. It arrives in order, for each sender and reader.
 3. It arrives once, except for what a reader had not confirmed when it crashed, or what a restored disk holds.
 4. A receipt never reports success for a reader that lacks the message.
-5. A slow, stuck or absent reader delays no other reader and no sender.
+5. A slow, stuck or absent reader delays no other reader and no sender. A member's running handlers count as one
+   reader, because programs rely on the order of one sender's direct messages across their names.
 6. Within a minute of healing, plus the transfer, all agree on copies, retained values and who is online.
 7. Nobody gets what it may not read.
 

@@ -58,7 +58,22 @@ class Excuses:
         return {sender.machine, *self.receivers(group), *(each.machine for each in group)}
 
     def _path(self, sender, group):
-        return {*self.machines(sender, group), sender.name, *(each.name for each in group)}
+        ahead = ((each.name, "stuck") for each in self._other_handlers(sender))
+        return {*self.machines(sender, group), sender.name, *(each.name for each in group), *ahead}
+
+    def _other_handlers(self, sender):
+        """Return the handlers that take turns with this sender's: a member's direct messages have one order."""
+        if sender.kind not in ("send", "outbox"):
+            return ()
+        way = "send", sender.machine, sender.peer
+        channels = {each.channel for each in self._plan.senders if (each.kind, each.machine, each.peer) == way}
+        return tuple(each for each in self._plan.readers if each.channel in channels - {sender.channel})
+
+    def _turns_s(self, message):
+        """Return the time that those handlers need for the earlier messages."""
+        sender, sent_s = self._actors[message[0]], self._sent_s(message)
+        slow = (each for each in self._other_handlers(sender) if each.work_s)
+        return sum(each.work_s * self._backlog((each,), None, *sent_s) for each in slow)
 
     def _spread_s(self, at_s):
         """Return when all members know of something that happened at ``at_s``."""
@@ -74,7 +89,8 @@ class Excuses:
         tried_s, accepted_s = self._sent_s(message)
         path = self._path(self._actors[message[0]], group)
         ahead = self._backlog(group, None, tried_s, self.paths.due_s(path, accepted_s))
-        return self.paths.due_s(path, accepted_s, NEWS_S + ahead * max(each.work_s for each in group))
+        work_s = ahead * max(each.work_s for each in group) + self._turns_s(message)
+        return self.paths.due_s(path, accepted_s, NEWS_S + work_s)
 
     # Who is a reader
 
@@ -265,7 +281,7 @@ class Excuses:
         first_fault_s = min((each.began_s for each in self._during(-math.inf)), default=math.inf)
         early = (each.message for each in self._events[group[0].name, "got"] if each.at_s < first_fault_s)
         have_met = len(group) == 1 and any(each in self._accepted and each[0] == sender.name for each in early)
-        return self.paths.due_s(path, since_s, within_s, have_met=have_met)
+        return self.paths.due_s(path, since_s, within_s + self._turns_s(message), have_met=have_met)
 
     # Rights, values and findings
 

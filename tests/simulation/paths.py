@@ -23,6 +23,7 @@ class Paths:
     def due_s(self, places, at_s, within_s=NEWS_S, *, have_met=False):
         """Return by when something that starts at ``at_s`` has passed between ``places``: machines and actors' names.
 
+        A pair of a name and a kind of fault stands for only those faults of that actor.
         ``have_met``: the machines are connected already, so leaves on one LAN can do without a hub.
         """
         due_s = at_s + within_s
@@ -40,7 +41,7 @@ class Paths:
         for fault in self._faults:
             step, began_s, healed_s = fault.step, fault.began_s, fault.ended_s + HEALING_S
             if step.actor:
-                found += [(began_s, healed_s)] * (step.actor in places)
+                found += [(began_s, healed_s)] * (step.actor in places or (step.actor, step.kind) in places)
             elif step.kind in NETWORK_FAULTS and len(machines) == 1:
                 continue
             elif self._hit(step) & machines:

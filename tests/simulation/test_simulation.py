@@ -75,6 +75,19 @@ def test_a_site_keeps_messages_for_readers_whose_certificates_it_has_seen_expire
     assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2, 3]
 
 
+@pytest.mark.parametrize(("fault", "order"), [("stuck", ["s2", "s0", "s1"]), ("crash", ["s1", "s2", "s0"])])
+def test_a_stuck_handler_keeps_the_order_of_its_sender_and_a_missing_one_is_passed(fault, order):
+    senders = Actor("s0", "send", 1, "direct0"), Actor("s1", "send", 1, "direct1"), Actor("s2", "send", 2, "direct1")
+    readers = Actor("r0", "listener", 0, "direct0"), Actor("r1", "listener", 0, "direct1")
+    steps = (
+        Step(0, fault, 0, "r0", 40),
+        *(Step(at, "send", each.machine, each.name) for at, each in enumerate(senders, 1)),
+    )
+    history = simulate(Plan(0, machines=3, hubs=3, senders=senders, readers=readers, steps=steps))
+    assert [each.message[0] for each in history.events if each.what == "got"][:3] == order
+    assert breaches_of(history) == []
+
+
 def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():
     assert breaches_of(simulate(basic_plan_of(6, topologies=["chain"]))) == []
 
