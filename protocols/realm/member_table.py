@@ -466,8 +466,9 @@ class MemberTable:
         return effects
 
     def _keep_early(self, peer: PeerId, link: int, records: Records, now: float) -> None:
+        if peer not in self._early and len(self._early) == self._early.maxsize:
+            self._sync.pulled(now)  # a comparison brings the evicted record again
         self._early[peer] = (link, records)
-        self._sync.pulled(now)
 
     def _follow_roster(self, event: RosterChanged, now: float) -> list[TableEffect]:
         if event.carries is not None:

@@ -47,6 +47,7 @@ from dep2p.protocols.realm.table_events import (
     RecordsLoaded,
     ReleasePeer,
     RetainPeer,
+    RosterChanged,
     TableEffect,
     TableEvent,
 )
@@ -127,6 +128,19 @@ def test_a_proof_makes_a_member_before_its_record_comes() -> None:
     own = table()
     assert changes(own.handle(PeerVerified(1, A.peer_id), 0.0)) == [("joined", A.peer_id), ("up", A.peer_id)]
     assert changes(give(own, envelope(A, 5))) == []
+
+
+@pytest.mark.parametrize(("count", "compares"), [(2, False), (3, True)])
+def test_early_records_start_a_comparison_only_when_one_is_evicted(monkeypatch, count, compares) -> None:
+    monkeypatch.setattr("dep2p.protocols.realm.member_table._EARLY_RECORDS_MAX", 2)
+    own, comparisons = table(), []
+    own.handle(RosterChanged((KEYS.member_key,), lambda peer: peer == OWN.peer_id, ()), 0.0)
+    for link, member in enumerate((A, B, C)):
+        own.handle(PeerVerified(link, member.peer_id), 0.0)
+    monkeypatch.setattr(type(own._sync), "pulled", lambda _self, now: comparisons.append(now))
+    for link, member in enumerate((A, B, C)[:count]):
+        give(own, envelope(member, 5), link=link)
+    assert bool(comparisons) == compares
 
 
 def test_the_higher_seq_counts() -> None:
