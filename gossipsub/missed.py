@@ -64,7 +64,7 @@ class PublishLog:
 class Heard:
     """What one subscription has received from one author since the last comparison."""
 
-    __slots__ = ("_after", "_within", "checked", "failures", "fence", "last", "was_cut_off", "was_down")
+    __slots__ = ("_after", "_within", "checked", "failures", "fence", "had_outage", "last", "was_cut_off", "was_down")
 
     def __init__(self, first: int) -> None:
         self.checked: int = first - 1
@@ -75,6 +75,8 @@ class Heard:
         """Whether the author has been reported as gone since its first message."""
         self.was_cut_off: bool = False
         """Whether this node has been without a hub since the last comparison."""
+        self.had_outage: bool = False
+        """Whether the way from the author was interrupted since the last comparison."""
         self.failures: int = 0
         """The questions about that time that the author has not answered."""
         self._within = self._after = 0
@@ -107,5 +109,5 @@ class Heard:
     def settle(self, published: int) -> int:
         """Take the author's count for the closed range, and return how many of them did not come."""
         missed = max(0, min(published, self.fence - self.checked) - self._within)
-        self.checked, self._within = self.fence, 0
+        self.checked, self._within, self.had_outage = self.fence, 0, False
         return missed

@@ -12,6 +12,7 @@ import trio
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
 from dep2p.errors import Dep2pError, HandlerError, RateLimitedError
 from dep2p.gossipsub.missed import Heard
+from dep2p.gossipsub.patterns import matches
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.realm.marks import HUBS_FEATURE
@@ -157,6 +158,7 @@ class MissedMessages:
         heard, peer = topic.heard.get(author), peer_id_from_bytes(author)
         if heard is None:
             return
+        heard.had_outage |= was_disconnected
         try:
             heard.close_range((await self._ask(peer, topic.name, 1, 0))[1] if was_disconnected else 0)
             was_disconnected = False
@@ -180,7 +182,10 @@ class MissedMessages:
         heard.was_cut_off, heard.failures = False, 0
         await trio.sleep(_SETTLE_S)
         await self._pubsub.joined.holds.wait_until_reading()
-        if missed := heard.settle(0 if topic.is_over else published):
+        # Other nodes do not forward what their validators refuse, so there a gap without an outage proves no loss.
+        is_validated = any(matches(topic.name, name) for name in self._pubsub.validators.by_topic)
+        is_loss = not is_validated or heard.had_outage or self._doubtful.get((topic, author))
+        if missed := heard.settle(published if is_loss and not topic.is_over else 0):
             self._counts["dropped_in_transit"] += missed
             for subscription in topic.subscriptions:
                 subscription.put_missed(missed)

@@ -12,6 +12,7 @@ from dep2p.protocols.realm import member_table
 from dep2p.protocols.realm.peer_selection import PeerSelection
 from dep2p.pubsub import topic_readers
 from dep2p.testing import MemoryNetwork
+from tests.delivery.test_log import in_a_fleet, read
 from tests.pubsub.fleet import open_fleet
 from tests.pubsub.nodes import pubsub_nodes, take, until
 
@@ -171,3 +172,20 @@ async def test_more_subscriptions_than_a_hub_asks_for_at_once_learn_what_they_mi
         with trio.fail_after(600):
             for messages in readers.values():
                 assert Lagged(1) in [await anext(messages), await anext(messages)]
+
+
+@in_a_fleet
+async def test_what_a_validator_on_the_way_refuses_is_not_missed(fleet):
+    async with (
+        fleet.running("author", is_leaf=True) as author,
+        fleet.running("reader", is_leaf=True) as reader,
+        reader.subscribe("a") as messages,
+    ):
+        for node in (fleet.hub, reader):
+            (await node.join("a")).add_validator(lambda each: each.body != b"spam" or Verdict.IGNORE)
+        await trio.sleep(10)
+        for body in (b"first", b"spam", b"last"):
+            await author.publish("a", body)
+            await trio.sleep(1)
+        await trio.sleep(90)
+        assert await read(messages) == [b"first", b"last"]
