@@ -245,7 +245,7 @@ class Operator:
             reports[Report(cause, self._peers.index(each.peer), each.topic or each.name)] += 1
         if len(failed) >= limits.delivery_lost_items_max:
             reports[OVERFLOW] = 1
-        for loss in (await client.status()).losses if "data_loss" in kinds else ():
+        for loss in (await client.status()).losses if kinds & {"data_loss", "drops"} else ():
             reports[Report(cause_in("failed", loss.cause))] += loss.count or 0
         self._history.note(number, "losses", detail=dict(reports))
 

@@ -205,6 +205,7 @@ def member(state: str, path: str = "") -> MemberRow:
             "warn members_down, warn limited_relay",
         ),
         (NodeCondition(members=[member("left")]), "warn cut_off"),
+        (NodeCondition(losses=["damaged"], dropped_messages=["expired"]), "fail data_loss, warn drops"),
         (NodeCondition(members=[msgspec.structs.replace(member("down"), is_intermittent=True)]), ""),
         (NodeCondition(members=[member("down")], problems=["x"]), "fail cut_off, warn problem"),
         (

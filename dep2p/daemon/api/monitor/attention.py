@@ -172,5 +172,5 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         yield _warn("failed", text, todo, "failed")
     for loss in node.dropped_messages:
         todo = "Remove the cause, resend what is missing, then run `dep2p losses --acknowledge`."
-        yield _warn("data_loss", loss, todo, "topics")
+        yield _warn("drops", loss, todo, "topics")
     yield from node.drops
