@@ -9,13 +9,12 @@ from zlib import crc32
 import trio
 from msgspec import msgpack
 
-from dep2p.api.control.losses import ACCEPTED_MESSAGES, DataLoss
-from dep2p.base.seams import threads
+from dep2p.api.control.losses import ACCEPTED_MESSAGES
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.receipts import Receipt
 from dep2p.protocols.delivery.records import GAPS_MAX
 from dep2p.protocols.delivery.states import DeliveryState
-from dep2p.storage.losses import OnLoss
+from dep2p.storage.losses import DropRecorder, OnLoss
 from dep2p.types import PeerId
 
 _NOTE: Final = "gaps "
@@ -100,14 +99,15 @@ class DropReports:
 
     async def run(self, place: str, on_loss: OnLoss) -> None:
         """Serve until cancelled. Drops that go on cost one write a minute."""
-        writes = TokenBucket(1 / 60, burst=20)
+        writes, recorder = TokenBucket(1 / 60, burst=20), DropRecorder(place, ACCEPTED_MESSAGES, on_loss)
         while True:
             self._changed = trio.Event()
             for counter, cause in _CAUSES.items():
                 if count := int(self._notes.get(counter, 0)):
-                    loss = DataLoss(place=place, what=ACCEPTED_MESSAGES, cause=cause, count=count)
-                    await threads.run_sync(on_loss, loss)
-                    self._add(counter, -count)
+                    if await recorder.record(cause, count):
+                        self._add(counter, -count)
+                    else:
+                        self._changed.set()
             await self._changed.wait()
             await trio.sleep(max(1.0, writes.wait_s(trio.current_time())))
             writes.spend()

@@ -2,6 +2,7 @@
 
 import logging
 import threading
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -12,15 +13,18 @@ from dep2p.api.control.losses import DROPS, DataLoss
 from dep2p.base.files.formats import LOSSES
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.files.stored_json import JsonListFile
-from dep2p.base.seams import time
+from dep2p.base.seams import threads, time
 from dep2p.errors import StoreError
 from dep2p.errors.outside_text import one_line
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 
 LOSSES_FILE: Final = "losses.json"
-OnLoss = Callable[[DataLoss], None]
-"""A store calls it, in its own thread, before it removes the evidence of a loss. It may block."""
+OnLoss = Callable[[DataLoss], bool | None]
+"""A store calls it, in its own thread, before it removes the evidence of a loss. It may block.
+
+False means that the disk has refused the record.
+"""
 
 
 def log_loss(loss: DataLoss) -> None:
@@ -35,6 +39,23 @@ def _key(loss: DataLoss) -> str:
 def losses_file(path: Path) -> JsonListFile[DataLoss]:
     """Return the reader and writer of a file of losses."""
     return JsonListFile(path, LOSSES, DataLoss, _key)
+
+
+class DropRecorder:
+    """Moves counts of drops from a store, which has a reserve for a full disk, to the losses, which have none."""
+
+    def __init__(self, place: str, what: str, on_loss: OnLoss) -> None:
+        self._place = place
+        self._what = what
+        self._on_loss = on_loss
+        self._unsaved: Counter[str] = Counter()
+
+    async def record(self, cause: str, count: int) -> bool:
+        """Report what is new in a store's count. Return whether the store may now forget that count."""
+        loss = DataLoss(place=self._place, what=self._what, cause=cause, count=count - self._unsaved[cause])
+        is_saved = await threads.run_sync(self._on_loss, loss) is not False
+        self._unsaved[cause] = 0 if is_saved else count
+        return is_saved
 
 
 class LossRecord:
@@ -60,8 +81,11 @@ class LossRecord:
             for loss in self.unacknowledged:
                 logger.warning("not acknowledged yet (`dep2p losses`): %s", one_line(loss.text))
 
-    def add(self, loss: DataLoss) -> None:
-        """Log a loss and keep it. Blocks. When the disk fails, it is kept until the node stops."""
+    def add(self, loss: DataLoss) -> bool:
+        """Log a loss and keep it. Blocks. Return False if the disk fails; adding zero drops tries the disk again."""
+        if loss.count == 0 and loss.what in DROPS:
+            with self._lock:
+                return self._save()
         log_loss(loss)
         with self._lock:
             by_key = {_key(each): each for each in self.unacknowledged}
@@ -70,11 +94,16 @@ class LossRecord:
             self.unacknowledged = (*by_key.values(), replace(loss, count=count, noticed_at_s=round(time.time(), 3)))
             if loss.what not in DROPS:
                 self.latest = self.unacknowledged[-1]
-            if self._file is not None:
-                try:
-                    replace_private_file(self._file.path, self._file.content_of(self.unacknowledged))
-                except OSError as error:
-                    logger.error("cannot record the loss in %s: %s", self._file.path, error.strerror or error)
+            return self._save()
+
+    def _save(self) -> bool:
+        if self._file is not None and self.unacknowledged:
+            try:
+                replace_private_file(self._file.path, self._file.content_of(self.unacknowledged))
+            except OSError as error:
+                logger.error("cannot record the loss in %s: %s", self._file.path, error.strerror or error)
+                return False
+        return True
 
     def acknowledge(self) -> tuple[DataLoss, ...]:
         """Forget all losses, and return them. Blocks. Raises StoreError."""

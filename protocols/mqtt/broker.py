@@ -97,8 +97,10 @@ class MqttBroker:
                 self.detach(old, now)
             else:
                 self._review(old, now)
-            if not old.is_over and (is_clean or access.token != old.record.token):
-                self.end(old, now)
+            if not old.is_over and is_clean:
+                self._end_clean(old, now)
+            elif not old.is_over and access.token != old.record.token:
+                self.space.lose("messages_dropped_denied", self.end(old, now))
         elif not self._has_room(access.token):
             self._end_revoked(now)
             if not self._has_room(access.token):
@@ -229,15 +231,21 @@ class MqttBroker:
         record = session.record
         left_at_s = record.left_at_s = counted_from(record.left_at_s, now)
         if now >= left_at_s + record.expiry_s:
-            unread = self.end(session, now)
-            self.space.lose("messages_dropped_session_expired", unread if record.expiry_s else 0)
+            if record.expiry_s:
+                self.space.lose("messages_dropped_session_expired", self.end(session, now))
+            else:
+                self._end_clean(session, now)
             return
         if record.will is not None and now >= left_at_s + record.will.delay_s:
             self._publish_will(session, now)
         wait_s = record.expiry_s if record.will is None else min(record.expiry_s, record.will.delay_s)
         self._due[session] = left_at_s + wait_s
 
-    def end(self, session: MqttSession, now: float) -> int:
+    def _end_clean(self, session: MqttSession, now: float) -> None:
+        """The client has given up its own messages, but its jobs were for the whole group."""
+        self.space.lose("messages_dropped_worker_gone", self.end(session, now, only_jobs=True))
+
+    def end(self, session: MqttSession, now: float, *, only_jobs: bool = False) -> int:
         """Delete a session that has no connection. Return how many of its messages no client has confirmed or gets."""
         del self.sessions[session.client_id]
         del self._by_token[session.record.token][session]
@@ -249,7 +257,8 @@ class MqttBroker:
             self.unsubscribe(session, text)
         self.dispatch.reassign(session, now)
         self._publish_will(session, now)
-        unread = max(0, session.backlog.count - len(session.progress.released))
+        unread, expired = session.count_unconfirmed(now, only_jobs=only_jobs)
+        self.space.counts["messages_expired"] += expired
         session.discard()
         self.dispatch.jobs.keep_only(self._table.groups, now)
         return unread

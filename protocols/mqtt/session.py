@@ -174,6 +174,13 @@ class MqttSession:
         self.backlog.discard()
         self.save()
 
+    def count_unconfirmed(self, now: float, *, only_jobs: bool) -> tuple[int, int]:
+        """Return how many messages the client lacks: those that are still of use, and those known to have expired."""
+        entries = (each for seq, each in self.backlog.entries.items() if seq not in self.progress.released)
+        ends_s = [each.message.expires_at_s for each in entries if each.share or not only_jobs]
+        expired = sum(end_s is not None and end_s < now for end_s in ends_s)
+        return len(ends_s) - expired + (0 if only_jobs else self.backlog.unread), expired
+
     def _report_dropped(self, seq: int, reason: str) -> None:
         known = self._traced.get(seq) if self._traced else None
         message_id, topic = known or (b"", self.backlog.entries[seq].message.topic)
@@ -324,6 +331,8 @@ class MqttSession:
             outlet.promise(encode_acknowledgement(PUBREL, ack.packet_id))
             return
         self.in_flight.pop(ack.packet_id, None)
+        if ack.reason >= FIRST_FAILURE and seq not in released:
+            self._space.lose("messages_dropped_refused")
         if ack.kind == PUBACK and seq == self.backlog.floor + 1:
             self.backlog.finish(seq)  # only a trim, which needs no commit of its own
         else:

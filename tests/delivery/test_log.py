@@ -1,6 +1,7 @@
 """The log keeps what it has accepted: in order, through outages and restarts, and in bounded memory."""
 
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -268,3 +269,23 @@ async def test_failed_messages_beyond_their_list_stay_among_the_losses(fleet):
         await trio.sleep(10)
         assert [each.count for each in device.losses.unacknowledged] == [3]
         assert device.losses.latest is None  # the node stays ready
+
+
+def no_room_for_losses():
+    return patch("dep2p.storage.losses.replace_private_file", side_effect=OSError("No space left on device"))
+
+
+@in_a_fleet
+async def test_a_loss_on_a_full_disk_outlives_a_restart_unless_it_is_acknowledged(fleet):
+    for is_acknowledged, expected in ((True, []), (False, [5])):
+        with no_room_for_losses():
+            async with fleet.running("device", delivery_lost_items_max=2) as device:
+                for body in numbers(5):
+                    await device.publish_reliably("a", body, [Identity.generate().peer_id], ttl_s=1)
+                await trio.sleep(10)
+                if is_acknowledged:
+                    assert [each.count for each in device.losses.acknowledge()] == [3]
+                    await trio.sleep(70)
+        async with fleet.running("device") as device:
+            await trio.sleep(10)
+            assert [each.count for each in device.losses.unacknowledged] == expected

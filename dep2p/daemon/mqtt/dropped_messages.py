@@ -4,11 +4,10 @@ from typing import Final
 
 import trio
 
-from dep2p.api.control.losses import MQTT_MESSAGES, DataLoss
-from dep2p.base.seams import threads
+from dep2p.api.control.losses import MQTT_MESSAGES
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.protocols.mqtt.backlog import BrokerSpace
-from dep2p.storage.losses import OnLoss
+from dep2p.storage.losses import DropRecorder, OnLoss
 
 _LIMITS: Final = "mqtt.backlog_bytes_max or mqtt.memory_bytes_max"
 _CAUSES: Final = {
@@ -18,6 +17,8 @@ _CAUSES: Final = {
     "messages_dropped_session_expired": "their session expired, or the last client left their shared subscription",
     "messages_dropped_client_moved": "their client moved to another site, where it got only what was published later",
     "messages_dropped_too_large": "they exceeded their client's maximum packet size",
+    "messages_dropped_refused": "their client, or the broker behind the bridge, refused them",
+    "messages_dropped_worker_gone": "their worker ended its session, and no other could take them, as at QoS 2",
     "messages_dropped_denied": "a client or a site lacked the right for them",
 }
 
@@ -27,15 +28,13 @@ class DroppedMessages:
 
     def __init__(self, space: BrokerSpace, place: str, on_loss: OnLoss) -> None:
         self._space = space
-        self._place = place
-        self._on_loss = on_loss
+        self._recorder = DropRecorder(place, MQTT_MESSAGES, on_loss)
         self._writes = TokenBucket(1 / 60, burst=20)
 
     async def record(self, *, is_last: bool = False) -> None:
         """Record the new drops."""
         if self._space.unrecorded_drops and (is_last or not self._writes.take(trio.current_time())):
             for counter, count in list(self._space.unrecorded_drops.items()):
-                loss = DataLoss(place=self._place, what=MQTT_MESSAGES, cause=_CAUSES.get(counter, counter), count=count)
                 with trio.CancelScope(shield=True):
-                    await threads.run_sync(self._on_loss, loss)
-                self._space.add_drops(counter, -count)
+                    if await self._recorder.record(_CAUSES.get(counter, counter), count):
+                        self._space.add_drops(counter, -count)

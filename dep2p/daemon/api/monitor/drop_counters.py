@@ -513,6 +513,11 @@ SHOWN: Final = (
         "The link to that site is overloaded. Publish with QoS 1 to keep such messages.",
     ),
     ShownCounters(
+        "mqtt_messages_dropped_refused mqtt_messages_dropped_worker_gone", "drops", "topics",
+        "MQTT clients refused messages, or ended their sessions with jobs that no other worker could take",
+        "Read the clients' logs. Give workers a persistent session, or QoS 1.",
+    ),
+    ShownCounters(
         "mqtt_messages_dropped_too_large", "drops", "topics",
         "Messages were larger than their MQTT clients accept",
         "Raise the clients' maximum packet size.",
