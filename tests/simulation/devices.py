@@ -59,8 +59,17 @@ class MqttUser(User):
             yield self._streams[-1]
         finally:
             if not 0 < self._back_s - trio.current_time() < _UNNOTICED_S:
-                while self._streams:
-                    await trio.aclose_forcefully(self._streams.pop())
+                await self._close_all()
+
+    async def _close_all(self):
+        while self._streams:
+            await trio.aclose_forcefully(self._streams.pop())
+
+    async def _stay_away(self):
+        """A short crash may become a long one. These clients have no keepalive, so only a close tells the broker."""
+        if self._streams and self._back_s - trio.current_time() >= _UNNOTICED_S:
+            await self._close_all()
+        await super()._stay_away()
 
     async def _write_all(self, unsent):
         async for data in unsent:

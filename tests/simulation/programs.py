@@ -47,6 +47,9 @@ class User:
     def stick(self, seconds):
         self._stuck_until_s = max(self._stuck_until_s, trio.current_time() + seconds)
 
+    async def _stay_away(self):
+        await trio.sleep_until(self._back_s)
+
     async def run(self):
         await self.may_start.wait()
         pause_s = 0.25
@@ -54,7 +57,7 @@ class User:
             began_s, reason = trio.current_time(), ""
             with trio.CancelScope() as self._life:
                 try:
-                    await trio.sleep_until(self._back_s)
+                    await self._stay_away()
                     await self._connect()
                 except* (Dep2pError, OSError, trio.BrokenResourceError) as errors:
                     reason = repr(leaves(errors)[0])
