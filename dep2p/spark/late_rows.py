@@ -42,7 +42,10 @@ class _JsonAdapter(JStreamingQueryListener):
 
 
 def _log_progress(text: str) -> None:
-    progress = json.loads(text)
+    try:
+        progress = json.loads(text)
+    except RecursionError:  # the offsets of other sources may be any JSON
+        return
     late = sum(each["numRowsDroppedByWatermark"] for each in progress["stateOperators"])
     if late and any("'marks'" in str(each["endOffset"]) for each in progress["sources"]):
         _logger.warning(
