@@ -10,9 +10,13 @@ from dep2p.protocols.mqtt.dispatch import BrokerRealm
 from dep2p.protocols.mqtt.passwords import USER_PREFIX
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite, SiteUpdate, StampedLogin
-from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind
+from dep2p.protocols.mqtt.topics import parse_filter
+from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind, includes
 
 _PLACES_MAX: Final = 131_072
+_LEFT_NAMES_MAX: Final = 1_024
+_NEWS_S: Final = 60.0
+"""For so long after a client has moved, publishers may still send its messages to both sites."""
 
 
 def _is_user(login: str) -> bool:
@@ -34,6 +38,9 @@ class Failover:
         self.scope: str | None = None
         """Users fail over between the sites with the same scope, which is their prefix. None turns that off."""
         self._latest_s = 0.0
+        self._left_names = FIFOCache[str, float](_LEFT_NAMES_MAX)
+        """The subscriptions of clients that have moved away, and when."""
+        self._left_s = -math.inf
         self.peers: Collection[str] = ()
         """The sites that have the same logins. At any other, the same name may be another device."""
 
@@ -83,7 +90,17 @@ class Failover:
         self._latest_s = max(self._latest_s, at_s)
         session = None if client_id.startswith("$") else self._sessions.get(client_id)  # each site has a $bridge
         if session is not None and session.record.token == login and session.record.connected_at_s < at_s:
+            self._left_names.update({name: now for text in session.record.filters for name in parse_filter(text).names})
+            self._left_s = now
             self._end(session, now)
+
+    def was_for_moved_client(self, name: str, published_s: float) -> bool:
+        """Whether a message may have been sent here for a client that gets it at its new site."""
+        since_s = published_s - _NEWS_S
+        return self._left_s >= since_s and any(
+            left_s >= since_s and includes(pattern.split("."), name.split("."))
+            for pattern, left_s in self._left_names.items()
+        )
 
     def _note_place(self, site: MqttSite | None, scope: str | None, client_id: str, stamped: StampedLogin) -> None:
         """Tell only the leaf that has the older session, so that the others stay idle."""

@@ -40,6 +40,7 @@ _ROOM_POLL_S: Final = 0.02
 _STUCK_S: Final = 10.0
 """A full session that acknowledges nothing for this long loses messages, instead of holding up the others."""
 _FULL: Final = "an MQTT session or a shared subscription there is full: raise mqtt.backlog_bytes_max"
+_MOVED: Final = "its MQTT client had moved to another site"
 _RECENT_MAX: Final = 32_768
 
 
@@ -74,6 +75,7 @@ class LaneReader:
         self.gossip: GossipWait = GossipWait()
         self._dispatch = broker.dispatch
         self._federation = broker.federation
+        self._failover = broker.failover
         self._own = broker.dispatch.realm.own
         self._store = store
         self._traced = traced
@@ -118,6 +120,10 @@ class LaneReader:
                 self._keep_for_workers(arrival, expected, now)
             if not self._is_followed(native.topic):
                 self._pass(arrival)
+                if not arrival.is_from_client and self._failover.was_for_moved_client(
+                    native.topic, now - arrival.age_s
+                ):
+                    self._remember(native.id, _MOVED)  # its sender repeats it if the client returns
                 continue
             arrival.is_kept = True
             if self._comes_otherwise(arrival):
@@ -188,10 +194,13 @@ class LaneReader:
         if message_id in self._recent:
             arrival.refusal = self._recent[message_id]
             return False
-        self._recent[message_id] = ""
+        self._remember(message_id, "")
+        return True
+
+    def _remember(self, message_id: bytes, refusal: str) -> None:
+        self._recent.setdefault(message_id, refusal)
         if len(self._recent) > _RECENT_MAX:
             self._recent.popitem(last=False)
-        return True
 
     def _deliver(self, arrival: Arrival, route: TopicRoute, message: MqttMessage, now: float) -> None:
         will_id = will_id_of(arrival.message.headers)
