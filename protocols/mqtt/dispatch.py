@@ -86,6 +86,7 @@ class MqttDispatch:
         self.jobs: WaitingJobs = WaitingJobs(space)
         self.copies: JobCopies = JobCopies(space, realm.own)
         space.on_room = self.hand_out
+        space.on_job_left = self._job_left
 
     def may_publish(self, route: TopicRoute) -> bool:
         """Whether this node has the right to publish to a topic."""
@@ -251,6 +252,10 @@ class MqttDispatch:
             self.hand_out(copy.share, now)
         else:
             self.to_group(group, [] if group.connected() else self.sites_of(group, copy.message), copy.message, now)
+
+    def _job_left(self, share: str, job_id: int) -> None:
+        if (group := self.table.groups.get(share)) is not None and group.sites:
+            self.copies.store_done(share, job_id)
 
     def take_over_from(self, lost: MqttSite, now: float, *, is_final: bool = False) -> None:
         """Give a lost site's jobs to connected workers. It may have done some, so those of QoS 2 must wait for it."""

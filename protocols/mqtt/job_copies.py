@@ -6,7 +6,7 @@ the job once all have done so, as in the mutual exclusion of Ricart and Agrawala
 """
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import IntEnum
 from hashlib import blake2b
 from heapq import heappop, heappush
@@ -21,9 +21,11 @@ from dep2p.protocols.services.group_choice import chosen_reader
 from dep2p.types import PeerId
 
 COPY_KEY: Final = "copy:"
+DONE_KEY: Final = "done:"
 _FIRST_PAUSE_S: Final = 1.0
 _PAUSE_MAX_S: Final = 30.0
 _PAST_MAX: Final = 131_072
+_DONE_PAGE_ITEMS: Final = 128
 
 
 class JobState(IntEnum):
@@ -65,6 +67,9 @@ class JobCopies:
         self._past: OrderedDict[tuple[str, int], JobState] = OrderedDict()
         self._by_site: dict[tuple[PeerId, str], dict[int, JobCopy]] = {}
         self.by_id: dict[int, JobCopy] = {}
+        self._done_page = 0
+        self._done: dict[str, list[int]] = {}
+        """The ids in the last stored page, by shared subscription."""
 
     def has_room(self, size_bytes: int) -> bool:
         """Whether another copy fits. Together they have the room of one backlog."""
@@ -125,6 +130,31 @@ class JobCopies:
         self._past[share, job_id] = state
         if len(self._past) > _PAST_MAX:
             self._past.popitem(last=False)
+
+    def store_done(self, share: str, job_id: int) -> None:
+        """Store that a job has left its backlog, for a site that asks about it after this one's restart."""
+        if self._past.get((share, job_id)) is not JobState.DONE:
+            return
+        journal, held = self._space.journal, self._space.held_jobs
+        if not self._done or sum(map(len, self._done.values())) >= _DONE_PAGE_ITEMS:
+            self._done_page, self._done = self._done_page + 1, {}
+            journal.put(f"{DONE_KEY}{self._done_page - _PAST_MAX // _DONE_PAGE_ITEMS}", None, is_urgent=False)
+        page = self._done
+        page.setdefault(share, []).append(job_id)
+
+        def finished() -> dict[str, list[int]]:
+            """A job may only have moved to another worker."""
+            return {text: [each for each in ids if each not in held] for text, ids in page.items()}
+
+        journal.put(f"{DONE_KEY}{self._done_page}", finished, is_urgent=False)
+
+    def restore_done(self, pages: Mapping[int, dict[str, list[int]]]) -> None:
+        """Take what `store_done` has stored, by the number in its key."""
+        self._done_page = max(pages, default=0)
+        for number in sorted(pages):
+            for share, ids in pages[number].items():
+                for job_id in ids:
+                    self.remember(share, job_id, JobState.DONE)
 
     def answer(self, asker: PeerId, share: str, job_id: int, *, may_take: bool) -> JobState:
         """Tell a site about a job. Of two sites that ask each other, only one gives way."""

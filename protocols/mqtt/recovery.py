@@ -19,7 +19,7 @@ from dep2p.protocols.mqtt.backlog import (
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.federation import LANE_KEY
-from dep2p.protocols.mqtt.job_copies import COPY_KEY, JobCopy
+from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, JobCopy
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -113,6 +113,7 @@ class StoredBroker:
 def _restore_jobs(
     broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredBacklog], now: float
 ) -> None:
+    done: dict[int, dict[str, list[int]]] = {}
     for key, value in definitions.items():
         if key.startswith(JOBS_KEY):
             backlog = MqttBacklog(broker.space, decode(value, type=_HasPartition).partition)
@@ -120,6 +121,9 @@ def _restore_jobs(
             broker.dispatch.jobs.backlogs[key.removeprefix(JOBS_KEY)] = backlog
         elif key.startswith(COPY_KEY):
             broker.dispatch.copies.keep(decode(value, type=JobCopy), now)
+        elif key.startswith(DONE_KEY):
+            done[int(key.removeprefix(DONE_KEY))] = decode(value, type=dict[str, list[int]])
+    broker.dispatch.copies.restore_done(done)
 
 
 def _restore_values(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
