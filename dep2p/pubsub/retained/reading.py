@@ -83,6 +83,7 @@ class RetainedSubscription(Subscription):
         """The run of each keeper, and the last change that was read."""
         self._is_caught_up = False
         self._reading = trio.CancelScope()
+        self._resting = trio.CancelScope()
 
     async def __aenter__(self) -> Self:
         copies = None if self._is_live else await self._describe()
@@ -108,6 +109,10 @@ class RetainedSubscription(Subscription):
     def put_all(self, messages: list[TopicMessage], size_bytes: int) -> None:
         for message in messages:
             self.put(message)
+
+    def put_missed(self, count: int) -> None:
+        super().put_missed(count)
+        self._resting.cancel()  # a keeper may have what was missed
 
     def _count_lagged(self, message: TopicMessage) -> None:
         super()._count_lagged(message)
@@ -141,7 +146,7 @@ class RetainedSubscription(Subscription):
         keepers, failures, is_settled = self._keepers, 0, False
         again_s = _LEAF_AGAIN_S if keepers.membership.topology.is_leaf else _AGAIN_S
         while True:
-            changed = keepers.changed
+            changed, self._resting = keepers.changed, trio.CancelScope()
             self._withdraw_revoked()
             try:
                 await self._read_all(await self._describe())
@@ -153,7 +158,7 @@ class RetainedSubscription(Subscription):
                 failures, is_settled = failures + 1, False
                 await trio.sleep(min(failures / 4, _RETRY_MAX_S))
                 continue
-            with trio.move_on_after(again_s if is_settled else 0):
+            with self._resting, trio.move_on_after(again_s if is_settled else 0):
                 await changed.wait()
             failures, is_settled = 0, not changed.is_set()
             await trio.sleep(_SETTLE_S)

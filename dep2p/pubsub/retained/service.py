@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from functools import cached_property
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from dep2p.protocols.capture.retained_wire import KeeperRequest
     from dep2p.pubsub.retained.exchange import ValueExchange
     from dep2p.pubsub.retained.value_copy import ValueCopy
-    from dep2p.pubsub.retained.writing import SendLive
+    from dep2p.pubsub.retained.writing import SendLive, UnconfirmedValues
     from dep2p.queues.broker.engine import QueueEngine
 
 _REQUESTS_MAX: Final = 8_192
@@ -197,7 +198,17 @@ class RetainedValues:
         checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
         write = ValueWrite(self._keepers, topic, body, checked, expiry_s, send_plainly)
         async with self._writing:
-            return await write.to_keepers()
+            try:
+                return await write.to_keepers()
+            finally:
+                if write.unconfirmed is not None and self._nursery is not None:
+                    self._unconfirmed.add(*write.unconfirmed, self._nursery)
+
+    @cached_property
+    def _unconfirmed(self) -> "UnconfirmedValues":
+        from dep2p.pubsub.retained.writing import UnconfirmedValues
+
+        return UnconfirmedValues(self._keepers, _WRITES_MAX)
 
     async def publish_locally(
         self, topic: str, body: bytes, headers: MessageHeaders, expiry_s: float | None, send: "SendLive[object]"

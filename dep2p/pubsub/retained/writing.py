@@ -3,12 +3,15 @@
 import math
 import statistics
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
 import trio
+from cachetools import FIFOCache
 
+from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.seams import time
-from dep2p.errors import MessageTooLargeError, QueueFullError, StoreError
+from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError, StoreError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.patterns import has_wildcard
@@ -27,6 +30,8 @@ from dep2p.types import PeerId
 _Result = TypeVar("_Result")
 SendLive = Callable[[MessageHeaders], Awaitable[_Result]]
 
+_RETRY_S: Final = 15.0
+_PAUSE_S: Final = 1.0
 _OVERHEAD_BYTES: Final = 2_048
 """Room in a request for a value's signature, proof and seal, and for dep2p's own headers."""
 
@@ -62,6 +67,8 @@ class ValueWrite(Generic[_Result]):
             self._own[OwnHeader.EXPIRY_MS] = math.ceil(expiry_s * 1_000)
         self._request = PrepareValue(topic, stored_size(topic, body, self._stamped(stamp_max())) if body else 0)
         self._send = send
+        self.unconfirmed: tuple[RpcMessage, float] | None = None
+        """The message and its time, while subscribers may have it and no keeper has answered."""
 
     def _stamped(self, stamp: int) -> MessageHeaders:
         return message_headers(self._headers, {**self._own, OwnHeader.RETAIN: stamp})
@@ -79,6 +86,7 @@ class ValueWrite(Generic[_Result]):
         keepers = self._keepers
         prepared = await keepers.ask_best(self._request.topic, self._request, ValuePrepared)
         result, message = await self._publish(prepared)
+        self.unconfirmed = message, trio.current_time()
         await trio.lowlevel.checkpoint()  # concurrent publishes share a signature
         keepers.pubsub.complete(message)
         put = PutValues([(0, envelope_of(message), message.data)])
@@ -87,6 +95,7 @@ class ValueWrite(Generic[_Result]):
         if not replies:
             why = one_line(str(errors[0]))
             raise StoreError(f"the message was published, but no keeper confirmed it as a value ({why}): publish again")
+        self.unconfirmed = None
         self._require_room(replies, "the message was published, but not retained")
         return result
 
@@ -113,3 +122,39 @@ class ValueWrite(Generic[_Result]):
             return await self._send(self._stamped(stamp)), signed[0]
         finally:
             del retaining[stamp]
+
+
+class UnconfirmedValues:
+    """Offers keepers the values whose publishes failed halfway. Watchers may have them, and must agree."""
+
+    def __init__(self, keepers: Keepers, items_max: int) -> None:
+        self._keepers = keepers
+        self._by_topic = FIFOCache[str, tuple[RpcMessage, float]](items_max)
+        self._is_running = False
+
+    def add(self, message: RpcMessage, published_s: float, nursery: trio.Nursery) -> None:
+        """Retry in the background. The value keeps its stamp, so it replaces no later one."""
+        known = self._by_topic.get(message.topic)
+        if known is None or known[1] <= published_s:
+            self._by_topic[message.topic] = message, published_s
+        if not self._is_running:
+            self._is_running = True
+            nursery.start_soon(run_contained, self._retry, "the retry of retained values")
+
+    async def _retry(self) -> None:
+        keepers = self._keepers
+        try:
+            while self._by_topic:
+                with trio.move_on_after(_RETRY_S):
+                    await keepers.changed.wait()
+                await trio.sleep(_PAUSE_S)
+                for topic, (message, published_s) in list(self._by_topic.items()):
+                    keepers.pubsub.complete(message)
+                    row = round((trio.current_time() - published_s) * 1_000), envelope_of(message), message.data
+                    with suppress(Dep2pError):
+                        if not keepers.membership.rights.own_denial(RightKind.PUBLISH, topic):
+                            await keepers.ask_best(topic, PutValues([row]), ValuesPut)
+                        if topic in self._by_topic and self._by_topic[topic][0] is message:
+                            del self._by_topic[topic]
+        finally:
+            self._is_running = False
