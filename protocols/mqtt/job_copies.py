@@ -12,6 +12,7 @@ from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import Final
 
+from cachetools import FIFOCache
 from msgspec import Struct
 
 from dep2p.protocols.mqtt.backlog import BrokerSpace
@@ -67,6 +68,8 @@ class JobCopies:
         self._past: OrderedDict[tuple[str, int], JobState] = OrderedDict()
         self._by_site: dict[tuple[PeerId, str], dict[int, JobCopy]] = {}
         self.by_id: dict[int, JobCopy] = {}
+        self.reclaimed: FIFOCache[int, bool] = FIFOCache(_PAST_MAX)
+        """Jobs that were taken from a lost site, and not passed on since. That site may return, and send them back."""
         self._done_page = 0
         self._done: dict[str, list[int]] = {}
         """The ids in the last stored page, by shared subscription."""
