@@ -46,8 +46,15 @@ class ValuesPut(Struct, frozen=True):
     """The limit that one of the values would have exceeded."""
 
 
-class DescribeValues(Struct, frozen=True, tag_field="op", tag="describe"):
+class DescribeValues(Struct, frozen=True, tag_field="op", tag="describe", omit_defaults=True):
     """Describe the keeper's copy."""
+
+    wants_news: bool = False
+    """Set by a leaf that follows values, and seldom polls. The keeper then owes it one `ValuesChanged`."""
+
+
+class ValuesChanged(Struct, frozen=True, tag_field="op", tag="changed"):
+    """From a keeper to a leaf: a value that it subscribes to has come without its live message."""
 
 
 class ValuesDescribed(Struct, frozen=True):
@@ -97,7 +104,7 @@ class WantValues(Struct, frozen=True, tag_field="op", tag="want"):
     keys: Annotated[list[bytes], Meta(max_length=4_096)]
 
 
-KeeperRequest = PrepareValue | PutValues | DescribeValues | ReadValues | CompareValues | WantValues
+KeeperRequest = PrepareValue | PutValues | DescribeValues | ReadValues | CompareValues | WantValues | ValuesChanged
 _REQUESTS: Final = msgspec.msgpack.Decoder(KeeperRequest)
 
 

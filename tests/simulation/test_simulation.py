@@ -92,6 +92,14 @@ def test_a_stuck_handler_keeps_the_order_of_its_sender_and_a_missing_one_is_pass
     assert breaches_of(history) == []
 
 
+def test_a_leaf_gets_a_value_that_another_leaf_has_set_while_it_was_cut_off():
+    senders = Actor("s", "retain", 1, "value"), Actor("device", "mqtt0", 1, "topic")  # a site keeps values
+    steps = Step(0, "send", 1, "s"), Step(20, "partition", 1, lasts_s=60), Step(50, "send", 1, "s")
+    history = simulate(Plan(0, "leaves", 3, senders=senders, readers=(Actor("r", "watcher", 2, "value"),), steps=steps))
+    assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2]
+    assert breaches_of(history) == []
+
+
 def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():
     assert breaches_of(simulate(basic_plan_of(6, topologies=["chain"]))) == []
 

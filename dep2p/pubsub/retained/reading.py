@@ -183,7 +183,8 @@ class RetainedSubscription(Subscription):
         self._withdrawn.clear()
 
     async def _describe(self) -> dict[PeerId, ValuesDescribed]:
-        return await self._keepers.ask_best(self._topic, DescribeValues(), ValuesDescribed)
+        request = DescribeValues(wants_news=self._is_live and self._keepers.membership.topology.is_leaf)
+        return await self._keepers.ask_best(self._topic, request, ValuesDescribed)
 
     async def _read_all(self, copies: dict[PeerId, ValuesDescribed]) -> None:
         """Deliver what has changed. Equal copies are read once, and differing ones are merged first."""

@@ -1,11 +1,12 @@
 """The retained values of one realm. The rest of this package is loaded when the node first meets a value."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
+from cachetools import FIFOCache
 from msgspec import Struct
 
 from dep2p.api.topics import ReaderOptions
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 _REQUESTS_MAX: Final = 8_192
 _WRITES_MAX: Final = 128
 """More publishes wait, so that a keeper does not refuse their requests."""
+_WATCHERS_MAX: Final = 16_384
 _DRAIN_S: Final = 2.0
 
 
@@ -80,6 +82,8 @@ class RetainedValues:
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
         """Called with the topic and headers of such a value, while `current` still has the one before."""
         self._kept: tuple[ValueCopy, ValueExchange] | None = None
+        self._watchers = FIFOCache[PeerId, bool](_WATCHERS_MAX)
+        """The leaves that want news. They ask again with each read, which limits the rate."""
         self._writing = trio.Semaphore(_WRITES_MAX)
         self._opening = trio.Lock()
         self._nursery: trio.Nursery | None = None
@@ -146,6 +150,7 @@ class RetainedValues:
                 await self._store.start()
                 copy = ValueCopy(self._keepers, self._engine())
                 copy.on_received = lambda topic: self.on_received(topic)
+                copy.on_late = self._tell_watchers
                 copy.on_replacing = lambda topic, headers: self.on_replacing(topic, headers)
                 with trio.CancelScope(shield=True):
                     await copy.load(self._records())
@@ -272,6 +277,17 @@ class RetainedValues:
 
     # For members
 
+    def _tell_watchers(self, topic: str) -> None:
+        for peer in self._pubsub.peers(topic) if self._watchers else ():
+            if self._watchers.pop(peer, False) and self._nursery is not None:
+                self._nursery.start_soon(self._tell, peer)
+
+    async def _tell(self, leaf: PeerId) -> None:
+        from dep2p.protocols.capture.retained_wire import ValuesChanged
+
+        with suppress(Dep2pError):  # it reads again when it reconnects
+            await self._keepers.ask(leaf, ValuesChanged(), ValuesChanged)
+
     async def _answer(self, request: Request) -> bytes:
         from dep2p.protocols.capture.retained_wire import decode_keeper_request
 
@@ -283,6 +299,11 @@ class RetainedValues:
     async def _perform(self, peer: PeerId, request: "KeeperRequest") -> Struct:
         from dep2p.protocols.capture import retained_wire as wire
 
+        if isinstance(request, wire.ValuesChanged):
+            self._keepers.note_change()
+            return request
+        if isinstance(request, wire.DescribeValues) and request.wants_news and peer != self._keepers.own:
+            self._watchers[peer] = True
         if isinstance(request, wire.PrepareValue | wire.ReadValues) and peer != self._keepers.own:
             kind = RightKind.SUBSCRIBE if isinstance(request, wire.ReadValues) else RightKind.PUBLISH
             if denial := self._membership.rights.denial(peer, kind, request.topic):

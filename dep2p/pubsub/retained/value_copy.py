@@ -33,6 +33,8 @@ from dep2p.types import PeerId
 if TYPE_CHECKING:
     from dep2p.queues.broker.engine import QueueEngine
 
+_LATE_MS: Final = 500
+"""A younger value may only have overtaken its live message."""
 PAGE_ITEMS: Final = 1_024
 _PAGE_BYTES: Final = 524_288
 _ROW_BYTES: Final = 24
@@ -55,6 +57,8 @@ class ValueCopy:
         self.table: ValueTable = ValueTable(limits.retained_items_max, limits.retained_bytes_max, self._forget)
         self.on_stored: Callable[[KeptValue, PeerId, RpcMessage | None], None] = lambda _value, _source, _live: None
         self.on_received: Callable[[str], None] = lambda _topic: None
+        self.on_late: Callable[[str], None] = lambda _topic: None
+        """Called with the topic of a value whose live message may have been lost."""
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
         self._keepers = keepers
         self._engine = engine
@@ -101,6 +105,9 @@ class ValueCopy:
             self.on_stored(value, source, live)
             if source != self._keepers.own and not (value.is_dead and (before is None or before.is_dead)):
                 self.on_received(value.topic)
+                is_late = live is None and now_ms - value.published_ms >= _LATE_MS
+                if is_late and not self._keepers.pubsub.has_seen(message_of(value.envelope, value.data).id):
+                    self.on_late(value.topic)
 
     async def drop_revoked(self) -> bool:
         """Drop the values that this copy took before it knew that their authors had lost the right. Other keepers
