@@ -242,7 +242,7 @@ class RealmBroker:
                 self._traced.passing_on(each.id)
                 dispatch.to_sessions(route, message, None, now)
                 if message.retain:
-                    self._winners.note(route, message, author, stamp_of(each.headers))
+                    self._winners.note(route, message, None if is_native else author, stamp_of(each.headers))
                 if is_native:
                     dispatch.to_own_groups(route, message, each.id, now)
         self._traced.passing_on(b"")

@@ -26,6 +26,7 @@ _TOPICS_MAX: Final = 65_536
 class _Delivered(Struct):
     at_s: float
     author: PeerId | None
+    """None for a program's message, which has no order with those of its site's clients."""
     stamp: int
     """0 for a will that this site has delivered for its lost author."""
     payload_hash: int
