@@ -135,9 +135,10 @@ def _open_spark(request: AnalysisRequest, say: Callable[[str], None]) -> Generat
             from dep2p.spark_analytics.engines.spark import SparkEngine
 
             yield SparkEngine(session)
-        except KeyboardInterrupt:
+        except BaseException:  # py4j may turn an interrupt into an error of its own
             if not (is_borrowed or request.remote or request.verbose):
-                session.sparkContext.setLogLevel("OFF")  # each task that is stopped would log an error
+                with contextlib.suppress(Exception):  # the JVM has died
+                    session.sparkContext.setLogLevel("OFF")  # each task that is stopped would log an error
             raise
         finally:
             if not is_borrowed:
