@@ -52,22 +52,23 @@ def _driver() -> dict[int, float]:
 
 @contextmanager
 def _measured(label: str) -> Generator[None]:
-    began_s, used_s = time.monotonic(), sum(_driver().values())
+    began_s, before = time.monotonic(), _driver()
     yield
     driver = _driver()
     statuses = "".join(Path(f"/proc/{pid}/status").read_text() for pid in driver)
     peak_mb = sum(map(int, re.findall(r"VmHWM:\s+(\d+)", statuses))) * 1024 / 1e6
-    cpu_s, seconds = sum(driver.values()) - used_s, time.monotonic() - began_s
+    cpu_s = sum(used_s - before.get(pid, 0) for pid, used_s in driver.items())  # idle workers may have ended
+    seconds = time.monotonic() - began_s
     print(f"{label}: {seconds:.0f} s; the driver took {cpu_s:.1f} CPU s, peak so far {peak_mb:.0f} MB", flush=True)
 
 
-def _kill_executor(data_dir: Path, queue: str, after_rows: int) -> None:
+def _kill_executor(data_dir: Path, after_rows: int) -> None:
+    """Kill one while its task stages rows. By the time the queue has any, all tasks have ended."""
     deadline_s = time.monotonic() + 600
-    with Client(data_dir=data_dir) as client:
-        while client.queues.info(queue).messages < after_rows:
-            if time.monotonic() > deadline_s:
-                raise WorkerError("the write makes no progress")
-            time.sleep(0.2)
+    while sum(file.stat().st_size for file in data_dir.glob("staged/*.sqlite")) < after_rows * _ROW_BYTES:
+        if time.monotonic() > deadline_s:
+            raise WorkerError("the write makes no progress")
+        time.sleep(0.2)
     for pid in family(_children(b"CoarseGrainedExecutorBackend")[0]):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -80,7 +81,7 @@ def _write(spark: SparkSession, data_dir: Path, count: int, *, kills: bool = Fal
     with Client(data_dir=data_dir) as client, ThreadPoolExecutor(1) as thread:
         client.queues.create(place["queue"])
         with _measured(f"{count:,} rows" + ", an executor killed" * kills):
-            killing = thread.submit(_kill_executor, data_dir, place["queue"], count // 8) if kills else None
+            killing = thread.submit(_kill_executor, data_dir, count // 8) if kills else None
             rows.write.format("dep2p").mode("append").save(**place)
             if killing is not None:
                 killing.result()
