@@ -51,12 +51,6 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         if self.waiting is None:  # the log reports an acknowledgement only to receipts that are waited for
             self.waiting = WaitQueue()
 
-    def try_watch(self, on_end: Callable[[], None]) -> bool:
-        """Do `watch`, unless the message has ended or is watched already. Called by the daemon."""
-        if is_free := self._on_end is None and self.state not in ENDS:
-            self.watch(on_end)
-        return is_free
-
     @property
     def id(self) -> str:
         """The message's name in `dep2p outbox ls`: the receiver's id and the message's number for it."""

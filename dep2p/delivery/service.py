@@ -92,18 +92,6 @@ class DeliveryOfTopics(Protocol):
         """Publish, and have each critical peer acknowledge. ``origin``: the handle that publishes."""
         ...
 
-    def try_publish(
-        self,
-        topic: str,
-        body: bytes,
-        by: Acknowledgement,
-        origin: object | None,
-        headers: Mapping[str, object] | None,
-        on_stored: Callable[[TopicPublish | Exception], None],
-    ) -> bool:
-        """Begin a `publish` that needs no task, and return whether it is one. Raises as that does."""
-        ...
-
 
 class _DirectEntry(LogEntry):
     """A message for the lane that its receipt names."""

@@ -208,34 +208,6 @@ class DeliveryTopics:
         await entry.stored()
         return entry.published(receipts)
 
-    def try_publish(
-        self,
-        topic: str,
-        body: bytes,
-        by: Acknowledgement,
-        origin: object | None,
-        headers: Mapping[str, object] | None,
-        on_stored: Callable[[TopicPublish | Exception], None],
-    ) -> bool:
-        """See `DeliveryOfTopics`."""
-        log, pubsub, ttl_s = self._log, self._pubsub, by.ttl_s or 0.0
-        if self._calls or log.context.admission.lines or topic in pubsub.validators.by_topic or not log.has_spare_room:
-            return False
-        recent, key = self._recent_for(topic, by, ttl_s, origin)
-        if (audience := recent.get(key)) is None:
-            return False
-        entry = self._sealed_entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s)
-        entry.origin = origin
-        self._make_room(audience, entry)
-        if not (pubsub.logged.try_pace() and log.try_append(entry)):
-            return False
-        published = entry.published(self._receipts(audience, entry))
-        if entry.rows:
-            entry.on_stored = lambda: on_stored(entry.error or published)
-        else:
-            on_stored(published)
-        return True
-
     def _make_room(self, audience: Audience, entry: TopicEntry) -> None:
         for peer in audience.capturing if len(audience.capturing) > 1 else ():
             self._spare.make_room(peer, entry.size_bytes)
@@ -247,19 +219,14 @@ class DeliveryTopics:
             raise ValueError(f"the headers have {checked.size_bytes} bytes: with the topic's name, the limit is {most}")
         return checked
 
-    def _recent_for(
-        self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None
-    ) -> tuple[dict[tuple[object, ...], Audience], tuple[object, ...]]:
-        """Return the audiences of this moment, since the last change that could add a reader, and a key among them."""
+    async def _recent_audience(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> Audience:
+        """Reuse an audience of this moment, unless a change since then could have added a reader."""
         if by.critical_peers is not None or self._subscribers.must_connect:
-            return {}, ()
+            return await self._audience(topic, by, ttl_s, origin)
         versions = self.known.version, self._rights.version, self._membership.offers.version
         if (state := (versions, self._captures.own_queues(), trio.current_time() // _RECENT_S)) != self._recent_state:
             self._recent, self._recent_state = {}, state
-        return self._recent, (topic, by.wait_for, ttl_s, self._pubsub.joined.has_local_readers(topic, origin))
-
-    async def _recent_audience(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> Audience:
-        recent, key = self._recent_for(topic, by, ttl_s, origin)
+        recent, key = self._recent, (topic, by.wait_for, ttl_s, self._pubsub.joined.has_local_readers(topic, origin))
         if (found := recent.get(key)) is None:
             found = await self._audience(topic, by, ttl_s, origin)
             if set(found.present).issubset(found.readers):  # a viewer is asked each time
@@ -337,22 +304,15 @@ class DeliveryTopics:
                 await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
             finally:
                 _IN_VALIDATOR.reset(outside)
-        entry = self._sealed_entry(audience, topic, body, headers, ttl_s)
-        # Only subscribers that the publisher has left out depend on gossip alone.
-        if (needs_room := entry.is_gossiped and bool(audience.named)) or not pubsub.logged.try_pace():
-            await pubsub.logged.pace(topic, entry.size_bytes - OVERHEAD_BYTES, wait=wait, is_gossiped=needs_room)
-        return entry
-
-    def _sealed_entry(
-        self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float
-    ) -> TopicEntry:
-        pubsub = self._pubsub
         data = pubsub.outgoing(topic, body)
         pubsub.logged.check(topic, len(data) + headers.size_bytes)
         entry = TopicEntry(self.parts, audience, topic, data, headers, ttl_s)
         # A leaf that names its readers has not asked about the others.
         has_unknown = bool(audience.named) and pubsub.hubs.watch(topic)
         entry.body, entry.is_gossiped = body, has_unknown or self._lanes.needs_gossip(audience)
+        # Only subscribers that the publisher has left out depend on gossip alone.
+        if (needs_room := entry.is_gossiped and bool(audience.named)) or not pubsub.logged.try_pace():
+            await pubsub.logged.pace(topic, entry.size_bytes - OVERHEAD_BYTES, wait=wait, is_gossiped=needs_room)
         return entry
 
     def _receipts(self, audience: Audience, entry: TopicEntry) -> list[Receipt]:

@@ -72,11 +72,6 @@ class Workers:
         running.close()
         raise RuntimeError("a coroutine that must not suspend has suspended")
 
-    @property
-    def has_due(self) -> bool:
-        """Whether a job has yet to begin."""
-        return bool(self._due)
-
     def start(self, work: Work) -> None:
         """Run ``work`` in a pooled task, with a fresh copy of the context. Jobs begin in order."""
         if self._idle:

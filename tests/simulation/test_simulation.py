@@ -3,9 +3,11 @@
 import os
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
 
+from dep2p.delivery.log import MessageLog
 from tests.simulation.contract import breaches_of
 from tests.simulation.loss_reports import SESSION_BOUND, Report
 from tests.simulation.plan import (
@@ -99,6 +101,16 @@ def test_a_leaf_gets_a_value_that_another_leaf_has_set_while_it_was_cut_off():
     history = simulate(Plan(0, "leaves", 3, senders=senders, readers=(Actor("r", "watcher", 2, "value"),), steps=steps))
     assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2]
     assert breaches_of(history) == []
+
+
+def test_a_busy_client_appends_whole_windows():
+    senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", "capture", 1, "topic"),)
+    with patch.object(MessageLog, "store", autospec=True, side_effect=MessageLog.store) as store:
+        history = simulate(
+            Plan(0, hubs=2, senders=senders, readers=readers, steps=(Step(0, "send", 0, "s", count=200),))
+        )
+    assert [each.message[1] for each in history.events if each.what == "got"] == list(range(1, 202))
+    assert store.call_count < 100
 
 
 def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():

@@ -30,10 +30,6 @@ class WithShortcut(NamedTuple):
     perform: Callable[[Control, Any], Any]
     shortcut: Shortcut | None = None
     attempt: Attempt | None = None
-    is_ordered: bool = False
-    """Whether the shortcut must not overtake a call that waits for its task."""
-    is_brief: bool = False
-    """Whether the shortcut has no timeout, so that a task takes over after a moment."""
 
 
 class CallJoining(NamedTuple):

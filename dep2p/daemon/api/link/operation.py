@@ -26,8 +26,6 @@ class LinkOperation:
     joining: CallJoining | None = None
     shortcut: Shortcut | None = None
     attempt: Attempt | None = None
-    is_ordered: bool = False
-    is_brief: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +44,11 @@ def operations_of(routes: Iterable[ApiRoute]) -> dict[type[Op], LinkOperation | 
     for route in routes:
         for kind, given in route.link.items():
             joining = given if isinstance(given, CallJoining) else None
-            shortcuts = given[1:] if isinstance(given, WithShortcut) else (None, None, False, False)
+            shortcut, attempt = given[1:] if isinstance(given, WithShortcut) else (None, None)
             perform: Callable[..., Any] = given[0] if isinstance(given, CallJoining | WithShortcut) else given
             label, waits = (route.methods[0], route.path), inspect.iscoroutinefunction(perform)
             if waits and isinstance(route.rule, NameRule | AnyName):
-                found[kind] = LinkOperation(label, route.rule.check_op, perform, joining, *shortcuts)
+                found[kind] = LinkOperation(label, route.rule.check_op, perform, joining, shortcut, attempt)
             elif not waits and isinstance(route.rule, AnyName):
                 found[kind] = ImmediateOperation(label, route.rule, perform)
             else:

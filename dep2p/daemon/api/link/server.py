@@ -15,7 +15,6 @@ from dep2p._version import __version__
 from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, RouteOp
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.concurrency.stream_writer import StreamWriter
-from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.seams import entropy
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.link.decoding import decode_op
@@ -46,7 +45,6 @@ _UNREAD_BYTES_MAX: Final = 1_048_576
 """With this many bytes waiting for the client, the server stops reading its frames."""
 _WATCH_S: Final = 1.0
 """Less than the time that a client allows for a sign of life."""
-_BRIEF_S: Final = 0.5
 _LOCAL_WINDOW_BYTES: Final = 262_144
 _NETWORK_WINDOW_BYTES: Final = 2_097_152
 
@@ -195,7 +193,6 @@ class ControlLink:
         self._calls_bytes_max = max(bounds.link_calls_bytes_max, 2 * self._frame_bytes_max)
         self._decoder = FrameDecoder(self._frame_bytes_max)
         self._workers = Workers()
-        self._has_brief = Sleeper()
         self._loading = trio.Lock()
         self._joined: _JoinedCalls | None = None
         self._calls: dict[int, _Call] = {}
@@ -298,7 +295,6 @@ class ControlLink:
             async with trio.open_nursery() as calls:
                 self._workers.serve_in(calls)
                 calls.start_soon(self._end_if_unused)
-                calls.start_soon(self._take_over_brief)
                 try:
                     await read()
                 except ProtocolError as error:
@@ -318,17 +314,6 @@ class ControlLink:
             await trio.sleep(self._control.bounds.keep_alive_timeout_s)
             if was_idle and reads == self._reads:
                 self._say_goodbye(Problem("D3006", "the daemon closed an idle link"))
-
-    async def _take_over_brief(self) -> None:
-        while True:
-            await trio.sleep(_BRIEF_S)
-            for call in self._calls.values():
-                operation = self._api.operations.get(type(call.op))
-                if call.withdraw is not None and isinstance(operation, LinkOperation) and operation.is_brief:
-                    call.withdraw()
-                    call.withdraw = None
-                    self._workers.start(call)
-            await self._has_brief.wait()
 
     # Frames of the client
 
@@ -405,15 +390,13 @@ class ControlLink:
 
     def _take_shortcut(self, call: _Call, operation: LinkOperation) -> bool:
         """Return whether a call runs without a task. A token's rule may wait."""
-        if operation.shortcut is None or self._token is not None or (operation.is_ordered and self._workers.has_due):
+        if operation.shortcut is None or self._token is not None:
             return False
         try:
             call.withdraw = operation.shortcut(self._control, call.op, partial(self._finish, call, operation))
         except Exception as error:
             self._finish(call, operation, error)
             return True
-        if operation.is_brief:
-            self._has_brief.wake()
         return call.withdraw is not None
 
     def _join(self, call: _Call, operation: LinkOperation, key: object) -> None:

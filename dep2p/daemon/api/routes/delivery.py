@@ -1,9 +1,6 @@
 """Reliable messages: send one, look at the outbox, wait for it, drop from it, follow it."""
 
-from typing import Final
-
 import trio
-from msgspec.msgpack import encode
 
 from dep2p.api.control.calls import DropFromOutbox, FlushOutbox, PublishCall, ReplayLost, SendReliably
 from dep2p.api.control.encoding import encode_line
@@ -32,18 +29,14 @@ from dep2p.daemon.api.resources.receipts import receipt_reply
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.route_rights import OBSERVE, AnyName, InBody, owner_only
 from dep2p.daemon.api.route_types import REALM_QUERY, Flag, feed_of, returns, takes
-from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
+from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
 from dep2p.delivery.receipts import TopicPublish
 from dep2p.delivery.service import TTL_MAX_S
 from dep2p.gossipsub.topic_types import Acknowledgement, Lagged
-from dep2p.messaging.context import OnAnswer, Withdraw
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
-
-_LONG_WAIT_S: Final = 10.0
-"""A wait of this length may end half a second late."""
 
 
 def _wait_s(control: Control, wait_s: float | None) -> float:
@@ -90,19 +83,6 @@ async def wait_for_receipt(control: Control, op: ReceiptOp) -> DeliveryReceipt:
     return receipt_reply(receipt)
 
 
-def watch_receipt(control: Control, op: ReceiptOp, on_answer: OnAnswer) -> Withdraw | None:
-    """The brief `Shortcut` of `wait_for_receipt`."""
-    receipt, waiting = control.receipts.find(op.id), [on_answer]
-    if isinstance(receipt, DeliveryReceipt) or not _LONG_WAIT_S <= op.wait_s <= control.bounds.timeout_max_s:
-        return None
-
-    def answer() -> None:
-        for each in waiting:
-            each(encode(receipt_reply(receipt)))
-
-    return waiting.clear if receipt.try_watch(answer) else None
-
-
 async def look(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the state of an accepted message, after waiting up to ``wait_s`` for its outcome."""
     query = query_fields(request)
@@ -125,26 +105,6 @@ async def accept_publish(control: Control, op: ReliablePublishOp) -> TopicPublis
         published = await topics.publish(op.topic, op.body, by, op.wait, origin=origin, headers=headers)
     control.receipts.add(*published.receipts)
     return published
-
-
-def begin_publish(control: Control, op: ReliablePublishOp, on_answer: OnAnswer) -> Withdraw | None:
-    """The `Shortcut` of `accept_publish`. Its answer has the result and the receipts."""
-
-    def answer(done: TopicPublish | Exception) -> None:
-        if isinstance(done, Exception):
-            on_answer(done)
-        else:
-            control.receipts.add(*done.receipts)
-            on_answer(encode((done.result, list(map(receipt_reply, done.receipts)))))
-
-    control.lifecycle.require_running()
-    topics, by = control.node.delivery(op.realm).topics, Acknowledgement(None, op.wait_for, checked_ttl_s(op.ttl_s))
-    if op.critical_peers or topics is None:
-        return None
-    has_begun = topics.try_publish(
-        op.topic, op.body, by, control.topics.handle(op.handle), headers_of(op.headers), answer
-    )
-    return (lambda: None) if has_begun else None  # as after a cancellation, the write goes on
 
 
 async def publish_reliably(control: Control, topic: str, data: bytes, call: PublishCall) -> ReliablePublishReply:
@@ -267,7 +227,7 @@ ROUTES: list[ApiRoute] = [
         look,
         AnyName(RightKind.REQUEST, RightKind.PUBLISH, RightKind.QUEUE_PUBLISH, RightKind.OBSERVE),
         returns(DeliveryReceipt, {"wait_s": float}),
-        link={ReceiptOp: WithShortcut(wait_for_receipt, watch_receipt, is_brief=True)},
+        link={ReceiptOp: wait_for_receipt},
     ),
     ApiRoute("GET", "/v1/outbox", outbox, OBSERVE, returns(OutboxList, {**REALM_QUERY, "failed": Flag})),
     ApiRoute("POST", "/v1/outbox/flush", flush, owner_only, takes(FlushOutbox, OutboxLeft)),

@@ -67,7 +67,7 @@ from dep2p.daemon.api.route_types import (
     returns,
     takes,
 )
-from dep2p.daemon.api.routes.delivery import accept_publish, begin_publish, publish_reliably
+from dep2p.daemon.api.routes.delivery import accept_publish, publish_reliably
 from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.node_interface import PubSubInterface
@@ -88,7 +88,6 @@ from dep2p.gossipsub.topic_types import (
     catch_up_of,
     check_retain,
 )
-from dep2p.messaging.context import OnAnswer, Withdraw
 from dep2p.protocols.messaging.answers import (
     GATHER_TIMEOUT_S,
     GATHER_TIMEOUT_S_MAX,
@@ -187,13 +186,6 @@ async def publish_one_reliably(control: Control, op: ReliablePublishOp) -> tuple
     topic_headers(op.headers, control.config.limits)
     published = await accept_publish(control, op)
     return published.result, list(map(receipt_reply, published.receipts))
-
-
-def begin_reliable_publish(control: Control, op: ReliablePublishOp, on_answer: OnAnswer) -> Withdraw | None:
-    """The `Shortcut` of `publish_one_reliably`."""
-    _check_message(control, op.topic, op.body, False)
-    topic_headers(op.headers, control.config.limits)
-    return begin_publish(control, op, on_answer)
 
 
 async def _retain(control: Control, op: PublishOp, headers: MessageHeaders | None) -> PublishResult:
@@ -580,7 +572,7 @@ ROUTES: list[ApiRoute] = [
         link={
             PublishOp: WithShortcut(publish_one, attempt=try_publish_one),
             PublishBatchOp: publish_batch,
-            ReliablePublishOp: WithShortcut(publish_one_reliably, begin_reliable_publish, is_ordered=True),
+            ReliablePublishOp: publish_one_reliably,
         },
         path_names=("topic",),
     ),
