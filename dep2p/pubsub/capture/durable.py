@@ -50,6 +50,7 @@ class Durable:
         self._steps: deque[tuple[bytes, Step]] = deque()
         """Pending advances of the position, each with the id of the message that the program must handle first."""
         self._handled: set[bytes] = set()
+        self._waits_since_s = 0.0
         self._changed = trio.Event()
         self._has_failed = False
 
@@ -68,12 +69,17 @@ class Durable:
         """Note a step of the reading; ``message_id`` is empty if it gave the program nothing."""
         self._steps.append((message_id, step))
         if len(self._steps) == 1:
+            self._waits_since_s = trio.current_time()
             self._move_on()
 
     @property
     def unhandled(self) -> int:
         """The steps that wait for the program."""
         return len(self._steps)
+
+    def waiting(self) -> tuple[str, float]:
+        """Return the name, and for how many seconds its position has been waiting for the program."""
+        return self._name, trio.current_time() - self._waits_since_s if self._steps else 0.0
 
     def handled(self, message_id: bytes) -> None:
         """Note that the program has handled a message."""
@@ -87,6 +93,7 @@ class Durable:
             self._handled.discard(message_id)
             self._position.take(step)
             self._count += 1
+            self._waits_since_s = trio.current_time()
             self._changed.set()
 
     async def keep_saving(self, sources: Sequence[CaptureSource]) -> None:

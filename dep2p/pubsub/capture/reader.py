@@ -270,6 +270,10 @@ class Reader:
         if self._durable is not None:
             self._durable.handled(message_id)
 
+    def waiting(self) -> tuple[str, float] | None:
+        """Return `Durable.waiting`, if the subscription is durable."""
+        return None if self._durable is None else self._durable.waiting()
+
     # Choosing a log
 
     def _review_sources(self) -> bool:

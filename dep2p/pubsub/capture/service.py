@@ -195,6 +195,10 @@ class Captures:
         """Return the queues that stay behind a copy on a member that is up, with that copy."""
         return [(queue.name, copy) for queue, each in self._running.items() for copy in each.repair.lagging()]
 
+    def durable_waits(self) -> list[tuple[str, float]]:
+        """Return the name of each durable subscription here, and the seconds that it has waited for its program."""
+        return [wait for reader in self._readers if (wait := reader.waiting())]
+
     # This node's queues
 
     def _queues(self) -> "list[Queue]":

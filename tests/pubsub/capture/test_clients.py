@@ -117,3 +117,25 @@ def test_a_blocking_reader_saves_its_progress_within_a_backlog():
                     return
                 time.sleep(0.05)
         pytest.fail("the position has not moved")
+
+
+@pytest.mark.parametrize("fault", ["hangs", "raises", "is slow"])
+async def test_a_durable_handler_needs_attention_only_while_it_is_stuck(autojump_clock, fault):
+    async with capturing_client(8) as client:
+        repaired = trio.Event()
+
+        @client.on_message("sensors.>", durable="database", retry_delay_s=60)
+        async def handle(message):
+            if fault == "raises" and not repaired.is_set():
+                raise ConnectionError
+            with trio.move_on_after(100 if fault == "is slow" else 1_000):
+                await repaired.wait()
+
+        async def findings():
+            await trio.sleep(400)
+            return [each.text for each in (await client.admin.monitor()).attention if "durable" in each.text]
+
+        stuck = ["A durable subscription is stuck at one message: 'database' (7 min)"]
+        assert await findings() == ([] if fault == "is slow" else stuck)
+        repaired.set()
+        assert await findings() == []

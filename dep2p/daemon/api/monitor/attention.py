@@ -38,6 +38,8 @@ class NodeCondition:
     hosted: Sequence[HostedQueue] = ()
     copies: Sequence[tuple[str, CopyInfo]] = ()
     """The capturing queues that stay behind another copy."""
+    durables: Sequence[tuple[str, float]] = ()
+    """The name of each durable subscription, and the seconds since its program should have handled a message."""
     readers: Sequence[OutboxItem] = ()
     """The oldest message that waits for each reader."""
     drops: Sequence[Attention] = ()
@@ -68,6 +70,10 @@ def _some(names: Sequence[str]) -> str:
 
 def _counted(count: int, one: str, many: str) -> str:
     return f"{count:,} {one if count == 1 else many}"
+
+
+def _age(age_s: float) -> str:
+    return f"{age_s / 60:,.0f} min" if age_s < 2 * 86_400 else f"{age_s / 86_400:,.0f} days"
 
 
 def _label(member: MemberRow) -> str:
@@ -158,10 +164,13 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         text = f"The capturing queue {name} {how} its copy on …{copy.node[-4:]}"
         todo = f"Repair has failed: {copy.problem}" if copy.problem else "Keep both members up until it has caught up."
         yield _warn("delays", text, todo, "queues")
+    if names := [f"{name!r} ({_age(wait_s)})" for name, wait_s in node.durables if wait_s > _BEHIND_S]:
+        todo = "Its program hangs or keeps failing. Fix it before the capture's retention removes the messages."
+        yield _warn("delays", f"A durable subscription is stuck at one message: {_some(names)}", todo, "topics")
     if behind := sorted((each for each in node.readers if each.age_s > _BEHIND_S), key=lambda each: -each.age_s):
         labels = {member.peer: _label(member) for member in node.members}
         names = [
-            f"{labels.get(each.peer, f'…{each.peer[-4:]}')} ({each.backlog:,} for {each.age_s / 60:,.0f} min)"
+            f"{labels.get(each.peer, f'…{each.peer[-4:]}')} ({each.backlog:,} for {_age(each.age_s)})"
             for each in behind
         ]
         todo = "Start these members and their programs, or give the messages up with `dep2p outbox drop --peer`."
