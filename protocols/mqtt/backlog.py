@@ -67,6 +67,8 @@ class BrokerSpace:
         self.counts = counts
         self.prefix: SitePrefix = SitePrefix()
         self.on_dropped: Callable[[str, bytes, bytes, str], None] = lambda _client_id, _id, _topic, _reason: None
+        self.on_left_behind: Callable[[str, int], None] = lambda _client_id, _count: None
+        """Called when a session ends with messages that are lost."""
         self.traced_id = b""
         """While a trace is on, the id of the pub/sub message that is being passed on."""
         self.on_room: Callable[[str, float], None] = lambda _share, _now: None

@@ -259,6 +259,8 @@ class MqttBroker:
         self._publish_will(session, now)
         unread, expired = session.count_unconfirmed(now, only_jobs=only_jobs)
         self.space.counts["messages_expired"] += expired
+        if unread:
+            self.space.on_left_behind(session.client_id, unread)
         session.discard()
         self.dispatch.jobs.keep_only(self._table.groups, now)
         return unread

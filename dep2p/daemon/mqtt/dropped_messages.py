@@ -1,5 +1,6 @@
 """Records the acknowledged messages that the broker has dropped, so that `dep2p check` does not forget them."""
 
+import logging
 from typing import Final
 
 import trio
@@ -8,6 +9,8 @@ from dep2p.api.control.losses import MQTT_MESSAGES
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.storage.losses import DropRecorder, OnLoss
+
+_logger = logging.getLogger("dep2p.daemon.mqtt")
 
 _LIMITS: Final = "mqtt.backlog_bytes_max or mqtt.memory_bytes_max"
 _CAUSES: Final = {
@@ -30,6 +33,13 @@ class DroppedMessages:
         self._space = space
         self._recorder = DropRecorder(place, MQTT_MESSAGES, on_loss)
         self._writes = TokenBucket(1 / 60, burst=20)
+        self._lines = TokenBucket(1, burst=1_000)
+        space.on_left_behind = self._name_client
+
+    def _name_client(self, client_id: str, count: int) -> None:
+        """The losses add up by cause, so only the log says who lacks the messages."""
+        if not self._lines.take(trio.current_time()):
+            _logger.warning("the session of the MQTT client %r has ended; messages lost: %d", client_id, count)
 
     async def record(self, *, is_last: bool = False) -> None:
         """Record the new drops."""

@@ -67,13 +67,14 @@ async def test_a_job_of_qos_2_that_ends_with_its_worker_is_a_loss(autojump_clock
         assert await lost_at(site) == [1]
 
 
-async def test_a_message_that_expired_before_its_session_is_no_loss(autojump_clock):
+async def test_a_message_that_expired_before_its_session_is_no_loss(autojump_clock, caplog):
     async with open_sites() as (site,):
         await (await site.subscriber("a", "reader", properties=EXPIRES_SOON)).drop()
         for life_s in (2, 3, 100):
             await (await site.connect()).publish("a", b"x", 1, properties=b"\x02" + life_s.to_bytes(4))
         assert await lost_at(site) == [1]
         assert site.server.counts["messages_expired"] == 2
+        assert "the MQTT client 'reader' has ended; messages lost: 1" in caplog.text
 
 
 async def test_what_waited_for_a_client_that_returns_with_another_token_is_a_loss(autojump_clock, tmp_path):

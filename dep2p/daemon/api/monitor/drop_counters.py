@@ -500,7 +500,7 @@ SHOWN: Final = (
     ShownCounters(
         "mqtt_messages_dropped_session_expired mqtt_messages_dropped_site_gone", "drops", "topics",
         "MQTT messages were dropped because their client or site did not return",
-        "Raise the client's session expiry, or mqtt.session_expiry_max_s.",
+        "The log names the client. Raise its session expiry, or mqtt.session_expiry_max_s.",
     ),
     ShownCounters(
         "mqtt_messages_dropped_client_moved", "drops", "topics",
