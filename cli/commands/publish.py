@@ -180,6 +180,8 @@ async def _one(run: Invocation, client: "Client", topic: str, content: bytes, pl
     elif place.retain:
         done = f"retained {byte_count(len(content))} as" if content else "removed"
         run.say(f"{done} the value of {printable(topic)}")
+        if content and "/" in topic and "." not in topic:
+            run.say(f"note: to reach that topic of MQTT, write {printable(topic.replace('/', '.'))}")
     elif result.queued:
         run.say(f"queued {byte_count(len(content))}: no peer is subscribed to {printable(topic)} yet")
     else:

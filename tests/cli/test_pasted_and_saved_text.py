@@ -116,3 +116,8 @@ def test_a_huge_file_is_refused_with_the_limit(cli, tmp_path, words):
     os.truncate(tmp_path / "big", 2 << 30)
     done = cli(*words, str(tmp_path / "big"))
     assert done.code != 0 and "bytes" in done.err and "internal error" not in done.err
+
+
+def test_the_name_of_a_file_in_place_of_its_invite_gets_the_right_command(cli, tmp_path):
+    (path := tmp_path / "north.invite").write_text(INVITE)
+    assert f"realm join --file {path}" in cli("realm", "join", str(path)).err

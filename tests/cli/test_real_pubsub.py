@@ -211,6 +211,7 @@ def test_a_retained_value_is_read_on_another_member_until_it_is_removed(people: 
     value = bob.json("subscribe", "state.>", "--retained", "-n", "1")
     assert (value["text"], value["retained"]) == ("open", True)
     bob.run("publish", "state.valve", "", "--retain")
+    assert "MQTT, write fans.bed" in ann.run("publish", "fans/bed", "on", "--retain").stderr
     assert not cleo.run("subscribe", "state.>", "--retained-only").stdout
     assert "D1001" in ann.run("publish", "state.valve", "x", "--retain", "--expiry", "0", expect=2).stderr
     assert "D1001" in ann.run("subscribe", "state.>", "--retained", "--last", expect=2).stderr

@@ -1,10 +1,12 @@
 """Reads invites and passphrases from a prompt, standard input or a file."""
 
+import os
 import sys
 import unicodedata
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
+from shlex import quote
 from typing import Final
 
 from dep2p.base.files.bounded_files import FileTooLargeError, NotTextError, as_text, encoding_of, read_bytes
@@ -76,6 +78,10 @@ def _unseen_in(passphrase: str) -> list[str]:
 def read_invite(invite: str | None, file: Path | None) -> str:
     """Return the text of an invite or a realm file, from the argument, the file, a prompt or standard input."""
     if invite is not None and invite != "-":
+        if os.path.isfile(invite):  # unlike Path.is_file, it takes a name of any length
+            raise CliError(
+                "this is a file, not an invite", "D2002", tries=(f"dep2p realm join --file {quote(invite)}",)
+            )
         return invite
     if invite is None and file is None and sys.stdin.isatty():
         return _ask_for_invite()
