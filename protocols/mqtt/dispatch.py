@@ -185,7 +185,7 @@ class MqttDispatch:
         elif chosen is not None and (message.qos or chosen.is_up):
             if message.qos and not message.job_id:
                 message = replace(message, job_id=chosen.own_run + chosen.backlog.last)
-            self.copies.reclaimed.pop(message.job_id, False)
+            self.copies.kept_here.pop(message.job_id, False)
             chosen.deliver(BacklogEntry(message, message.qos, share=group.text))
             self.realm.wake(chosen)
         elif chosen is None:
@@ -241,7 +241,7 @@ class MqttDispatch:
             if site.is_up and site.peer not in waived and self.realm.has_lanes(site.peer):
                 self.copies.keep(JobCopy(site.peer, copy.share, copy.message, copy.message_id, waived=waived), now)
                 return
-        self.copies.reclaimed[copy.message.job_id] = True
+        self.copies.kept_here[copy.message.job_id] = True
         self._take(copy, now, is_owed=True)  # its publisher has a receipt already
 
     def _take(self, copy: JobCopy, now: float, *, is_owed: bool = False) -> None:
@@ -302,5 +302,5 @@ class MqttDispatch:
                 sites = self.sites_of(group, entry.message)
                 if group.connected() or group.active(sites):
                     lost.backlog.finish(seq)
-                    self.copies.reclaimed[entry.message.job_id] = True
+                    self.copies.kept_here[entry.message.job_id] = True
                     self.to_group(group, sites, entry.message, now)

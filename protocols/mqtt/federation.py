@@ -350,7 +350,7 @@ class Federation:
             self._space.counts["messages_expired"] += 1
         elif not entry.share:
             self._dispatch.to_sessions(route, message, None, now)
-        elif message.job_id and message.job_id in self._dispatch.copies.reclaimed:
+        elif message.job_id and message.job_id in self._dispatch.copies.kept_here:
             return
         elif (group := self._table.groups.get(entry.share)) is not None and group in route.groups:
             if group.is_full and not site.follows_room:
@@ -358,6 +358,7 @@ class Federation:
                 self._realm.wake(site)
             site.follows_room = True
             self._dispatch.copies.drop(message.job_id)
+            self._dispatch.copies.kept_here[message.job_id] = True
             others = [] if group.connected() else self._dispatch.sites_of(group, message)
             self._dispatch.to_group(group, others, message, now)
         elif group is None and message.qos and self._dispatch.jobs.is_expected(entry.share, now):

@@ -26,6 +26,7 @@ DONE_KEY: Final = "done:"
 _FIRST_PAUSE_S: Final = 1.0
 _PAUSE_MAX_S: Final = 30.0
 _PAST_MAX: Final = 131_072
+_KEPT_HERE_MAX: Final = 16_384
 _DONE_PAGE_ITEMS: Final = 128
 
 
@@ -68,8 +69,8 @@ class JobCopies:
         self._past: OrderedDict[tuple[str, int], JobState] = OrderedDict()
         self._by_site: dict[tuple[PeerId, str], dict[int, JobCopy]] = {}
         self.by_id: dict[int, JobCopy] = {}
-        self.reclaimed: FIFOCache[int, bool] = FIFOCache(_PAST_MAX)
-        """Jobs that were taken from a lost site, and not passed on since. That site may return, and send them back."""
+        self.kept_here: FIFOCache[int, bool] = FIFOCache(_KEPT_HERE_MAX)
+        """Jobs that came from another site, and were not passed on. After a takeover they may come once more."""
         self._done_page = 0
         self._done: dict[str, list[int]] = {}
         """The ids in the last stored page, by shared subscription."""
