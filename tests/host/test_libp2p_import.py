@@ -144,3 +144,18 @@ def test_the_signed_record_and_the_peer_id_are_those_of_upstream() -> None:
 @pytest.mark.real
 def test_every_feature_loads_and_keys_on_curves_work_without_the_excluded_libraries() -> None:
     run(f"import runpy; runpy.run_path({str(Path(__file__).with_name('lean_program.py'))!r}, run_name='__main__')")
+
+
+@pytest.mark.real
+def test_commands_work_without_the_libraries_that_a_locked_install_leaves_out(tmp_path):
+    program = """
+import importlib, pkgutil, runpy, sys
+sys.modules.update(dict.fromkeys(["coincurve", "fastecdsa", "grpc", "miniupnpc"]))
+import dep2p.cli
+for each in pkgutil.walk_packages(dep2p.cli.__path__, "dep2p.cli."):
+    importlib.import_module(each.name)
+runpy.run_module("dep2p.cli.main", run_name="__main__")
+"""
+    command = [sys.executable, "-c", program, "--data-dir", tmp_path / "node", "config", "check"]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -8,7 +8,6 @@ from dep2p.api.control.monitor import Attention
 from dep2p.base.limits import Limits
 from dep2p.daemon.api.context import Control
 from dep2p.host.certificate_dates import CertificateDates
-from dep2p.host.host import LibP2PHost
 
 _WARNED_S: Final = 14 * 86_400.0
 _WARNED_SHARE: Final = 0.25
@@ -18,6 +17,8 @@ _RELAY_WARNED_SHARE: Final = 0.9
 
 def served_certificates(control: Control) -> dict[str, CertificateDates]:
     """Return the certificate that each TLS listener would present now, which its file may no longer hold."""
+    from dep2p.host.host import LibP2PHost  # `config check` loads this module before `import_libp2p`
+
     host = control.node.host
     found = {
         "wss": host.certificate_dates() if isinstance(host, LibP2PHost) else None,
