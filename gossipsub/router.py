@@ -222,6 +222,9 @@ class Router:
             self._heartbeat_at += interval
             if self._heartbeat_at <= now:
                 self._core.count("heartbeats missed", int((now - self._heartbeat_at) / interval) + 1)
+                if now - self._heartbeat_at > self._core.params.seen_ttl_s / 2:
+                    # The process was paused, and copies of its last messages may still wait in its sockets.
+                    self._core.seen.kept_until = now + self._core.params.seen_ttl_s / 4
                 self._heartbeat_at = now + interval
             self._heartbeat(now)
         return self._core.out.take()

@@ -52,6 +52,7 @@ class SeenCache:
         "_unindexed_count",
         "evicted",
         "has_more",
+        "kept_until",
         "older",
         "rejected",
         "times",
@@ -74,6 +75,8 @@ class SeenCache:
         self._recent_max = recent_max if recent_max and is_packed else items_max
         self._ranges = SeenRanges(ttl_s, max(items_max, RECENT_MAX)) if is_packed else None
         self._refresh = refresh
+        self.kept_until: float = float("-inf")
+        """Nothing expires before this time."""
         self.evicted: int = 0
         """Ids forgotten before their time."""
 
@@ -171,6 +174,8 @@ class SeenCache:
 
     def sweep(self, now: float) -> None:
         """Forget the expired ids. A packed one waits for the last that was packed with it."""
+        if now < self.kept_until:
+            return
         horizon = now - self._ttl_s
         if self._ranges is not None:
             self._ranges.sweep(now)
