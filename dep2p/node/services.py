@@ -206,7 +206,13 @@ class NodeServices:
         )
         parts.membership.subscribe(lambda event: delivery.member_came(event.peer) if event.kind == "up" else None)
         captures = Captures(
-            parts.membership, parts.messaging, parts.pubsub, self.queue_store, self._limits, delivery.context
+            parts.membership,
+            parts.messaging,
+            parts.pubsub,
+            self.queue_store,
+            self._limits,
+            delivery.context,
+            self.losses.add,
         )
         readers = TopicReaders(parts.messaging, parts.pubsub, parts.membership)
         topics = DeliveryTopics(

@@ -14,7 +14,7 @@ class DataLoss(Reply, frozen=True, kw_only=True):
     """Data that was stored and is gone, or cannot be trusted. It is reported until an operator acknowledges it."""
 
     place: str
-    """The file that held it."""
+    """What held it, usually a file."""
     what: str
     """A plural, such as ``queued messages``."""
     cause: str

@@ -7,13 +7,16 @@ from typing import Final
 
 import trio
 
-from dep2p.base.seams import time
+from dep2p.api.control.losses import ACCEPTED_MESSAGES, DataLoss
+from dep2p.base.seams import threads, time
+from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import SubscriptionTakenError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.topic_types import CatchUp
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.capture.wire import Save, Saved, SavedPosition, decode, encode
 from dep2p.pubsub.capture.sources import CaptureSource, Sources, ask_all
+from dep2p.storage.losses import OnLoss
 
 _logger = logging.getLogger("dep2p.pubsub")
 
@@ -21,6 +24,11 @@ _SAVE_INTERVAL_S: Final = 0.2
 _SAVE_BYTES_PER_S: Final = 262_144
 """A large position is saved less often."""
 _RETRY_S: Final = 2.0
+_REMOVAL: Final = DataLoss(
+    place="captured history",
+    what=ACCEPTED_MESSAGES,
+    cause="retention has overtaken a durable subscription of this node, which the log names",
+)
 
 
 class Durable:
@@ -53,6 +61,7 @@ class Durable:
         self._waits_since_s = 0.0
         self._changed = trio.Event()
         self._has_failed = False
+        self._removal_records = TokenBucket(1 / 60, burst=1)
 
     def saved(self) -> SavedPosition:
         """Return the position as it is now."""
@@ -95,6 +104,13 @@ class Durable:
             self._count += 1
             self._waits_since_s = trio.current_time()
             self._changed.set()
+
+    async def record_removal(self, on_loss: OnLoss) -> None:
+        """Add to the node's losses that retention has removed unread messages, at most once a minute."""
+        if not self._removal_records.take(trio.current_time()):
+            _logger.warning("retention has overtaken the durable subscription %r of %r", self._name, self._topic)
+            with trio.CancelScope(shield=True):
+                await threads.run_sync(on_loss, _REMOVAL)
 
     async def keep_saving(self, sources: Sequence[CaptureSource]) -> None:
         """Save each change until cancelled; ``sources`` may change meanwhile. Raises SubscriptionTakenError."""

@@ -55,6 +55,7 @@ from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.interface import RealmGate
+from dep2p.storage.losses import OnLoss
 from dep2p.types import PeerId
 
 _logger = logging.getLogger("dep2p.pubsub")
@@ -101,6 +102,7 @@ class ReaderContext:
     counts: Counter[str]
     readers: dict["Reader", None]
     start_soon: Callable[["Reader"], None]
+    on_loss: OnLoss
 
 
 class Reader:
@@ -365,9 +367,9 @@ class Reader:
             page = ahead or await read_page(self._context.sources, source, replace(request, wait_s=wait_s))
             self._failing_since.pop(source, None)
             if page.removed:
-                self._pass_removed(log, page.removed)
+                await self._pass_removed(log, page.removed)
             elif page.is_cut and is_own_cursor:
-                self._gap(_REMOVED)
+                await self._report_removed()
             if page.lacks_replaced and not self._is_caught_up:
                 self._gap(_REPLACED)
             is_live = page.is_end and bool(page.rows)
@@ -422,10 +424,15 @@ class Reader:
         if self._position.is_upgrading and len(page.covered) >= max(1, len(self._sources) - 1):
             self._take(Step(log, OUT_OF_TURN, is_upgrading=False))
 
-    def _pass_removed(self, log: int, removed: Sequence[Place]) -> None:
+    async def _report_removed(self) -> None:
+        if self._durable is not None:
+            await self._durable.record_removal(self._context.on_loss)
+        self._gap(_REMOVED)
+
+    async def _pass_removed(self, log: int, removed: Sequence[Place]) -> None:
         unread = [each for each in removed if not self._position.is_repeat(log, *each[1:], True)]
         if unread:
-            self._gap(_REMOVED)
+            await self._report_removed()
         for _, stream, seqno in sorted(unread):
             self._take(Step(log, OUT_OF_TURN, stream, seqno, is_repaired=True, follows_gap=True))
 

@@ -62,6 +62,7 @@ from dep2p.pubsub.trace_sink import IndirectReader
 from dep2p.queues.access import Rights
 from dep2p.realm.membership import Membership
 from dep2p.realm.topology import PAGE_ROUND_TRIPS
+from dep2p.storage.losses import OnLoss
 from dep2p.types import PeerId, peer_id_from_bytes
 
 if TYPE_CHECKING:
@@ -128,7 +129,9 @@ class Captures:
         store: QueueStoreOfNode,
         limits: Limits,
         outbox: ChainStore,
+        on_loss: OnLoss,
     ) -> None:
+        self._on_loss = on_loss
         self._chain = Chain(RealmClock(membership).now_us, outbox)
         self._membership = membership
         self._messaging = messaging
@@ -447,7 +450,9 @@ class Captures:
         if has_wildcard(topic):
             pattern_tokens(topic)
         self._pubsub.require_subscribe(topic)
-        context = ReaderContext(self, self._pubsub, self._membership, self._counts, self._readers, self._start_reader)
+        context = ReaderContext(
+            self, self._pubsub, self._membership, self._counts, self._readers, self._start_reader, self._on_loss
+        )
         return Reader(context, topic, catch_up, buffer_items, buffer_bytes).subscription
 
     def _start_reader(self, reader: "Reader") -> None:

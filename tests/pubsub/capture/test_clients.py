@@ -29,9 +29,14 @@ async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
         for number in range(3, 6):
             await client.publish("sensors.a", b"%d" % number)
         await trio.sleep(3)
+        async with client.subscribe("sensors.>", durable="new") as messages:
+            assert (await anext(messages)).body == b"3"
+        assert not (await client.status()).losses
         async with client.subscribe("sensors.>", durable="x") as first:
             gap, *rest = [await anext(first) for _ in range(4)]
             assert (type(gap), [each.body for each in rest]) == (HistoryGap, [b"3", b"4", b"5"])
+            (loss,) = (await client.status()).losses
+            assert "retention has overtaken a durable subscription" in loss.text
             async with client.subscribe("sensors.>", durable="x"):
                 with pytest.raises(FeedEndedError, match="taken the durable name"):
                     await anext(first)
