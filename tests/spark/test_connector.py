@@ -787,6 +787,29 @@ def test_the_example_of_the_howto_survives_a_wrong_clock_and_logs_late_readings(
         time.sleep(0.05)
 
 
+@pytest.mark.long
+def test_the_howto_counts_the_backlog_of_an_offline_site(hub, registered, tmp_path):
+    page = (Path(__file__).parents[2] / "docs/howto/spark.md").read_text()
+    first, ending = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    code = first.partition("sink = ")[0] + ending
+    changes = {'"at", "1 minute")\n': '"at", "7 days")\n', "checkpoints/": f"{tmp_path}/"}
+    changes |= {'"readings"': '"sites"', '"averages"': '"revised"', 'realm="team"': f"**{hub.way}"}
+    for old, new in changes.items():
+        code = code.replace(old, new)
+    hub.queues.create("sites", {"capture": "sites.>"})
+    hub.queues.create("revised")
+    exec(code, names := {"spark": registered})
+    readings = [("away", "01T00:00:00", 20), ("here", "06T00:00:00", 1), ("away", "01T00:00:30", 23)]
+    try:
+        for count, (site, at, celsius) in enumerate(readings, 1):
+            hub.client.publish(f"sites.{site}", {"at": f"2026-01-{at}Z", "celsius": celsius})
+            hub.until_kept("sites", count)
+            names["query"].processAllAvailable()
+    finally:
+        names["query"].stop()
+    assert [json.loads(row["value"])["celsius"] for row in hub.read("revised")] == [20, 1, 21.5]
+
+
 def test_an_ending_script_waits_for_the_last_events_of_its_query(registered, monkeypatch):
     from dep2p.spark import late_rows
 
