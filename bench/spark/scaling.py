@@ -1,7 +1,8 @@
 """What the driver spends as the work grows, on a standalone cluster: ``python -m bench.spark.scaling [GIGABYTES]``.
 
 A tenth of the rows go through the sink, then all of them (3 GB by default), and then all of them while an executor is
-killed; each row must arrive once. Last, a report has one topic, and then 10,000 in a group. The driver is this process,
+killed; each row must arrive once. For comparison, a job without dep2p sleeps for as long as all rows took.
+Last, a report has one topic, and then 10,000 in a group. The driver is this process,
 its JVM with Spark's default heap, and their Python workers.
 """
 
@@ -93,6 +94,13 @@ def _write(spark: SparkSession, data_dir: Path, count: int, *, kills: bool = Fal
             raise WorkerError(f"of {count} rows, the queue has {found} in all and distinct")
 
 
+def _sleep(spark: SparkSession, seconds: float) -> None:
+    """Spark's scheduler and heartbeats cost the driver CPU time for as long as any job runs."""
+    sleeping = f"reflect('java.lang.Thread', 'sleep', {round(seconds * 1_000)}L)"
+    with _measured("a job that only sleeps"):
+        spark.range(1, numPartitions=1).selectExpr(sleeping).collect()
+
+
 def _report(spark: SparkSession, root: Path, topics: int) -> None:
     folder = Path(tempfile.mkdtemp(dir=root))
     for node, own in (("site", {"kind": "publish"}), ("hub", {"kind": "deliver", "peer": "site"})):
@@ -123,8 +131,11 @@ def main(gigabytes: str = "3") -> None:
                     conf = {"spark.sql.execution.arrow.maxRecordsPerBatch": "10000"}
                     spark = open_session(SparkOptions(master, memory="1g", shuffle_partitions=2, conf=conf))
                     register(spark)
-                    for rows in (count // 100, count // 10, count):
+                    for rows in (count // 100, count // 10):
                         _write(spark, root / "node", rows)
+                    began_s = time.monotonic()
+                    _write(spark, root / "node", count)
+                    _sleep(spark, time.monotonic() - began_s)
                     _write(spark, root / "node", count, kills=True)
                     for topics in (1, 1, 10_000):
                         _report(spark, root, topics)
