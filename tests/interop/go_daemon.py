@@ -141,6 +141,7 @@ class GoDaemon:
 
     def __init__(self, socket: str) -> None:
         self._socket = socket
+        self.log = Path(socket).with_name("log")
         self._open: list[trio.SocketStream] = []
         self.peer = PeerId("")
         self.addrs: list[str] = []
@@ -164,6 +165,10 @@ class GoDaemon:
         answer, connection = await self.call(kind, *parts)
         await connection.stream.aclose()
         return answer
+
+    def overflowed(self) -> int:
+        """Count the messages that go had accepted, and then dropped before its own subscriber."""
+        return self.log.read_text().count("subscriber too slow")
 
     def close(self) -> None:
         """Close what is open."""
@@ -268,7 +273,7 @@ async def go_daemon(
 ) -> AsyncGenerator[GoDaemon, None]:
     """A daemon with GossipSub; skips where it is not installed.
 
-    It runs before other processes of a busy machine where that is allowed: go drops, without a word, what its
+    It runs before other processes of a busy machine where that is allowed: go drops what its
     subscriber does not take at once.
     """
     if not P2PD.exists():
@@ -278,8 +283,9 @@ async def go_daemon(
     arguments = [*FIRST, str(P2PD), "-listen", f"/unix{socket}", "-hostAddrs", listen, "-pubsub", *options]
     if key is not None:
         arguments += ["-id", str(key)]
-    process = await trio.lowlevel.open_process(arguments, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     daemon = GoDaemon(socket)
+    env = os.environ | {"GOLOG_LOG_LEVEL": "error,pubsub=info", "GOLOG_FILE": str(daemon.log)}
+    process = await trio.lowlevel.open_process(arguments, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=env)
     try:
         with trio.fail_after(30):
             while True:
