@@ -276,7 +276,7 @@ class Publisher:
         return self._compose_with_headers(event.topic, event.data, self.seqnos.next(), event.headers)
 
     def _targets(self, topic: TopicState, now: float) -> dict[PeerId, PeerState]:
-        """Return the receivers of an own publish on one route."""
+        """Return the receivers of a local publish on one route."""
         core = self._core
         if core.is_hub:
             return targets_of_hub(core, topic)

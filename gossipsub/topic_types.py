@@ -58,7 +58,7 @@ def acknowledgement_of(options: AcknowledgementOptions, usual: Sequence[str] | N
 
 
 def check_unacknowledged(options: AcknowledgementOptions) -> None:
-    """Raises ``ValueError`` for an option that only a reliable publish has, ``TypeError`` for one that there is not."""
+    """Raises ``ValueError`` for an option that only a reliable publish has, ``TypeError`` for an unknown one."""
     _check_known(options)
     for name in ("critical_peers", "ttl_s"):
         if options.get(name) is not None:
@@ -136,7 +136,7 @@ class RetainedMessage(TopicMessage):
 
 
 GiveAnswer = Callable[[PeerId, ReplyWanted, bytes, Mapping[str, object] | None, str | None], Awaitable[AnswerOutcome]]
-"""Sends to an author what it wants: the answer's body and headers, or the text of an error."""
+"""Sends the reply that an author has requested: its body and headers, or the text of an error."""
 
 
 class TopicQuestion(TopicMessage):

@@ -38,7 +38,7 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def sent_to(self) -> bytes | None:
-        """See `TopicRecord.sent_to`. Beside named readers, gossip may reach subscribers of which nobody knows."""
+        """See `TopicRecord.sent_to`. None with named readers, since gossip may also reach unknown subscribers."""
         return None if self.named else sent_to_marks({*self.readers, *self.present})
 
     @property

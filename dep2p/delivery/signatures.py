@@ -29,7 +29,7 @@ class SignedRecords:
         return self._tree[-HASH_BYTES:]
 
     def prove(self, message: RpcMessage, index: int) -> None:
-        """Give the message of one record what it needs to be checked, and to be stored on its own."""
+        """Attach the Merkle root and proof, so that the message can be verified and stored without its batch."""
         message.root = self.root()
         self._proofs = self._proofs or all_proofs(self._tree, len(self.records))
         message.signature, message.proof, message.wire = self.signature, self._proofs[index], self._signed[index]

@@ -1,4 +1,4 @@
-"""Services of one realm: requests to any member that offers them, and what members say of those that they offer."""
+"""Services of one realm: requests to any member that offers them, and their descriptions."""
 
 import logging
 import math
@@ -145,7 +145,7 @@ class ServiceMemberInfo:
 
 
 class MemberServices:
-    """The services of one realm, as this node uses them; and its answers to those that ask what it offers."""
+    """Calls the services of one realm, and answers queries about this node's own."""
 
     def __init__(self, messaging: Messaging, membership: Membership, limits: Limits, own: PeerId, *, rng: Rng) -> None:
         self._messaging = messaging
@@ -321,10 +321,10 @@ class MemberServices:
         """Seconds until a further round of tries; None: there is none."""
         return self._retry.delay_s(error, tries)
 
-    # What members say of their services
+    # Service descriptions
 
     async def infos(self, name: str) -> dict[PeerId, ServiceMemberInfo | Dep2pError]:
-        """Ask each member that offers a service what it says of it; an answer or an error for each.
+        """Ask each member that offers a service to describe it. Return an answer or an error for each.
 
         Raises ServiceNotFoundError when none offers it.
         """

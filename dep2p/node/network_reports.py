@@ -64,7 +64,7 @@ class NetworkReports:
         return {}
 
     async def ask(self, peer: PeerId, *, padding_bytes: int = 0, timeout_s: float) -> MemberReport:
-        """Ask a member. ``padding_bytes``: of the ask, and at least as many of the answer.
+        """Request a member's report. ``padding_bytes`` pads the request, and the answer by at least as much.
 
         Raises ProtocolError for a malformed report, and what `Messaging.request` raises.
         """

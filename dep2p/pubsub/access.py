@@ -85,7 +85,7 @@ class TopicAccess:
                 subscription.fail(denial)
 
     def outgoing(self, topic: str, body: bytes) -> bytes:
-        """Return the payload of an own publish. Raises AccessDeniedError, SealedContentError."""
+        """Return the payload of a local publish. Raises AccessDeniedError, SealedContentError."""
         if topic not in self._own_topics:
             if denial := self.rights.own_denial(RightKind.PUBLISH, topic):
                 raise denial

@@ -18,7 +18,7 @@ _LOOK_S: Final = 0.06
 
 
 class PubSubHubs:
-    """The shell of `dep2p.gossipsub.hubs`. Its questions do nothing on a full member, which is told everything."""
+    """The shell of `dep2p.gossipsub.hubs`. Its queries do nothing on a full member, which gets every report."""
 
     def __init__(self, router: Router, handle: Callable[[Event], None], uplink: HubLink, *, is_leaf: bool) -> None:
         self._router = router

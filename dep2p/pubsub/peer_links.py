@@ -109,7 +109,7 @@ class PubSubLinks:
         self._line = turns.line
         self.is_held = False
         self.held_peers: dict[PeerId, None] = {}
-        """Neighbours of which nothing is taken for now."""
+        """Neighbours from which reading is paused."""
         self._throttled: dict[PeerId, None] = {}
         self._say_at_s = float("-inf")
         self.pressed: dict[PeerQueue, None] = {}
@@ -435,7 +435,7 @@ class PubSubLinks:
             inbound.process()
 
     def problems(self) -> tuple[str, ...]:
-        """Say of which neighbours nothing is read for now; at most eight."""
+        """Describe up to eight neighbours from which reading is paused."""
         return tuple(
             f"{peer} sends more control messages to pub/sub than its share: it is being throttled"
             for peer in itertools.islice(self._throttled, _PROBLEMS_MAX)

@@ -122,7 +122,7 @@ class PeerQueue:
         """By id, the oldest first."""
         self._rest_items = 0
         self._came_unsigned = False
-        """Whether the last message was an own one that could still share its signature."""
+        """Whether the last message was published here, and could still share its signature."""
         self._streak = self._vain_waits = 0
         self._gossip: list[_QueuedRpc] = []
         self.bytes_by_lane: list[int] = [0, 0, 0]

@@ -393,7 +393,7 @@ class PubSub:
         return bool(messages)
 
     def outgoing(self, topic: str, body: bytes) -> bytes:
-        """Return the payload of an own publish. Raises AccessDeniedError, SealedContentError. Called by the log."""
+        """Return the payload of a local publish. Raises AccessDeniedError, SealedContentError. Called by the log."""
         return body if self._access is None else self._access.outgoing(topic, body)
 
     def checked_headers(self, headers: Mapping[str, object]) -> MessageHeaders:
@@ -471,7 +471,7 @@ class PubSub:
         return total
 
     def problems(self) -> tuple[str, ...]:
-        """Say of which neighbours nothing is read for now, and why; at most eight."""
+        """Describe up to eight neighbours from which reading is paused, with the reason."""
         return self._links.problems()
 
     def stats(self) -> dict[str, object]:

@@ -138,7 +138,7 @@ class SharedTopic:
         self.critical_peers: tuple[str, ...] | None = None
         self.subscriptions: dict[Subscription, None] = {}
         self.groups: dict[TopicGroup, dict[Subscription, None]] = {}
-        """Those of them that share messages with others, by group; the one that was given a message last is last."""
+        """The subscriptions of each group, least recently served first."""
         self.is_over: bool = False
         self.activity: TopicActivity = TopicActivity()
         self.heard: dict[bytes, Heard] = {}

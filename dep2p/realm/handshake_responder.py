@@ -171,7 +171,7 @@ class RealmResponder:
             self._make_room()
         number = self._next_responding = self._next_responding + 1
         responding = self._responding[number] = Responding(connection.id, peer, address_key(connection.remote_addr))
-        realms = dict(self._realms)  # one that is left meanwhile has to hear of it on this connection, too
+        realms = dict(self._realms)  # a copy, so that leaving a realm meanwhile also covers this connection
         with_ledger = tuple(realm_id for realm_id, realm in realms.items() if realm.has_ledger)
         dropped = False
         try:

@@ -632,7 +632,7 @@ class Membership(LedgerStanding):
             try:
                 await self._handshakes.settle(connection)
             except StreamClosedError:
-                # Once more: with the one that is kept, if both sides have dialed, or with a new one.
+                # Retry on the surviving connection if both sides have dialed, or else on a new one.
                 await self._wait_ended(connection)
                 continue
             except (ProtocolNotSupportedError, NotMemberError):

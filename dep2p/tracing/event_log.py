@@ -149,7 +149,7 @@ class TraceLog:
         self.is_on = True
 
     def stop(self) -> None:
-        """Take no more events; those that are there can still be taken out."""
+        """Accept no more events. Buffered ones can still be read."""
         self.flush()
         self.is_on = False
 

@@ -155,7 +155,7 @@ class Gossip:
         ]
 
     def recover(self, topic: str, message_id: bytes, peers: Iterable[PeerId], now: float) -> None:
-        """Ask again for a message of which no kept copy is true; ``peers`` sent copies that were not kept."""
+        """Ask again for a message whose kept copies were all invalid; ``peers`` sent the discarded ones."""
         core = self._core
         wanted = core.wanted.want(message_id, topic)
         known = core.joined_route(topic)

@@ -435,7 +435,7 @@ class RouterState:
                 self.scores.forget_topic(topic.name)
 
     def add_to_mesh(self, topic: TopicState, state: PeerState, now: float) -> None:
-        """Both a graft of ours and one that we took."""
+        """Add a peer to the mesh, whichever side sent the GRAFT."""
         topic.mesh[state.peer] = state
         topic.unmeshed = None
         self.scores.graft(state.stats, topic.name, now)

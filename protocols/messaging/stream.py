@@ -196,7 +196,7 @@ class StreamMachine:
         return encode_frame(_END, b"", req_id=REQ_ID)
 
     def stop(self) -> bytes:
-        """Return the CANCEL by which the peer sends no more items; b"" when there is nothing to stop."""
+        """Return the CANCEL that tells the peer to stop sending; b"" when there is nothing to stop."""
         if self.state != "open" or self.sent_stop or self.peer_ended:
             return b""
         self.sent_stop = True

@@ -93,7 +93,7 @@ def decode_row(row: MessageRow) -> QueuedMessage:
 
 
 def damaged(seq: int) -> QueuedMessage:
-    """Return the stand-in for a damaged message: one that has expired, so that channels and the sweep pass it by."""
+    """Return the stand-in for a damaged message: an expired one, so that channels and the sweep skip it."""
     return QueuedMessage(seq, 0, 0, _LONG_AGO_US, 0, 0, b"", b"")
 
 

@@ -33,7 +33,7 @@ _ALONE: Final = Backoff(first_s=5.0, max_s=25.0)
 _DOWN: Final = Backoff(first_s=5.0, max_s=60.0)
 """For a better hub that is down, which may be on the other side of a partition."""
 _OUT_OF_REACH: Final = Backoff(first_s=10.0, max_s=3_600.0)
-"""For one that others reach and this node does not."""
+"""For a hub that others reach and this node does not."""
 
 
 class DialReach(IntEnum):

@@ -93,7 +93,7 @@ _COUNTED: Final = {
     "messages": "ARRAY<STRUCT<size: BIGINT>>",
     "ihave": "ARRAY<STRUCT<count: BIGINT, msgs: ARRAY<STRING>>>",
 }
-"""Lists of which silver keeps counts or keys only: read with those fields alone, since each field costs."""
+"""Reduced schemas for lists that silver only counts or takes keys from. Parsing fewer fields is faster."""
 
 
 def _arrow_type(sql: str) -> pa.DataType:

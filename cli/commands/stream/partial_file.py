@@ -273,7 +273,7 @@ class PartialFile:
 
 
 def already_there(directory: Path, offer: FileOffer) -> bool:
-    """Whether a file is there that has the offer's name, and the content of its digest."""
+    """Whether a file with the offer's name and digest already exists."""
     target = directory / offer.name
     if offer.sha256 is None or target.is_symlink() or not target.is_file() or target.stat().st_size != offer.size:
         return False

@@ -155,7 +155,7 @@ class Inbox:
 
     @property
     def complete(self) -> bool:
-        """Whether as many files as wanted are there."""
+        """Whether the requested number of files has arrived."""
         return self._wanted is not None and self._done >= self._wanted
 
     async def take(self, stream: "ClientStream") -> None:

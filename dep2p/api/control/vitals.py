@@ -31,7 +31,7 @@ class DaemonVitals(Struct, frozen=True, kw_only=True):
     ledger: _Text = ""
     """The digest of its ledger of this realm."""
     lacks: Annotated[tuple[_Text, ...], Meta(max_length=PEERS_MAX)] = ()
-    """The peers of the ask of which it has no record."""
+    """Requested peers that this daemon does not know."""
 
 
 class MessageAge(Struct, frozen=True):

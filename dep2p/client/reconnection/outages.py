@@ -1,4 +1,4 @@
-"""How a client goes on over a restart of its daemon: what it waits for, how long, and who learns of it."""
+"""Reconnects a client after its daemon restarts, and reports the outage."""
 
 import logging
 import math

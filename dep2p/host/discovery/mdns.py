@@ -76,7 +76,7 @@ def _report(host: HostView, emit: Emit, texts: list[str]) -> None:
 
 
 class MdnsServices:
-    """The services that are there, of which zeroconf tells once: each is reported again until it is gone."""
+    """Reports each discovered service periodically until it disappears, because zeroconf reports it only once."""
 
     def __init__(self, report: Callable[[list[str]], None]) -> None:
         self._report = report

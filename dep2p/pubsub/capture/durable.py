@@ -27,7 +27,7 @@ _RETRY_S: Final = 2.0
 _REMOVAL: Final = DataLoss(
     place="captured history",
     what=ACCEPTED_MESSAGES,
-    cause="retention has overtaken a durable subscription of this node, which the log names",
+    cause="retention removed them before a durable subscription read them (this node's log has its name)",
 )
 
 

@@ -72,7 +72,7 @@ class BrokerAdmin:
         return await self._engine.inspector.info(self._namespace, request.queue, access.as_reply())
 
     async def create(self, request: admin.CreateQueue) -> admin.QueueInfo:
-        """Make a queue, or set the access of one that is there."""
+        """Create a queue, or set the access of an existing one."""
         namespace, name, rights = self._namespace, request.queue, self._rights
         if request.nodes:
             raise ValueError("only queues of a realm can be on several nodes: name the realm")

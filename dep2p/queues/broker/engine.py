@@ -188,7 +188,7 @@ class QueueEngine:
         await self._loop.flush()
 
     async def call(self, function: Callable[..., T], *arguments: object) -> T:
-        """Run a function in the store's thread, after the work that is there."""
+        """Run a function in the store's thread, after the pending work."""
         return await self._loop.call(function, *arguments)
 
     async def aclose(self) -> None:
@@ -246,7 +246,7 @@ class QueueEngine:
         made_by: str = "",
         access: Access | None = None,
     ) -> None:
-        """Make a queue; durable on return. A queue that is there with the same options only gets the ``access``."""
+        """Make a queue; durable on return. An existing queue with the same options only gets the ``access``."""
         registry = self.registry
 
         def write(batch: StoreBatch) -> Callable[[], object]:
@@ -285,7 +285,7 @@ class QueueEngine:
         exclusive: bool = False,
         ack_floors: Mapping[int, int] | None = None,
     ) -> None:
-        """Make a channel; durable on return. A channel that is there stays as it is. With ``ack_floors`` it begins
+        """Make a channel; durable on return. An existing channel is unchanged. With ``ack_floors`` it begins
         behind these numbers, by partition.
 
         Raises ``ValueError`` (name, filter), QueueExistsError when it is there with another filter or strategy.

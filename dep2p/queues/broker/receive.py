@@ -130,7 +130,7 @@ class Receiver:
     async def receive(
         self, items: int, wait_s: float, invisible_s: float, attempt_id: str, *, only_again: bool = False
     ) -> list[ReceivedDelivery]:
-        """Return the messages that are there, at least one unless ``wait_s`` is over. ``only_again``: only those that
+        """Return the available messages, at least one unless ``wait_s`` is over. ``only_again``: only those that
         this attempt received before.
 
         Raises QueueFullError: too much is unacknowledged.

@@ -88,7 +88,7 @@ class PendingDeletions:
         return sum(map(len, self._by_node().values()))
 
     async def run(self) -> None:
-        """Delete shards and channels when their node is there."""
+        """Delete shards and channels when their node is reachable."""
         while True:
             self._wake = trio.Event()
             by_node = self._by_node()

@@ -129,7 +129,7 @@ class ShardReceive:
         return self._asked.count - len(self.messages) if self._size < BODIES_BYTES else 0
 
     async def _take_in_turn(self) -> None:
-        """Take messages that are there, without waiting. The wanted number is divided among the partitions that are
+        """Take available messages, without waiting. The wanted number is divided among the partitions that are
         asked at once, so that they never give more in all. When some have come, only partitions that gave all they were
         asked for are asked for more."""
         used = self._used

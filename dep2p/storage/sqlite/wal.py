@@ -124,7 +124,7 @@ def _sum(data: bytes, sum_0: int, sum_1: int, order: str) -> tuple[int, int]:
 
 @contextmanager
 def kept_log(path: Path) -> Generator[None, None, None]:
-    """Inside, the file may be closed, which folds its log into it and removes it; afterwards that is there again."""
+    """Restore the write-ahead log after the block, since closing the database checkpoints and deletes it."""
     log = log_of(path)
     kept = log.with_name(log.name + ".kept")
     is_kept = False

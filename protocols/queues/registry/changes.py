@@ -169,7 +169,7 @@ class QueueChanges:
         return apply
 
     def delete_dead_letters(self, channel: Channel, ids: Sequence[int]) -> Callable[[], None]:
-        """Drop dead letters that are there."""
+        """Drop existing dead letters."""
         self.batch.dead_removed += [(channel.id, each) for each in ids]
 
         def apply() -> None:

@@ -296,7 +296,7 @@ class QueueRegistry:
         return sorted(name for space, name in self.queues if space == namespace)
 
     def create(self, namespace: str, name: str, options: QueueOptions, made_by: str = "") -> Queue:
-        """Make a queue, or return the one that is there with the same options (and maybe more partitions).
+        """Make a queue, or return the existing one with the same options (and maybe more partitions).
 
         ``made_by``: the peer id of another member that makes it.
         Raises QueueExistsError when it is there with others, ``ValueError`` for the name.
@@ -327,7 +327,7 @@ class QueueRegistry:
         return queue
 
     def add(self, queue: Queue) -> Queue:
-        """Add a queue of `new_queue`, unless one of its name is there; return the queue of that name."""
+        """Add a queue of `new_queue`, unless its name is taken; return the queue of that name."""
         found = self.queues.get((queue.namespace, queue.name))
         if found is not None:
             return found

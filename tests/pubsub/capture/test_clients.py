@@ -36,7 +36,7 @@ async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
             gap, *rest = [await anext(first) for _ in range(4)]
             assert (type(gap), [each.body for each in rest]) == (HistoryGap, [b"3", b"4", b"5"])
             (loss,) = (await client.status()).losses
-            assert "retention has overtaken a durable subscription" in loss.text
+            assert "retention removed them before a durable subscription" in loss.text
             async with client.subscribe("sensors.>", durable="x"):
                 with pytest.raises(FeedEndedError, match="taken the durable name"):
                     await anext(first)

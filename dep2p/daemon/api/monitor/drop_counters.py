@@ -62,7 +62,7 @@ SHOWN: Final = (
     ShownCounters(
         "captures_gaps captures_messages_refused", "drops", "topics",
         "A subscription has found messages missing or not authentic in the captured history",
-        "The subscription was told the reason. Raise the queue's retention_s, or the TTL of reliable publishes.",
+        "The subscription was told the reason. Raise `dep2p queue retain --time`, or reliable publishes' TTL.",
     ),
     ShownCounters(
         "captures_names_collided", "drops", "queues",

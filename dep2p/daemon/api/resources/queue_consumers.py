@@ -43,7 +43,7 @@ class Consuming(Struct, frozen=True):
     count: int
     """Messages that the consumer takes in all; 0: no end."""
     gives_losses: bool = False
-    """Whether the client learns by lines of their own (`ConsumerLoss`) what it has lost."""
+    """Whether the feed reports lost messages in separate `ConsumerLoss` lines."""
     sends_receipts: bool = False
     """Whether the client keeps the rule of `ReadReceipts`: after a silence it calls before it takes a message."""
     form: LineFormat = NDJSON
