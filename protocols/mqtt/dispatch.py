@@ -205,7 +205,9 @@ class MqttDispatch:
             job = replace(message, job_id=job_id_of(message_id, group.text))
             sites = [each for each in group.sites if each in route.sites]
             informed = [each for each in sites if gets_it(each.peer)]
-            if self.copies.is_known(group.text, job.job_id) or (not group.sessions and (informed or not sites)):
+            key = group.text, job.job_id  # a will has the same one in each outage of its site
+            is_new = self.copies.renew(*key) if job.will_id else not self.copies.is_known(*key)
+            if not is_new or (not group.sessions and (informed or not sites)):
                 continue
             peer = self._site_in_turn(group, sites if is_late or not group.sessions else informed, message_id, is_late)
             copy, can_ask = JobCopy(peer, group.text, job, message_id), self.realm.has_lanes(peer)

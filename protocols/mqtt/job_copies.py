@@ -129,6 +129,10 @@ class JobCopies:
         """Whether this site has had a job, or has left it to another."""
         return (share, job_id) in self._past or job_id in self.by_id or job_id in self._space.held_jobs
 
+    def renew(self, share: str, job_id: int) -> bool:
+        """Forget the answer about a job whose id is used again. Returns False if this site has waived it meanwhile."""
+        return self._past.pop((share, job_id), None) is not JobState.WAIVED
+
     def remember(self, share: str, job_id: int, state: JobState) -> None:
         """Note the answer about a job that is in no backlog."""
         self._past[share, job_id] = state

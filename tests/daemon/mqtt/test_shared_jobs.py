@@ -93,3 +93,42 @@ async def test_a_site_that_was_cut_off_repeats_no_job_of_a_program(autojump_cloc
         assert sorted(await near.payloads(wait_s=30), key=int) == JOBS[:20]
         network.heal()
         assert await far.payloads(wait_s=100) == []
+
+
+@pytest.mark.parametrize(
+    ("count", "between"), [(2, "nothing"), (2, "leave"), (2, "stall"), (3, "nothing"), (3, "restart")]
+)
+async def test_a_worker_gets_a_will_in_each_outage_of_its_site(autojump_clock, count, between):
+    network = MemoryNetwork()
+    async with open_sites(count, network=network) as (lost, *sites):
+        workers = [await each.subscriber(SHARE) for each in sites]
+        await lost.subscriber("commands", will=("jobs", b"offline"), will_flags=8)  # it outlives the outages
+        for _ in range(3):
+            await trio.sleep(5)
+            isolate(network, lost, sites)
+            got = [job for each in workers for job in await each.payloads(wait_s=40, ack=between != "stall")]
+            assert got == [b"offline"]
+            if between == "leave":
+                await workers[0].drop()
+            network.heal()
+            await trio.sleep(60)
+            for each in sites if between == "restart" else ():
+                await each.restart()
+            if between in ("leave", "restart"):
+                workers = [await each.subscriber(SHARE) for each in sites]
+
+
+async def test_a_will_is_passed_to_the_same_site_in_each_outage(autojump_clock):
+    network = MemoryNetwork()
+    async with open_sites(3, network=network) as (lost, near, far):
+        await lost.subscriber("commands", will=("jobs", b"offline"), will_flags=8)
+        for _ in range(2):
+            stuck = await near.subscriber(SHARE)
+            isolate(network, lost, [near, far])
+            assert await stuck.payloads(wait_s=40, ack=False) == [b"offline"]
+            worker = await far.subscriber(SHARE)
+            await stuck.drop()
+            assert await worker.payloads(wait_s=5) == [b"offline"]
+            await worker.drop()
+            network.heal()
+            await trio.sleep(60)
