@@ -203,6 +203,9 @@ class MqttDispatch:
         """For a message that other sites get too: deliver it where its id selects this site, or else keep a copy."""
         for group in route.groups:
             job = replace(message, job_id=job_id_of(message_id, group.text))
+            if self.copies.take_refused(job.job_id):  # a replay, which no other site gets
+                self._take_or_refuse(JobCopy(self.realm.own, group.text, job, message_id), now)
+                continue
             sites = [each for each in group.sites if each in route.sites]
             informed = [each for each in sites if gets_it(each.peer)]
             key = group.text, job.job_id  # a will has the same one in each outage of its site
@@ -214,7 +217,13 @@ class MqttDispatch:
             if peer != self.realm.own and job.qos and can_ask and self.copies.has_room(message_bytes(job)):
                 self.copies.keep(copy, now)
             elif peer == self.realm.own or not gets_it(peer) or (job.qos and (can_ask or is_late)):
-                self._take(copy, now)
+                self._take_or_refuse(copy, now)
+
+    def _take_or_refuse(self, copy: JobCopy, now: float) -> None:
+        dropped = self.space.counts["messages_dropped_backlog_full"]
+        self._take(copy, now)
+        if self.space.counts["messages_dropped_backlog_full"] > dropped:
+            self.copies.note_refused(copy.message.job_id, now)
 
     def keep_for_workers(
         self, text: str, message: MqttMessage, message_id: bytes, now: float, gets_it: Callable[[str], bool]

@@ -23,10 +23,12 @@ from dep2p.types import PeerId
 
 COPY_KEY: Final = "copy:"
 DONE_KEY: Final = "done:"
+REFUSED_KEY: Final = "refused:"
 _FIRST_PAUSE_S: Final = 1.0
 _PAUSE_MAX_S: Final = 30.0
 _PAST_MAX: Final = 131_072
 _KEPT_HERE_MAX: Final = 16_384
+_REFUSED_MAX: Final = 32_768
 _DONE_PAGE_ITEMS: Final = 128
 
 
@@ -67,6 +69,7 @@ class JobCopies:
         self._size_bytes = 0
         self._due: list[tuple[float, int]] = []
         self._past: OrderedDict[tuple[str, int], JobState] = OrderedDict()
+        self._refused: OrderedDict[int, float] = OrderedDict()
         self._by_site: dict[tuple[PeerId, str], dict[int, JobCopy]] = {}
         self.by_id: dict[int, JobCopy] = {}
         self.kept_here: FIFOCache[int, bool] = FIFOCache(_KEPT_HERE_MAX)
@@ -138,6 +141,24 @@ class JobCopies:
         self._past[share, job_id] = state
         if len(self._past) > _PAST_MAX:
             self._past.popitem(last=False)
+
+    def note_refused(self, job_id: int, now: float) -> None:
+        """Store that a job has met a full backlog. All sites take it for done, but its publisher may replay it."""
+        self._refused[job_id] = now
+        self._space.journal.put(f"{REFUSED_KEY}{job_id}", lambda: now)
+        if len(self._refused) > _REFUSED_MAX:
+            self.take_refused(next(iter(self._refused)))
+
+    def take_refused(self, job_id: int) -> bool:
+        """Undo `note_refused`, and return whether the job was refused."""
+        if self._refused.pop(job_id, None) is None:
+            return False
+        self._space.journal.put(f"{REFUSED_KEY}{job_id}", None)
+        return True
+
+    def restore_refused(self, times: Mapping[int, float]) -> None:
+        """Take what `note_refused` has stored, by the id in its key."""
+        self._refused.update(sorted(times.items(), key=lambda each: each[1]))
 
     def store_done(self, share: str, job_id: int) -> None:
         """Store that a job has left its backlog, for a site that asks about it after this one's restart."""

@@ -19,7 +19,7 @@ from dep2p.protocols.mqtt.backlog import (
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.federation import LANE_KEY
-from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, JobCopy
+from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, JobCopy
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -114,6 +114,7 @@ def _restore_jobs(
     broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredBacklog], now: float
 ) -> None:
     done: dict[int, dict[str, list[int]]] = {}
+    refused: dict[int, float] = {}
     for key, value in definitions.items():
         if key.startswith(JOBS_KEY):
             backlog = MqttBacklog(broker.space, decode(value, type=_HasPartition).partition)
@@ -123,6 +124,9 @@ def _restore_jobs(
             broker.dispatch.copies.keep(decode(value, type=JobCopy), now)
         elif key.startswith(DONE_KEY):
             done[int(key.removeprefix(DONE_KEY))] = decode(value, type=dict[str, list[int]])
+        elif key.startswith(REFUSED_KEY):
+            refused[int(key.removeprefix(REFUSED_KEY))] = decode(value, type=float)
+    broker.dispatch.copies.restore_refused(refused)
     broker.dispatch.copies.restore_done(done)
 
 

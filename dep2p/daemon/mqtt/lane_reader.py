@@ -85,6 +85,8 @@ class LaneReader:
         """How many messages each stuck session had finished."""
         self._recent: OrderedDict[bytes, str] = OrderedDict()
         """The messages of programs with their refusals. A lane repeats them until a program here has handled them."""
+        self._full_places: FIFOCache[bytes, tuple[str, bytes, int]] = FIFOCache(_RECENT_MAX)
+        """Where each message was in its lane when it met a full backlog. At another place, it is a replay."""
         self._passed: dict[str, tuple[ReceiveWindow, int]] = {}
         """The last message of a program in each lane that the sessions have not taken, and that may come again."""
         self._revived: FIFOCache[tuple[str, bytes], bool] = FIFOCache(_RECENT_MAX)
@@ -191,6 +193,9 @@ class LaneReader:
             return self._federation.advance(f"{arrival.place[0]}/run", *arrival.place[1:], is_stored=is_stored)
         if _was_taken(self._federation.restored_cursors, arrival):
             return False
+        if message_id in self._full_places and self._full_places[message_id] != (arrival.place or (key, epoch, number)):
+            del self._full_places[message_id]
+            self._recent.pop(message_id, None)
         if message_id in self._recent:
             arrival.refusal = self._recent[message_id]
             return False
@@ -220,6 +225,7 @@ class LaneReader:
             self._dispatch.to_own_groups(route, message, arrival.message.id, now, arrival.age_s > 0, arrival.may_reach)
             if counts["messages_dropped_backlog_full"] > dropped:
                 arrival.refusal = self._recent[arrival.message.id] = _FULL
+                self._full_places[arrival.message.id] = arrival.place or _place_in_link(arrival)
             if arrival.record is not None:
                 self._note_taken(arrival, route)
         self._traced.passing_on(b"")

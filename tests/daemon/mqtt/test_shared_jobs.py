@@ -5,7 +5,7 @@ import trio
 
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.test_sites import isolate, publish_all
-from tests.daemon.mqtt.world import open_sites
+from tests.daemon.mqtt.world import PERSISTENT, open_sites
 
 JOBS = [b"%d" % each for each in range(400)]
 SHARE = "$share/g/jobs"
@@ -132,3 +132,42 @@ async def test_a_will_is_passed_to_the_same_site_in_each_outage(autojump_clock):
             await worker.drop()
             network.heal()
             await trio.sleep(60)
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+@pytest.mark.parametrize("text", ["jobs", SHARE])
+async def test_a_replay_brings_what_a_full_backlog_has_refused(autojump_clock, monkeypatch, text, is_forgotten):
+    if is_forgotten:
+        monkeypatch.setattr("dep2p.daemon.mqtt.lane_reader._RECENT_MAX", 1)
+    jobs = [each * 30_000 for each in JOBS[:5]]
+    async with open_sites(natives=1, backlog_bytes_max=65_536) as (site, node):
+        await (await site.subscriber(text, "worker", **PERSISTENT)).drop()
+        await publish_natively(node, jobs)
+        await trio.sleep(5)
+        assert await node.delivery().replay() == 2  # too early
+        await trio.sleep(5)
+        worker = await site.connect("worker", **PERSISTENT)
+        assert await worker.payloads() == jobs[:3]
+        assert await node.delivery().replay() == 2
+        got = await worker.payloads(wait_s=5)
+        assert (got, node.delivery().lost()) == (jobs[3:], [])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_replayed_job_is_not_left_to_a_site_that_takes_it_for_done(autojump_clock, monkeypatch, restarts):
+    monkeypatch.setattr("dep2p.protocols.mqtt.job_copies.JobCopies.has_room", lambda *_: True)
+    jobs = [each.ljust(30_000) for each in JOBS[:40]]
+    async with open_sites(2, natives=1, backlog_bytes_max=65_536) as (*sites, node):
+        workers = [await each.subscriber(SHARE, f"worker{at}", **PERSISTENT) for at, each in enumerate(sites)]
+        for each in jobs:
+            await node.publish_reliably("jobs", each)
+            await trio.sleep(2)
+        done = [job for each in workers * 2 for job in await each.payloads(wait_s=40)]
+        await workers[0].drop()
+        if restarts:
+            await sites[0].restart()
+        assert node.delivery().lost()
+        for lost in node.delivery().lost():
+            await node.delivery().replay(lost.id)
+            done += await workers[1].payloads(wait_s=5)
+        assert sorted(map(int, done)) == list(range(len(jobs)))
