@@ -38,6 +38,8 @@ class Publications(Struct):
     """The partition of a persistent session and the packet id of its QoS 2 message, by index."""
     released: list[tuple[int, int]] = []
     """The same for each PUBREL."""
+    can_refuse: bool = False
+    """Whether the client is told of a failed disk. Otherwise it is disconnected, and sends the messages again."""
     failures: dict[int, MqttError] = {}
     """Filled by the shell, by index."""
     store_error: MqttError | None = None
@@ -145,10 +147,11 @@ class MqttConversation:
     def _settle(self, pending: Publications) -> Iterator[Publications]:
         if pending.names or pending.released:
             self._counts["messages_published"] += len(pending.names)
+            pending.can_refuse = self._can_refuse and not pending.released
             yield pending
             self._note_published(pending)
             self.refusal = next(iter(pending.failures.values()), self.refusal)
-            if pending.store_error is not None and (pending.released or not self._can_refuse):  # no way to refuse
+            if pending.store_error is not None and not pending.can_refuse:
                 self.outlet.close(pending.store_error)
         if not pending.acks or self.session is None or self.outlet.is_closed:
             return

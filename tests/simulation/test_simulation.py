@@ -105,6 +105,15 @@ def test_a_leaf_gets_a_value_that_another_leaf_has_set_while_it_was_cut_off():
     assert breaches_of(history) == []
 
 
+def test_subscribers_agree_with_a_value_whose_message_a_full_disk_has_refused():
+    senders = (Actor("s", "mqtt-retain", 1, "value"),)
+    readers = tuple(Actor(f"{kind}{at}", kind, at, "value") for at in (1, 2) for kind in ("watcher", "mqtt-watcher"))
+    steps = Step(9, "full-disk", 1, lasts_s=40), Step(37, "send", 1, "s", amount=20_000)
+    history = simulate(Plan(0, machines=3, hubs=3, senders=senders, readers=readers, steps=steps))
+    assert any(each.what == "refused" for each in history.events)
+    assert breaches_of(history) == []
+
+
 def test_a_busy_client_appends_whole_windows():
     senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", "capture", 1, "topic"),)
     with patch.object(MessageLog, "store", autospec=True, side_effect=MessageLog.store) as store:

@@ -115,13 +115,8 @@ class RealmPublisher:
             for written in [self._writing[name] for name in batch.names if name in self._writing]:
                 await written.wait()
             await self._publish(batch, "")
-            if (
-                batch.store_error is not None
-            ):  # nobody repeats a will that found the disk full, so it goes out without the disk
-                again = Publications()
-                again.names += [batch.names[index] for index in sorted(batch.failures)]
-                again.messages += [replace(batch.messages[index], qos=0, will_id=0) for index in sorted(batch.failures)]
-                await self._publish(again, "")
+            if batch.store_error is not None:  # nobody repeats a will that found the disk full
+                await self._publish_without_disk(batch, sorted(batch.failures), "")
             done.set()
             for index, message in enumerate(batch.messages):
                 if message.will_id and batch.updated[index] is not None:
@@ -233,6 +228,21 @@ class RealmPublisher:
                 self._note_gossip(client, [message])
         await self._publish_plainly(batch, headers, slice(start, len(names)), client)
         await self._wait_for_disk(batch, appended, unflushed)
+        await self._publish_refused_values(batch, appended, client)
+
+    async def _publish_refused_values(self, batch: Publications, appended: dict[int, TopicEntry], client: str) -> None:
+        """A message that the log failed to commit may be its topic's value already. Subscribers must agree with it."""
+        if batch.store_error is not None and batch.can_refuse:
+            refused = {each.result.id: index for index, each in appended.items() if each.error is not None}
+            names = {batch.names[index] for index in refused.values()}
+            ids = {each.id for name in names for each in self._values.current(name, with_removals=True)}
+            await self._publish_without_disk(batch, [index for each, index in refused.items() if each in ids], client)
+
+    async def _publish_without_disk(self, batch: Publications, indexes: list[int], client: str) -> None:
+        again = Publications()
+        again.names += [batch.names[index] for index in indexes]
+        again.messages += [replace(batch.messages[index], qos=0, will_id=0) for index in indexes]
+        await self._publish(again, client)
 
     def _may_log_value(self, name: str, message: MqttMessage) -> bool:
         """Whether a retained message of QoS 0 can reach all its sites by the log, and be their value too."""
