@@ -107,6 +107,10 @@ def test_ordinary_back_pressure_is_a_finding_only_when_it_lasts():
     assert findings([{name: count} for count in (0, 500, 900, 901)]) == ["delays"]
 
 
+def test_one_message_that_expires_in_a_queue_is_a_finding():
+    assert findings([{"queue_expired": count} for count in (0, 1)]) == ["drops"]
+
+
 def test_a_count_that_falls_is_no_drop_and_hides_no_later_one():
     name = "pubsub_messages_dropped_queue_full"
     old = [{name: 100}] * (WINDOW_MINUTES + 2)

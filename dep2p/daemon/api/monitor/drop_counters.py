@@ -307,7 +307,6 @@ SHOWN: Final = (
         "queue_expired", "drops", "queues",
         "Queued messages expired before a consumer took them",
         "Add consumers, or raise the queue's ttl_s.",
-        only_if_lasting=True,
     ),
     ShownCounters(
         "queue_dropped_attempts_used_up", "drops", "queues",
