@@ -32,6 +32,9 @@ def list_durables(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> 
         run.say("no durable names")
     else:
         run.print(table(["NAME", "TOPIC", "OWNER", "LAG", "SAVED", "ID"], list(map(_row, found)), right=[3]))
+        for each in found:
+            if each.is_overtaken:
+                run.say(f"retention has removed messages that {each.name!r} had not handled; LAG leaves them out")
 
 
 def _row(each: "DurableInfo") -> list[str]:

@@ -15,6 +15,7 @@ from dep2p.protocols.capture.wire import SavedPosition, decode, encode
 from dep2p.protocols.queues.operations.durables import DurableInfo, DurablePage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.envelope import captured_envelope, first_stored_us, identify
+from dep2p.pubsub.capture.log_copy import LogCopy
 from dep2p.pubsub.capture.saved_positions import PositionNote, SavedPositions
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.log_reader import LogReader
@@ -31,7 +32,10 @@ _Tail = dict[str, list[tuple[Step, float]]]
 class DurableNames:
     """The durable names of one loaded queue. Its calls raise StoreError."""
 
-    def __init__(self, engine: QueueEngine, queue: Queue, positions: SavedPositions, log_id: int) -> None:
+    def __init__(
+        self, engine: QueueEngine, queue: Queue, positions: SavedPositions, log_id: int, copy: LogCopy
+    ) -> None:
+        self._copy = copy
         self._engine = engine
         self._queue = queue
         self._log = queue.logs[queue.partition_ids[0]]
@@ -63,9 +67,19 @@ class DurableNames:
                 saved_s=note.saved_us / 1e6,
                 lag=lag,
                 is_lag_partial=is_partial,
+                is_overtaken=await self._is_overtaken(topic, position),
             )
             found.append(info)
         return DurablePage(durables=tuple(found), after=ids[_PAGE_NAMES - 1] if len(ids) > _PAGE_NAMES else "")
+
+    async def _is_overtaken(self, topic: str, position: Position) -> bool:
+        log, cursor = self._log_id, position.cursors.get(self._log_id)
+        if cursor is None or self._queue.options.capture_last:
+            return False
+        is_cut, removed = await self._copy.removed(cursor, self._log.visible, matcher(topic))
+        if removed:
+            return not all(position.is_repeat(log, *each[1:], True) for each in removed)
+        return is_cut and position.log == log
 
     def _stored_after(self, seq: int) -> list[tuple[int, int]]:
         return self._log.stored(seq + 1, self._log.visible) if seq < self._log.visible else []

@@ -23,6 +23,8 @@ class DurableInfo(AdminReply, frozen=True, kw_only=True):
     """The stored messages of its topics that it has not handled."""
     is_lag_partial: bool
     """Whether ``lag`` counts only among the queue's latest 20,000 messages."""
+    is_overtaken: bool = False
+    """Whether retention has removed messages from this copy that it had not handled. ``lag`` leaves them out."""
 
 
 class DurablePage(AdminReply, frozen=True, kw_only=True):

@@ -32,6 +32,9 @@ async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
         async with client.subscribe("sensors.>", durable="new") as messages:
             assert (await anext(messages)).body == b"3"
         assert not (await client.status()).losses
+        await trio.sleep(1)
+        names = await client.queues.of("team").durables("readings")
+        assert {each.name: each.is_overtaken for each in names} == {"x": True, "new": False}
         async with client.subscribe("sensors.>", durable="x") as first:
             gap, *rest = [await anext(first) for _ in range(4)]
             assert (type(gap), [each.body for each in rest]) == (HistoryGap, [b"3", b"4", b"5"])
