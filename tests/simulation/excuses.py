@@ -103,6 +103,8 @@ class Excuses:
         if self.removed & self.machines(sender, group):
             return True
         stores = self._stores(group)
+        if sender.is_mqtt and group[0].kind == "program":  # its node confirms the message once that is on its disk
+            stores = [group[0].machine]
         for fault in self._during(tried_s, kinds=["snapshot"]):
             if fault.step.machine == sender.machine and accepted_s >= fault.began_s:
                 return True
