@@ -13,14 +13,14 @@ from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError
 from dep2p.protocols.timing.backoff import Backoff
 
-_CONFIRM_S: Final = 10.0
+CONFIRM_S: Final = 10.0
 """How long a confirmation is retried. A daemon that is down for longer has forgotten the message."""
 _BACKOFF: Final = Backoff(first_s=0.1, max_s=2.0)
 
 
 async def confirm(transport: Transport, path: str, call: ConfirmNotify | ConfirmMessages) -> Exception | None:
     """Send a confirmation, with retries. Returns the last error if that fails: the message then comes again."""
-    failures, until = 0, anyio.current_time() + _CONFIRM_S
+    failures, until = 0, anyio.current_time() + CONFIRM_S
     while True:
         try:
             await transport.ask("POST", path, AcceptedReply, call)
@@ -48,9 +48,10 @@ class TopicReader:
         """Confirm all messages that were received, except the last ``unread``. If cancelled, it may be repeated.
         ``error`` rejects the last of the confirmed ones."""
         handled = self.received - unread
-        if handled > self._confirmed and self._transport.has("route"):  # without a link the subscription is gone
-            with anyio.move_on_after(_CONFIRM_S):
+        while handled > self._confirmed and self._transport.has("route"):  # without a link the subscription is gone
+            with anyio.move_on_after(CONFIRM_S):  # a daemon that was only paused still waits, and does not ask again
                 path = f"/v1/topic-readers/{quote(self._id, safe='')}"
                 if await confirm(self._transport, path, ConfirmMessages(handled=handled, error=error)) is None:
                     self._confirmed = handled
+                break
         self.is_asked = False

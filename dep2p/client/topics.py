@@ -35,7 +35,7 @@ from dep2p.api.topics import BaseSubscription, BaseTopic, ReaderOptions
 from dep2p.base.arguments import checks_every_call
 from dep2p.base.seams import entropy, time
 from dep2p.client.background import Background
-from dep2p.client.confirmation import TopicReader
+from dep2p.client.confirmation import CONFIRM_S, TopicReader
 from dep2p.client.delivery import FULL_TIMEOUT_S, ClientReceipt, ClientTopicPublish
 from dep2p.client.gathers import giving
 from dep2p.client.handler_feed import OpenFeed, end_if_withdrawn
@@ -395,7 +395,8 @@ class ClientSubscription(BaseSubscription):
                 with anyio.move_on_after(_LAST_CONFIRM_S, shield=True):
                     await self._reader.confirm(len(self._ready) + (kind is not None and self._is_in_hand))
             if kind is None and self._reader is not None:
-                await self._reader.confirm(len(self._ready))
+                with anyio.move_on_after(CONFIRM_S):
+                    await self._reader.confirm(len(self._ready))
         finally:
             await self._stack.__aexit__(kind, error, trace)
 
