@@ -75,8 +75,8 @@ class _Judge:
         for each in self._plan.readers:
             if not each.is_retained and not each.kind.endswith("spy"):
                 groups[each.channel if each.kind in COMPETING else each.name].append(each)
-        self.groups = list(map(tuple, groups.values()))
-        """Readers that compete for messages count as one."""
+        self.groups = sorted(map(tuple, groups.values()), key=lambda group: group[0].kind == "shared")
+        """Readers that compete for messages count as one. Shared ones come last, since most reports fit them."""
 
     def all_breaches(self):
         for each in self._events["failed"]:
