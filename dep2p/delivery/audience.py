@@ -90,10 +90,13 @@ class ReaderLanes:
         )
         return [each.peer for each in waiting][:MARKS_MAX]
 
-    def may_skip(self, audience: Audience, lane: PeerSender) -> bool:
-        """Whether a reader without room is absent, and the publish can do without it."""
+    def may_skip(self, audience: Audience, lane: PeerSender, left_topic: str) -> bool:
+        """Whether a reader without room is absent, and the publish can do without it.
+
+        ``left_topic``: the topic if the reader has no subscription to it now, and otherwise empty.
+        """
         peer = lane.peer
-        if not self._log.is_gone(lane):
+        if not self._log.is_gone(lane, left_topic):
             return False
         if peer in audience.named:
             among = () if audience.wait_for == "all" else audience.named

@@ -320,6 +320,10 @@ class ProgramFeed:
         if not self._is_behind:
             self._give(message, author, payload, origin, sent_to)
 
+    def leave_to_lane(self) -> None:
+        """Note that a message enters a lane to this node without `offer_early`, so that none overtakes it."""
+        self._is_behind = True
+
     def _give(
         self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None, sent_to: bytes | None
     ) -> None:

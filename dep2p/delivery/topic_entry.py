@@ -67,7 +67,12 @@ class TopicEntry(LogEntry):
         return found if audience.served is None else [*found, self._parts.log.lane(self._parts.own, UNASKED_LANE)]
 
     def may_skip(self, lane: PeerSender) -> bool:
-        return self._parts.lanes.may_skip(self._audience, lane)
+        parts, audience, topic = self._parts, self._audience, self.name
+        has_left = lane.is_waiting_for_program(topic) and not (
+            lane.peer in (*audience.capturing, *parts.pubsub.peers(topic))
+            or (lane.peer == parts.own and parts.pubsub.joined.has_subscription(topic))
+        )
+        return parts.lanes.may_skip(audience, lane, topic if has_left else "")
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         parts, audience, topic, logged = self._parts, self._audience, self.name, self._parts.pubsub.logged
@@ -76,7 +81,9 @@ class TopicEntry(LogEntry):
         if audience.capturing:
             parts.captures.published(message, audience.patterns)
         sent_to = audience.sent_to
-        if is_own_reader:
+        if is_own_reader and self.notes:  # QoS 2: if the commit fails, its client sends it again
+            parts.programs.leave_to_lane()
+        elif is_own_reader:
             parts.programs.offer_early(
                 message, parts.own, self.body, self.origin, sent_to, is_caught_up=parts.log.is_caught_up(parts.own)
             )

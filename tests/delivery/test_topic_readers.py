@@ -130,3 +130,22 @@ async def test_a_publish_to_several_receivers_costs_one_commit(tmp_path, monkeyp
         await topic.publish(b"1", reliable=True, critical_peers=receivers)
         assert [size for size in sizes if size] == [3]
         ann.delivery().drop()
+
+
+async def test_a_publisher_waits_for_a_slow_subscriber_but_not_for_one_that_has_exited(autojump_clock):
+    async with pubsub_nodes(2, limits=Limits(delivery_queue_items_max=4)) as (ann, bob), trio.open_nursery() as nursery:
+        topic, accepted = await ann.join("t"), []
+
+        async def publish():
+            for _ in range(5):
+                accepted.append(await topic.publish(b"", reliable=True))
+
+        async with bob.subscribe("t"):
+            await trio.sleep(1)
+            nursery.start_soon(publish)
+            await trio.sleep(60)
+            assert len(accepted) == 4
+        await trio.sleep(60)
+        assert len(accepted) == 5
+        with pytest.raises(DeliveryFailedError):
+            await accepted[-1].wait()
