@@ -18,6 +18,10 @@ from dep2p.storage.losses import DropRecorder, OnLoss
 from dep2p.types import PeerId
 
 _NOTE: Final = "gaps "
+_UNASKED: Final = PeerId("unasked")
+"""In place of a member, for readers that are not known yet."""
+_SERVED: Final = "served "
+"""Before a member's id, for how many of those messages it had a copy of its own."""
 _TOPICS_MAX: Final = 256
 """Losses on further topics are counted for the last of these."""
 _CAUSES: Final = {
@@ -47,6 +51,23 @@ class GapReports:
         if topic not in counts and len(counts) >= _TOPICS_MAX:
             topic = next(reversed(counts))
         self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + count}))
+
+    def add_unasked(self, topic: str, served: Sequence[PeerId]) -> None:
+        """Count a message that was lost before a leaf could ask who else subscribes."""
+        self.add(_UNASKED, topic)
+        for peer in served:
+            self.add(PeerId(_SERVED + peer), topic)
+
+    def assign_unasked(self, topic: str, readers: Sequence[PeerId]) -> None:
+        """Move those counts to the topic's readers, which are known now."""
+        if not (self.has(_UNASKED) and (count := self.counts(_UNASKED).get(topic))):
+            return
+        for peer in readers:
+            if (missed := count - self.counts(PeerId(_SERVED + peer)).get(topic, 0)) > 0:
+                self.add(peer, topic, missed)
+        served = [PeerId(key.removeprefix(_NOTE)) for key in self._notes if key.startswith(_NOTE + _SERVED)]
+        for each in (_UNASKED, *served):
+            self.remove(each, {topic: count})
 
     def has(self, peer: PeerId) -> bool:
         """Whether a member has yet to be told of a loss."""

@@ -7,6 +7,7 @@ Design: docs/design/log.md.
 import logging
 import math
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -22,7 +23,7 @@ from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.receipts import EXPENDABLE, UNSTORED, Receipt, Statuses
 from dep2p.delivery.sender import HeldParcels, LaneUploads, PeerSender, window_items
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
-from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeError, StreamClosedError
+from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeError, ProtocolError, StreamClosedError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import (
@@ -37,6 +38,7 @@ from dep2p.protocols.delivery.lanes import (
     split_key,
 )
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
+from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
@@ -419,7 +421,11 @@ class MessageLog:
             reason=message.reason,
             may_have_been_taken=message.may_have_been_taken,
         )
-        if message.topic and message.lane != UNASKED_LANE and not (message.was_refused or message.reason == NOT_TAKEN):
+        if message.lane == UNASKED_LANE:
+            with suppress(ProtocolError):  # the store has damaged it
+                served = decode_topic_record(message.body).served or ()
+                self.context.gaps.add_unasked(message.topic, list(dict.fromkeys([message.peer, *map(PeerId, served)])))
+        elif message.topic and not (message.was_refused or message.reason == NOT_TAKEN):
             self.context.gaps.add(message.peer, message.topic)
         self._forget(self.lost.add(lost))
         self._lost_unsaid += 1

@@ -95,6 +95,8 @@ class TopicEntry(LogEntry):
         receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
         if audience.served is not None:
             receipts += record_receipts(structs.replace(record, served=audience.served), self.ttl_s, lanes[-1:])
+        else:
+            parts.log.context.gaps.assign_unasked(topic, audience.readers)
         return receipts
 
     def published(self, receipts: list[Receipt]) -> TopicPublish:

@@ -129,6 +129,8 @@ class UnaskedPublishes:
         found = {key: await self._find(*key) for key in dict.fromkeys((each.topic, each.ttl_s) for each in page)}
         if hubs.is_leaf and not hubs.connected():
             return
+        for (topic, _), readers in found.items():
+            self._log.context.gaps.assign_unasked(topic, readers)
         appended: list[tuple[Receipt, RecordEntry, bool]] = []
         try:
             for each in page:

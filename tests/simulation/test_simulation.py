@@ -116,6 +116,18 @@ def test_subscribers_agree_with_a_value_whose_message_a_full_disk_has_refused():
     assert breaches_of(history) == []
 
 
+@pytest.mark.parametrize("is_known", [False, True])
+def test_a_subscriber_hears_once_of_what_expired_at_a_leaf_without_a_hub(is_known):
+    senders, readers = (Actor("s", "publish", 1, "topic", ttl_s=10),), (Actor("r", "program", 2, "topic"),)
+    steps = (
+        *[Step(0, "send", 1, "s")] * is_known,
+        Step(5, "partition", 1, lasts_s=120),
+        Step(70, "send", 1, "s", count=3),
+    )
+    history = simulate(Plan(0, "leaves", 3, senders=senders, readers=readers, steps=steps))
+    assert sum(each.detail.count for each in history.events if each.what == "gap") == 3
+
+
 def test_a_busy_client_appends_whole_windows():
     senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", "capture", 1, "topic"),)
     with patch.object(MessageLog, "store", autospec=True, side_effect=MessageLog.store) as store:
