@@ -130,6 +130,8 @@ class KnownReaders:
                 0 if since_s is None else (known and known.left_at_s) or round(self._unix_s(now) - now + since_s)
             )
             reader = self._stored[peer] = _StoredReader(names, self.has_lanes(peer), left_at_s)
+            if known is None and not membership.topology.is_leaf:
+                membership.save_soon()  # after a restart, messages are kept only for known members
             if reader != known:
                 self._prefixes.pop(peer, None)
                 self._context.note(_NOTE + peer, msgpack.encode(reader))

@@ -23,6 +23,8 @@ SAVE_DELAY_S: Final = 5.0
 """Changes within this time are written together."""
 SAVED_PER_S: Final = 20.0
 """A save writes every member, so a large table waits longer."""
+_URGENT_PART: Final = 0.05
+"""The part of that delay which even an urgent save waits."""
 BOOK_INTERVAL_S: Final = 3_600.0
 """The book is also written this often, for its ages and last-seen times."""
 
@@ -44,6 +46,7 @@ class MemberFiles:
         self._is_loaded = False
         self._has_book = False
         self._changed = trio.Event()
+        self._urgent = trio.Event()
 
     async def load(self) -> tuple[BookContents, list[StoredRecord]]:
         """Return what an earlier run has saved. Call `loaded` once the table has it."""
@@ -82,14 +85,22 @@ class MemberFiles:
         if (self._table.version, self._table.book.version) != (self._records_version, self._book_version):
             self._changed.set()
 
+    def hurry(self) -> None:
+        """Shorten the wait of a scheduled save."""
+        if self._changed.is_set():
+            self._urgent.set()
+
     async def run(self) -> None:
         """Save changes until cancelled."""
         book_due = trio.current_time() + BOOK_INTERVAL_S
         while self._path is not None:
             with trio.move_on_at(book_due):
                 await self._changed.wait()
-            await trio.sleep(max(SAVE_DELAY_S, len(self._table.book) / SAVED_PER_S))
-            self._changed = trio.Event()
+            delay_s = max(SAVE_DELAY_S, len(self._table.book) / SAVED_PER_S)
+            with trio.move_on_after(delay_s):
+                await trio.sleep(delay_s * _URGENT_PART)
+                await self._urgent.wait()
+            self._changed, self._urgent = trio.Event(), trio.Event()
             is_book_due = trio.current_time() >= book_due
             if is_book_due:
                 book_due = trio.current_time() + BOOK_INTERVAL_S

@@ -413,6 +413,10 @@ class Membership(LedgerStanding):
         self._table.book.set_queue_owner(name, peer)
         self._files.note_changes()
 
+    def save_soon(self) -> None:
+        """Store the members without the usual delay, because a crash must not make this node forget one."""
+        self._files.hurry()
+
     def _state(self, statement: MemberStatement) -> None:
         self._feed(StatementChanged(with_announcements(statement, self._announcing)))
 

@@ -128,6 +128,16 @@ def test_a_subscriber_hears_once_of_what_expired_at_a_leaf_without_a_hub(is_know
     assert sum(each.detail.count for each in history.events if each.what == "gap") == 3
 
 
+@pytest.mark.parametrize("options", [(), ("governed",)])
+@pytest.mark.parametrize("reader", ["program", "capture", "mqtt1"])
+def test_a_site_that_crashes_remembers_a_reader_that_has_just_joined(reader, options, monkeypatch):
+    monkeypatch.setattr("dep2p.realm.member_files.SAVE_DELAY_S", 50)  # as with a thousand members
+    senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", reader, 1, "topic"),)
+    steps = Step(0, "kill", 1, lasts_s=30), Step(1, "kill", 0, lasts_s=1), Step(10, "send", 0, "s")
+    history = simulate(Plan(0, hubs=2, options=options, senders=senders, readers=readers, steps=steps))
+    assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2]
+
+
 def test_a_busy_client_appends_whole_windows():
     senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", "capture", 1, "topic"),)
     with patch.object(MessageLog, "store", autospec=True, side_effect=MessageLog.store) as store:
