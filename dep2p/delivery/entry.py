@@ -25,6 +25,8 @@ class LogEntry(ABC):
     is_expendable: bool = False
     """Whether nobody was told that it is kept. It is in the log only for the order, and on disk only in a backlog."""
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
+    refusals: list[Exception] | None = None
+    """See `Addition`."""
     receipts: Sequence[Receipt] = ()
     """One for each lane, also for those that were skipped."""
     kept: Sequence[tuple[PeerSender, Receipt]] = ()
@@ -70,12 +72,16 @@ class LogEntry(ABC):
         """See `Addition`."""
         for lane, receipt in self.kept:
             lane.withdraw(receipt)
-        self.doubt(error)
-
-    def doubt(self, error: Exception) -> None:
-        """See `Addition`."""
+        if self.refusals is not None:
+            self.refusals.append(error)
         self.error = error
         self._wake()
+
+    def doubt(self, error: Exception) -> None:
+        """See `Addition`. A caller with notes waits for the outcome, because it recognises a repetition by them."""
+        if not self.notes:
+            self.error = error
+            self._wake()
 
     def _wake(self) -> None:
         if (on_stored := self.on_stored) is not None:
@@ -94,6 +100,7 @@ class SingleEntry(Struct):
     """What was appended in its place, near a bound."""
     error: Exception | None = None
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
+    refusals: None = None
 
     def windows(self) -> dict[tuple[str, str], SendWindowRow]:
         """See `Addition`."""

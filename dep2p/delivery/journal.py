@@ -47,6 +47,11 @@ class Addition(Protocol):
         """Notes that are stored if and only if the message is."""
         ...
 
+    @property
+    def refusals(self) -> Sequence[Exception] | None:
+        """Shared by messages that must not overtake each other. Once one is refused, the unwritten ones are too."""
+        ...
+
     def windows(self) -> Mapping[tuple[str, str], SendWindowRow]:
         """Return the present numbering of its lanes."""
         ...
@@ -141,6 +146,15 @@ class _Changes:
         following.additions[:0] = [each for at, each in enumerate(taken.additions) if at not in refused]
         for position in refused:
             taken.additions[position].refuse(error)
+        waiting, following.additions = following.additions, []
+        for each in waiting:
+            if each.refusals:
+                each.refuse(error)
+            else:
+                following.additions.append(each)
+        if not self.has_changes:  # no commit may follow, and `Journal.commit` may be waiting for one
+            following.done.set()
+            following = self.pending = _PendingCommit()
         following.due_s = -math.inf
         following.removed[:0] = taken.removed
         following.batch.removed[:0] = batch.removed

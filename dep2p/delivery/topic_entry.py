@@ -13,7 +13,7 @@ from dep2p.delivery.programs import ProgramFeed
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.record_entry import record_receipts
 from dep2p.delivery.sender import PeerSender
-from dep2p.errors import MessageTooLargeError
+from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.topic_types import PublishResult
 from dep2p.protocols.delivery.lanes import UNASKED_LANE
@@ -75,6 +75,8 @@ class TopicEntry(LogEntry):
         return parts.lanes.may_skip(audience, lane, topic if has_left else "")
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        if self.refusals:
+            raise StoreError(str(self.refusals[0]))
         parts, audience, topic, logged = self._parts, self._audience, self.name, self._parts.pubsub.logged
         headers, is_own_reader = self._signed_headers(lanes), parts.own in audience.readers
         message, self.result = logged.publish(topic, self._data, headers, self.origin, is_own_reader=is_own_reader)

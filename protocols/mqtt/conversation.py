@@ -38,12 +38,14 @@ class Publications(Struct):
     """The partition of a persistent session and the packet id of its QoS 2 message, by index."""
     released: list[tuple[int, int]] = []
     """The same for each PUBREL."""
-    can_refuse: bool = False
+    can_refuse: bool = True
     """Whether the client is told of a failed disk. Otherwise it is disconnected, and sends the messages again."""
     failures: dict[int, MqttError] = {}
     """Filled by the shell, by index."""
     store_error: MqttError | None = None
     """Set by the shell if the disk failed for a message that awaits its acknowledgement."""
+    log_refusals: list[Exception] = []
+    """Filled by the log as soon as a commit fails, so that it takes none of the later messages."""
     logged: int = 0
     """How many of the messages have waited for a commit of the log."""
     acks: list[tuple[AckPacket, int]] = []
@@ -59,18 +61,26 @@ def _repeat(
         pending.acks.append((ack, -1))
     else:
         pending.acks.append((ack, len(pending.names)))
-        _note_receivers(session, packet, updated, pending)
+        _note_receivers(session, packet, route, updated, pending)
         pending.names.append(route.name)
         pending.messages.append(packet.message)
 
 
 def _note_receivers(
-    session: MqttSession, packet: PublishPacket, updated: Sequence[MqttSite], pending: Publications
+    session: MqttSession, packet: PublishPacket, route: TopicRoute, updated: Sequence[MqttSite], pending: Publications
 ) -> None:
     if updated:
         pending.updated[len(pending.names)] = [site.peer for site in updated]
     if packet.message.qos == 2 and session.backlog.partition:
         pending.packets[len(pending.names)] = session.backlog.partition, packet.packet_id
+        if route.targets or route.groups or updated:
+            # A refusal frees the id. If the client missed it and sent the message again, these would get it twice.
+            pending.can_refuse = False
+
+
+def _is_received(session: MqttSession, packet: PublishPacket) -> bool:
+    """Whether a packet repeats a QoS 2 message that the sessions have."""
+    return packet.message.qos == 2 and session.progress.digests.get(packet.packet_id) == digest_of(packet.message)
 
 
 def _acl_denies(rights: RightSet, route: TopicRoute | None) -> bool:
@@ -147,7 +157,7 @@ class MqttConversation:
     def _settle(self, pending: Publications) -> Iterator[Publications]:
         if pending.names or pending.released:
             self._counts["messages_published"] += len(pending.names)
-            pending.can_refuse = self._can_refuse and not pending.released
+            pending.can_refuse &= self._can_refuse and not pending.released
             yield pending
             self._note_published(pending)
             self.refusal = next(iter(pending.failures.values()), self.refusal)
@@ -243,7 +253,7 @@ class MqttConversation:
             route = self._dispatch.table.route(message.topic)
             if route is not self._allowed:
                 self._require_publish(session.rights, route)
-            if journal.is_full and message.qos and route.needs_disk:
+            if journal.is_full and message.qos and route.needs_disk and not _is_received(session, packet):
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the daemon's disk is full: send the message again later")
         except MqttError as error:
             # MQTT 3.1.1 has no negative acknowledgement, and a positive one would hide the loss.
@@ -269,7 +279,7 @@ class MqttConversation:
             self.kept_ticket = journal.ticket
         if not route.is_local:
             if message.qos:
-                _note_receivers(session, packet, updated, pending)
+                _note_receivers(session, packet, route, updated, pending)
             pending.names.append(route.name)
             pending.messages.append(message)
 

@@ -55,6 +55,7 @@ async def _add(journal, number, body=b"body"):
     addition = SimpleNamespace(
         rows=[OutboxRow(REALM, ANN, number, 1_000, "news", "", b"head", 8, body)],
         notes={},
+        refusals=None,
         windows=lambda: {(REALM, ANN): SendWindowRow(b"epoch678", number + 1)},
         accept=lambda: send.send_nowait(None),
         refuse=send.send_nowait,

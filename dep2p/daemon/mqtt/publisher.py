@@ -232,7 +232,7 @@ class RealmPublisher:
 
     async def _publish_refused_values(self, batch: Publications, appended: dict[int, TopicEntry], client: str) -> None:
         """A message that the log failed to commit may be its topic's value already. Subscribers must agree with it."""
-        if batch.store_error is not None and batch.can_refuse:
+        if batch.store_error is not None and batch.can_refuse and batch.acks:
             refused = {each.result.id: index for index, each in appended.items() if each.error is not None}
             names = {batch.names[index] for index in refused.values()}
             ids = {each.id for name in names for each in self._values.current(name, with_removals=True)}
@@ -384,7 +384,9 @@ class RealmPublisher:
         )
         entry = await self._topics.entry_of_client(audience, name, message.payload, headers, ttl_s)
         entry.origin = self
-        if not (message.qos or message.will_id):
+        if message.qos:
+            entry.refusals = batch.log_refusals
+        elif not message.will_id:
             entry.is_expendable, entry.ttl_s = True, min(ttl_s, _FOLLOWER_TTL_S)
         if packet is not None:
             self.ids.add(packet, message, entry)
