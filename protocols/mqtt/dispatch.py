@@ -6,7 +6,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import SHARED_BYTES_MIN, BacklogEntry, BrokerSpace, SharedPayload
-from dep2p.protocols.mqtt.job_copies import JobCopies, JobCopy, JobState, job_id_of
+from dep2p.protocols.mqtt.job_copies import JobCopies, JobCopy, JobOrigin, JobRefusal, JobState, job_id_of
 from dep2p.protocols.mqtt.local_values import LocalValues
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.routing import PatternIndex, RoutingTable, SharedGroup, TopicRoute
@@ -86,7 +86,7 @@ class MqttDispatch:
         self.jobs: WaitingJobs = WaitingJobs(space)
         self.copies: JobCopies = JobCopies(space, realm.own)
         space.on_room = self.hand_out
-        space.on_job_left = self._job_left
+        space.on_job_left = self.copies.store_done
 
     def may_publish(self, route: TopicRoute) -> bool:
         """Whether this node has the right to publish to a topic."""
@@ -185,7 +185,7 @@ class MqttDispatch:
         elif chosen is not None and (message.qos or chosen.is_up):
             if message.qos and not message.job_id:
                 message = replace(message, job_id=chosen.own_run + chosen.backlog.last)
-            self.copies.kept_here.pop(message.job_id, False)
+            self.copies.note_passed_on(message.job_id)
             chosen.deliver(BacklogEntry(message, message.qos, share=group.text))
             self.realm.wake(chosen)
         elif chosen is None:
@@ -199,12 +199,13 @@ class MqttDispatch:
         now: float,
         is_late: bool = False,
         gets_it: Callable[[str], bool] = lambda _peer: True,
+        origin: JobOrigin | None = None,
     ) -> None:
         """For a message that other sites get too: deliver it where its id selects this site, or else keep a copy."""
         for group in route.groups:
             job = replace(message, job_id=job_id_of(message_id, group.text))
-            if self.copies.take_refused(job.job_id):  # a replay, which no other site gets
-                self._take_or_refuse(JobCopy(self.realm.own, group.text, job, message_id), now)
+            if self.copies.take_refused(group.text, job.job_id, origin):  # a replay, which no other site gets
+                self._take_or_refuse(JobCopy(self.realm.own, group.text, job, message_id), origin, now)
                 continue
             sites = [each for each in group.sites if each in route.sites]
             informed = [each for each in sites if gets_it(each.peer)]
@@ -217,21 +218,30 @@ class MqttDispatch:
             if peer != self.realm.own and job.qos and can_ask and self.copies.has_room(message_bytes(job)):
                 self.copies.keep(copy, now)
             elif peer == self.realm.own or not gets_it(peer) or (job.qos and (can_ask or is_late)):
-                self._take_or_refuse(copy, now)
+                self._take_or_refuse(copy, origin, now)
 
-    def _take_or_refuse(self, copy: JobCopy, now: float) -> None:
+    def _take_or_refuse(self, copy: JobCopy, origin: JobOrigin | None, now: float) -> None:
         dropped = self.space.counts["messages_dropped_backlog_full"]
         self._take(copy, now)
         if self.space.counts["messages_dropped_backlog_full"] > dropped:
-            self.copies.note_refused(copy.message.job_id, now)
+            self.copies.note_refused(copy.message.job_id, JobRefusal(now, copy.share, origin))
 
     def keep_for_workers(
-        self, text: str, message: MqttMessage, message_id: bytes, now: float, gets_it: Callable[[str], bool]
+        self,
+        text: str,
+        message: MqttMessage,
+        message_id: bytes,
+        now: float,
+        gets_it: Callable[[str], bool],
+        origin: JobOrigin | None = None,
     ) -> None:
         """Keep a job for workers that have yet to return after a restart, unless another site with workers gets it."""
         group, job = self.table.groups.get(text), replace(message, job_id=job_id_of(message_id, text))
-        is_served = group is not None and (group.sessions or any(gets_it(each.peer) for each in group.sites))
-        if not (is_served or self.copies.is_known(text, job.job_id)):
+        if group is not None and group.sessions:
+            return
+        is_served = group is not None and any(gets_it(each.peer) for each in group.sites)
+        is_replay = self.copies.take_refused(text, job.job_id, origin)
+        if is_replay or not (is_served or self.copies.is_known(text, job.job_id)):
             self.copies.remember(text, job.job_id, JobState.DONE)
             self.jobs.add(text, job, is_owed=True)
             self.hand_out(text, now)
@@ -252,7 +262,7 @@ class MqttDispatch:
             if site.is_up and site.peer not in waived and self.realm.has_lanes(site.peer):
                 self.copies.keep(JobCopy(site.peer, copy.share, copy.message, copy.message_id, waived=waived), now)
                 return
-        self.copies.kept_here[copy.message.job_id] = True
+        self.copies.taken_over[copy.message.job_id] = True
         self._take(copy, now, is_owed=True)  # its publisher has a receipt already
 
     def _take(self, copy: JobCopy, now: float, *, is_owed: bool = False) -> None:
@@ -265,10 +275,6 @@ class MqttDispatch:
             self.hand_out(copy.share, now)
         else:
             self.to_group(group, [] if group.connected() else self.sites_of(group, copy.message), copy.message, now)
-
-    def _job_left(self, share: str, job_id: int) -> None:
-        if (group := self.table.groups.get(share)) is not None and group.sites:
-            self.copies.store_done(share, job_id)
 
     def take_over_from(self, lost: MqttSite, now: float, *, is_final: bool = False) -> None:
         """Give a lost site's jobs to connected workers. It may have done some, so those of QoS 2 must wait for it."""
@@ -313,5 +319,5 @@ class MqttDispatch:
                 sites = self.sites_of(group, entry.message)
                 if group.connected() or group.active(sites):
                     lost.backlog.finish(seq)
-                    self.copies.kept_here[entry.message.job_id] = True
+                    self.copies.taken_over[entry.message.job_id] = True
                     self.to_group(group, sites, entry.message, now)

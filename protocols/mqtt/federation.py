@@ -350,7 +350,7 @@ class Federation:
             self._space.counts["messages_expired"] += 1
         elif not entry.share:
             self._dispatch.to_sessions(route, message, None, now)
-        elif message.job_id and not message.will_id and message.job_id in self._dispatch.copies.kept_here:
+        elif message.job_id and not message.will_id and self._dispatch.copies.is_kept_here(message.job_id):
             return  # a will is exempt, because its id recurs
         elif (group := self._table.groups.get(entry.share)) is not None and group in route.groups:
             if group.is_full and not site.follows_room:

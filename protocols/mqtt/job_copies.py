@@ -24,6 +24,7 @@ from dep2p.types import PeerId
 COPY_KEY: Final = "copy:"
 DONE_KEY: Final = "done:"
 REFUSED_KEY: Final = "refused:"
+REFUSED_RANGE_KEY: Final = "refused range:"
 _FIRST_PAUSE_S: Final = 1.0
 _PAUSE_MAX_S: Final = 30.0
 _PAST_MAX: Final = 131_072
@@ -55,6 +56,18 @@ class JobCopy(Struct, array_like=True):
     pause_s: float = _FIRST_PAUSE_S
 
 
+JobOrigin = tuple[PeerId, bytes]
+"""The author of a program's message, and its sequence number."""
+
+
+class JobRefusal(Struct, array_like=True, gc=False):
+    """A job that has met a full backlog."""
+
+    at_s: float
+    share: str
+    origin: JobOrigin | None
+
+
 def job_id_of(message_id: bytes, share: str) -> int:
     """Return the id that all sites give to a message in one shared subscription."""
     return int.from_bytes(blake2b(message_id + share.encode(), digest_size=8).digest())
@@ -69,11 +82,15 @@ class JobCopies:
         self._size_bytes = 0
         self._due: list[tuple[float, int]] = []
         self._past: OrderedDict[tuple[str, int], JobState] = OrderedDict()
-        self._refused: OrderedDict[int, float] = OrderedDict()
+        self._refused: OrderedDict[int, JobRefusal] = OrderedDict()
+        self.refused_ranges: dict[str, tuple[bytes, bytes]] = {}
+        """Of older refusals, only the lowest and highest sequence number, by author and shared subscription."""
         self._by_site: dict[tuple[PeerId, str], dict[int, JobCopy]] = {}
         self.by_id: dict[int, JobCopy] = {}
         self.kept_here: FIFOCache[int, bool] = FIFOCache(_KEPT_HERE_MAX)
         """Jobs that came from another site, and were not passed on. After a takeover they may come once more."""
+        self.taken_over: FIFOCache[int, bool] = FIFOCache(_PAST_MAX)
+        """The same for the jobs of a lost site. It may return after any number of other jobs."""
         self._done_page = 0
         self._done: dict[str, list[int]] = {}
         """The ids in the last stored page, by shared subscription."""
@@ -132,6 +149,15 @@ class JobCopies:
         """Whether this site has had a job, or has left it to another."""
         return (share, job_id) in self._past or job_id in self.by_id or job_id in self._space.held_jobs
 
+    def is_kept_here(self, job_id: int) -> bool:
+        """Whether a job that another site sends would be a repeat."""
+        return job_id in self.kept_here or job_id in self.taken_over
+
+    def note_passed_on(self, job_id: int) -> None:
+        """Accept a job again, since the next site may send it back."""
+        self.kept_here.pop(job_id, False)
+        self.taken_over.pop(job_id, False)
+
     def renew(self, share: str, job_id: int) -> bool:
         """Forget the answer about a job whose id is used again. Returns False if this site has waived it meanwhile."""
         return self._past.pop((share, job_id), None) is not JobState.WAIVED
@@ -142,23 +168,36 @@ class JobCopies:
         if len(self._past) > _PAST_MAX:
             self._past.popitem(last=False)
 
-    def note_refused(self, job_id: int, now: float) -> None:
+    def note_refused(self, job_id: int, refusal: JobRefusal) -> None:
         """Store that a job has met a full backlog. All sites take it for done, but its publisher may replay it."""
-        self._refused[job_id] = now
-        self._space.journal.put(f"{REFUSED_KEY}{job_id}", lambda: now)
-        if len(self._refused) > _REFUSED_MAX:
-            self.take_refused(next(iter(self._refused)))
+        journal = self._space.journal
+        self._refused[job_id] = refusal
+        journal.put(f"{REFUSED_KEY}{job_id}", lambda: refusal)
+        if len(self._refused) <= _REFUSED_MAX:
+            return
+        oldest_id, oldest = self._refused.popitem(last=False)
+        journal.put(f"{REFUSED_KEY}{oldest_id}", None)
+        if oldest.origin is not None:
+            author, seqno = oldest.origin
+            key = author + oldest.share
+            low, high = self.refused_ranges.get(key, (seqno, seqno))
+            self.refused_ranges[key] = min(low, seqno), max(high, seqno)
+            journal.put(REFUSED_RANGE_KEY + key, lambda: self.refused_ranges[key])
 
-    def take_refused(self, job_id: int) -> bool:
-        """Undo `note_refused`, and return whether the job was refused."""
-        if self._refused.pop(job_id, None) is None:
+    def take_refused(self, share: str, job_id: int, origin: JobOrigin | None) -> bool:
+        """Undo `note_refused`, and return whether the job may have been refused. A wrong True only repeats it."""
+        if self._refused.pop(job_id, None) is not None:
+            self._space.journal.put(f"{REFUSED_KEY}{job_id}", None)
+            return True
+        if not self.refused_ranges or origin is None or job_id in self._space.held_jobs:
             return False
-        self._space.journal.put(f"{REFUSED_KEY}{job_id}", None)
-        return True
+        author, seqno = origin
+        bounds = self.refused_ranges.get(author + share)
+        return bounds is not None and bounds[0] <= seqno <= bounds[1]
 
-    def restore_refused(self, times: Mapping[int, float]) -> None:
+    def restore_refused(self, refusals: Mapping[int, JobRefusal]) -> None:
         """Take what `note_refused` has stored, by the id in its key."""
-        self._refused.update(sorted(times.items(), key=lambda each: each[1]))
+        self._refused.update(sorted(refusals.items(), key=lambda each: each[1].at_s))
 
     def store_done(self, share: str, job_id: int) -> None:
         """Store that a job has left its backlog, for a site that asks about it after this one's restart."""
@@ -167,7 +206,7 @@ class JobCopies:
         journal, held = self._space.journal, self._space.held_jobs
         if not self._done or sum(map(len, self._done.values())) >= _DONE_PAGE_ITEMS:
             self._done_page, self._done = self._done_page + 1, {}
-            journal.put(f"{DONE_KEY}{self._done_page - _PAST_MAX // _DONE_PAGE_ITEMS}", None, is_urgent=False)
+            journal.put_deferred(f"{DONE_KEY}{self._done_page - _PAST_MAX // _DONE_PAGE_ITEMS}", None)
         page = self._done
         page.setdefault(share, []).append(job_id)
 
@@ -175,7 +214,7 @@ class JobCopies:
             """A job may only have moved to another worker."""
             return {text: [each for each in ids if each not in held] for text, ids in page.items()}
 
-        journal.put(f"{DONE_KEY}{self._done_page}", finished, is_urgent=False)
+        journal.put_deferred(f"{DONE_KEY}{self._done_page}", finished)
 
     def restore_done(self, pages: Mapping[int, dict[str, list[int]]]) -> None:
         """Take what `store_done` has stored, by the number in its key."""

@@ -43,6 +43,7 @@ class BrokerJournal:
         self._has_due_trims = False
         self._batch = StoreBatch()
         self._records: dict[str, Callable[[], object] | None] = {}
+        self._deferred: dict[str, Callable[[], object] | None] = {}
         self._failed: StoreBatch | None = None
         self._taken_records: dict[str, Callable[[], object] | None] = {}
         self._provisional: dict[str, Callable[[], object] | None] = {}
@@ -62,6 +63,10 @@ class BrokerJournal:
         if is_urgent:
             self.ticket = self._taken + 1
 
+    def put_deferred(self, key: str, record: Callable[[], object] | None) -> None:
+        """As `put`, but wait for the next commit as `trim` does. Use only one of the two for a key."""
+        self._deferred[key] = record
+
     def append(self, row: MessageRow) -> None:
         """Store a message."""
         self._batch.appends.append(row)
@@ -80,8 +85,8 @@ class BrokerJournal:
         self._batch.trims[partition] = seq
 
     def commit_trims(self) -> None:
-        """Ask for a commit if trims are waiting for one, or messages for space."""
-        if self._batch.trims or self.is_full:
+        """Ask for a commit if trims or deferred records are waiting for one, or messages for space."""
+        if self._batch.trims or self._deferred or self.is_full:
             self._is_retry_due = self.is_full
             self._has_due_trims = True
             self.on_change()
@@ -100,6 +105,8 @@ class BrokerJournal:
         if self._failed is not None:
             return self._failed
         batch, self._batch = self._batch, StoreBatch()
+        self._records |= self._deferred
+        self._deferred.clear()
         self.omits_messages = self.is_full and not (with_publishes and self._is_retry_due)
         if self.omits_messages:
             gone, trims = set(batch.partitions_removed), batch.trims

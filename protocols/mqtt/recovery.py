@@ -19,7 +19,7 @@ from dep2p.protocols.mqtt.backlog import (
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.federation import LANE_KEY
-from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, JobCopy
+from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, REFUSED_RANGE_KEY, JobCopy, JobRefusal
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -114,7 +114,7 @@ def _restore_jobs(
     broker: MqttBroker, definitions: dict[str, bytes], logs: dict[int, StoredBacklog], now: float
 ) -> None:
     done: dict[int, dict[str, list[int]]] = {}
-    refused: dict[int, float] = {}
+    refused: dict[int, JobRefusal] = {}
     for key, value in definitions.items():
         if key.startswith(JOBS_KEY):
             backlog = MqttBacklog(broker.space, decode(value, type=_HasPartition).partition)
@@ -125,7 +125,10 @@ def _restore_jobs(
         elif key.startswith(DONE_KEY):
             done[int(key.removeprefix(DONE_KEY))] = decode(value, type=dict[str, list[int]])
         elif key.startswith(REFUSED_KEY):
-            refused[int(key.removeprefix(REFUSED_KEY))] = decode(value, type=float)
+            refused[int(key.removeprefix(REFUSED_KEY))] = decode(value, type=JobRefusal)
+        elif key.startswith(REFUSED_RANGE_KEY):
+            bounds = decode(value, type=tuple[bytes, bytes])
+            broker.dispatch.copies.refused_ranges[key.removeprefix(REFUSED_RANGE_KEY)] = bounds
     broker.dispatch.copies.restore_refused(refused)
     broker.dispatch.copies.restore_done(done)
 

@@ -153,8 +153,12 @@ async def test_a_replay_brings_what_a_full_backlog_has_refused(autojump_clock, m
         assert (got, node.delivery().lost()) == (jobs[3:], [])
 
 
+@pytest.mark.parametrize("bound", [100])
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_replayed_job_is_not_left_to_a_site_that_takes_it_for_done(autojump_clock, monkeypatch, restarts):
+async def test_a_replayed_job_is_not_left_to_a_site_that_takes_it_for_done(
+    autojump_clock, monkeypatch, restarts, bound
+):
+    monkeypatch.setattr("dep2p.protocols.mqtt.job_copies._REFUSED_MAX", bound)
     monkeypatch.setattr("dep2p.protocols.mqtt.job_copies.JobCopies.has_room", lambda *_: True)
     jobs = [each.ljust(30_000) for each in JOBS[:40]]
     async with open_sites(2, natives=1, backlog_bytes_max=65_536) as (*sites, node):
@@ -171,3 +175,35 @@ async def test_a_replayed_job_is_not_left_to_a_site_that_takes_it_for_done(autoj
             await node.delivery().replay(lost.id)
             done += await workers[1].payloads(wait_s=5)
         assert sorted(map(int, done)) == list(range(len(jobs)))
+
+
+async def test_finished_jobs_outlive_a_restart_while_no_other_site_has_workers(autojump_clock):
+    async with open_sites(2) as (here, there):
+        worker = await here.subscriber(SHARE)
+        await (await there.subscriber(SHARE)).drop()
+        await trio.sleep(0.1)
+        await there.crash()
+        await publish_natively(here.node, JOBS[:20])
+        assert await worker.payloads(wait_s=5) == JOBS[:20]
+        await here.restart()
+        workers = [await here.subscriber(SHARE)]
+        await there.start()
+        workers.append(await there.subscriber(SHARE))
+        assert [await each.payloads(wait_s=60) for each in workers] == [[], []]
+
+
+async def test_a_site_that_returns_after_many_other_jobs_repeats_none(autojump_clock, monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.mqtt.job_copies._KEPT_HERE_MAX", 10)
+    network = MemoryNetwork()
+    async with open_sites(3, network=network) as (lost, here, other):
+        stuck = await lost.subscriber(SHARE, "stuck", **PERSISTENT)
+        await publish_all(await here.connect(), "jobs", 1, JOBS[:5])
+        await trio.sleep(5)
+        isolate(network, lost, [here, other])
+        await stuck.drop()
+        worker = await here.subscriber(SHARE)
+        assert await worker.payloads(wait_s=60) == JOBS[:5]
+        await publish_all(await other.connect(), "jobs", 1, JOBS[5:25])
+        assert await worker.payloads(wait_s=5) == JOBS[5:25]
+        network.heal()
+        assert await worker.payloads(wait_s=100) == []
