@@ -286,6 +286,13 @@ def test_three_copies_are_equal_after_outages_a_restore_and_wrong_clocks():
     assert sum(each.what == "got" for each in history.events) >= 4 * 26
 
 
+def test_a_session_gets_a_leafs_publish_once_if_another_link_repeats_it_after_a_restart():
+    readers = Actor("r", "mqtt2", 0, "topic"), Actor("p", "program", 0, "topic"), Actor("q", "program", 2, "topic")
+    steps = Step(0, "stuck", 0, "p", 60), Step(1, "send", 1, "s", count=5), Step(8, "kill", 0, lasts_s=1)
+    history = history_of(Actor("s", "publish", 1, "topic"), readers, *steps, **LEAVES)
+    assert sum((each.who, each.what) == ("r", "got") for each in history.events) == 6
+
+
 def test_a_leafs_first_message_of_qos_0_does_not_wait_for_a_dead_uplink():
     steps = Step(0, "uplink", 0, lasts_s=15), Step(0.1, "send", 1, "s")
     history_of(Actor("s", "mqtt0", 1, "topic"), [Actor("r", "program", 1, "topic")], *steps, **LEAVES, latency_s=0.1)

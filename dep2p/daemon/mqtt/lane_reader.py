@@ -42,6 +42,9 @@ _STUCK_S: Final = 10.0
 _FULL: Final = "an MQTT session or a shared subscription there is full: raise mqtt.backlog_bytes_max"
 _MOVED: Final = "its MQTT client had moved to another site"
 _RECENT_MAX: Final = 32_768
+_SPAN: Final = "/span"
+"""Ends the name of a cursor whose epoch is a span's first number, followed by its run."""
+_NUMBER_BYTES: Final = 8
 
 
 def _place_in_link(arrival: Arrival) -> tuple[str, bytes, int]:
@@ -53,7 +56,15 @@ def _place_in_link(arrival: Arrival) -> tuple[str, bytes, int]:
     return source.key, source.window.epoch, arrival.number
 
 
+def _span_of(cursors: dict[str, tuple[bytes, int]], lane: str, run: bytes) -> range:
+    """Return the latest consecutive numbers that the sessions have taken of a leaf's run, by whichever links."""
+    start, last = cursors.get(lane + _SPAN, (b"", 0))
+    return range(int.from_bytes(start[:_NUMBER_BYTES]), last + 1) if start[_NUMBER_BYTES:] == run else range(0)
+
+
 def _was_taken(cursors: dict[str, tuple[bytes, int]], arrival: Arrival) -> bool:
+    if (place := arrival.place) is not None and place[2] in _span_of(cursors, *place[:2]):
+        return True
     key, epoch, number = _place_in_link(arrival)
     stored_epoch, stored_number = cursors.get(key, (b"", 0))
     return epoch == stored_epoch and number <= stored_number
@@ -179,7 +190,13 @@ class LaneReader:
         window, number = self._passed.get(arrival.source.key, (None, 0))
         if arrival.refusal:
             self._pass(arrival)
-        elif window is None or window is not arrival.source.window or number <= window.floor:
+            return
+        if arrival.place is not None:
+            lane, run, last = arrival.place
+            span = _span_of(self._federation.cursors, lane, run)
+            first = (span.start if span.stop == last else last).to_bytes(_NUMBER_BYTES)
+            self._federation.advance(lane + _SPAN, first + run, last, is_stored=bool(route.targets))
+        if window is None or window is not arrival.source.window or number <= window.floor:
             self._federation.advance(*_place_in_link(arrival), is_stored=bool(route.targets))
 
     def _is_new(self, arrival: Arrival, route: TopicRoute, message: MqttMessage) -> bool:
@@ -192,6 +209,7 @@ class LaneReader:
             # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
             return self._federation.advance(f"{arrival.place[0]}/run", *arrival.place[1:], is_stored=is_stored)
         if _was_taken(self._federation.restored_cursors, arrival):
+            self._remember(message_id, "")  # another link may bring it too
             return False
         if message_id in self._full_places and self._full_places[message_id] != (arrival.place or (key, epoch, number)):
             del self._full_places[message_id]
