@@ -228,12 +228,24 @@ class Excuses:
             is_plain or self.causes_of_loss(message, group) or is_restored
         )
 
+    def _crashed_while_full(self, sites, first, second):
+        """Whether a site crashed on a full disk while a message was on its way, or waited there for space."""
+        tried_s = self._tried[first.message].at_s
+        return any(
+            full.step.machine == crash.step.machine in sites and full.began_s <= first.at_s
+            for crash in self._during(tried_s, second.at_s, ["kill", "power-cut", "absence"])
+            for full in self._during(crash.began_s, crash.began_s, ["full-disk"])
+            if tried_s <= crash.began_s
+        )
+
     def may_repeat(self, first, second):
         sender, reader = self._actors[first.message[0]], self._actors[first.who]
         if sender.kind == "mqtt1" and first.message in self._resent:
             return True
         restored = self._during(self._tried[first.message].at_s, second.at_s, ["snapshot"])
         if {each.step.machine for each in restored} & {sender.machine, reader.machine, *self._stores([reader])}:
+            return True
+        if reader.is_mqtt and self._crashed_while_full(reader.machines, first, second):
             return True
         machines = self.machines(sender, (reader,))
         if reader.is_roaming:  # it has moved before its sites could tell each other

@@ -71,3 +71,12 @@ def test_a_hub_excuses_a_long_delay_only_if_nothing_can_replace_it(topology, hub
     assert rules_broken(events, [outage], topology=topology, machines=4, hubs=hubs, **actors) == ["delay"] * (
         not is_needed
     )
+
+
+@pytest.mark.parametrize(
+    ("machine", "full_s", "is_allowed"), [(1, (0, 9), True), (1, (0, 4), False), (2, (0, 9), False)]
+)
+def test_qos_2_may_repeat_only_if_its_site_crashes_on_a_full_disk(machine, full_s, is_allowed):
+    actors = {"senders": (Actor("s", "mqtt2", 0, "topic0"),), "readers": (Actor("r", "mqtt2", 1, "topic0"),)}
+    faults = [Fault(Step(0, "full-disk", machine), *full_s), Fault(Step(0, "kill", machine), 7, 8)]
+    assert rules_broken([FIRST, SECOND, (10, "r", "got", TWO)], faults, **actors) == ["repeat"] * (not is_allowed)
