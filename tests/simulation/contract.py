@@ -17,7 +17,7 @@ gets nothing twice, and the workers of a shared subscription take jobs as they h
 """
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from itertools import pairwise, product
 from typing import NamedTuple
 
@@ -62,11 +62,7 @@ class _Judge:
         self._tried = {each.message: each for each in self._events["tried"]}
         self._accepted = {each.message: each.at_s for each in self._events["accepted"]}
         self._promised = {each.message: each.detail for each in self._events["receipts"]}
-        self._acknowledged = {
-            (each.message, each.detail[0]): each.at_s
-            for each in self._events["receipt"]
-            if each.detail[1] == "acknowledged"
-        }
+        self._acknowledged = dict(self._acknowledgements())
         self._receipts = {(each.message, each.detail[0]): each.detail[1:] for each in self._events["receipt"]}
         self._reports = LossReports(self._events["losses"])
         self._deadline_s = min((each.at_s for each in self._events["deadline"]), default=math.inf)
@@ -92,6 +88,15 @@ class _Judge:
         yield from self._status_order()
         yield from self._last_values()
         yield from self._recovery()
+
+    def _acknowledgements(self):
+        """A leaf's own machine may have two receipts: one for its readers, and one for those that it could not ask."""
+        counts = Counter()
+        for each in self._events["receipt"]:
+            message, (machine, state, _) = each.message, each.detail
+            counts[message, machine] += state == "acknowledged"
+            if counts[message, machine] == self._promised[message].count(machine):
+                yield (message, machine), each.at_s
 
     def _got(self, group):
         got = (each for reader in group for each in self._events[reader.name, "got"] if each.message in self._tried)

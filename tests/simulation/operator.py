@@ -18,7 +18,7 @@ from tests.simulation.devices import MqttReader, MqttSender
 from tests.simulation.faults import Faults
 from tests.simulation.history import message_in
 from tests.simulation.loss_reports import OVERFLOW, Report, cause_in
-from tests.simulation.paths import HEALING_S
+from tests.simulation.paths import HEALING_S, NEWS_S
 from tests.simulation.plan import DAY_S, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
 from tests.simulation.programs import REALM, ReadingProgram, SendingProgram
 
@@ -187,12 +187,21 @@ class Operator:
             await trio.sleep(pause_s)
             await self._on_members(self._export)
             await self._on_members(self._look)
-            if is_settled(self._history) and not any(each.is_busy for each in self._users.values()):
+            is_busy = any(each.is_busy for each in self._users.values())
+            if not is_busy and self._are_subscribers_back() and is_settled(self._history):
                 return
             is_flowing = any(each.what in ("got", "accepted") for each in self._history.events[seen:])
             if trio.current_time() - began_s > (_TRANSFER_MAX_S if is_flowing else HEALING_S):
                 return
             pause_s = min(2 * pause_s, self._world.settling_s)
+
+    def _are_subscribers_back(self):
+        """Whether each has subscribed again after its pause between tries, and publishers have had time to learn it."""
+        changes = (each for each in self._history.events if each.what in ("subscribed", "resumed", "interrupted"))
+        last, known_s = {each.who: each for each in changes}, trio.current_time() - NEWS_S
+        back = {name for name, each in last.items() if each.what != "interrupted" and each.at_s <= known_s}
+        readers = (each for each in self._plan.readers if each.channel.startswith("topic") and "spy" not in each.kind)
+        return all(each.name in back for each in readers if each.machine in self._members)
 
     async def _on_members(self, action, *arguments):
         for number in self._members:

@@ -12,6 +12,7 @@ ONE, TWO = ("s", 1), ("s", 2)
 SENT = [(1, "s", "tried", ONE, 0), (1, "s", "accepted", ONE), (2, "s", "tried", TWO, 0), (2, "s", "accepted", TWO)]
 FIRST, SECOND = (3, "r", "got", ONE), (4, "r", "got", TWO)
 ACKNOWLEDGED = [(1, "s", "receipts", ONE, [1]), (2, "s", "receipt", ONE, (1, "acknowledged", ""))]
+UNASKED = [(1, "s", "receipts", ONE, [0, 0]), (2, "s", "receipt", ONE, (0, "acknowledged", ""))]
 GAP = (4, "r", "gap", None, Lagged(1))
 LONG_OUTAGE, STRANGERS_OUTAGE = (Fault(Step(0, "kill", machine), 0, 400) for machine in (1, 2))
 
@@ -48,6 +49,9 @@ def rules_broken(events, faults, **shape):
         ("needless loss", [SECOND, GAP, (30, "r", "interrupted"), (31, "r", "subscribed")], []),
         ("false receipt", [*ACKNOWLEDGED, SECOND, GAP, reported()], [LONG_OUTAGE]),
         ("false receipt", [(1, "s", "receipts", ONE, []), SECOND, GAP], []),
+        (None, [*UNASKED, (3, "s", "receipt", ONE, (0, "expired", "")), SECOND, GAP, reported()], [LONG_OUTAGE]),
+        (None, [*UNASKED, SECOND, GAP, reported()], [LONG_OUTAGE]),
+        ("false receipt", [*UNASKED, UNASKED[1], SECOND, GAP, reported()], [LONG_OUTAGE]),
         ("early receipt", [*ACKNOWLEDGED, FIRST, SECOND], []),
         ("disorder", [SECOND, (5, "r", "got", ONE)], []),
         ("repeat", [FIRST, SECOND, (6, "r", "got", TWO)], []),
