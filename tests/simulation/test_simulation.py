@@ -258,6 +258,32 @@ def test_a_session_that_was_away_gets_the_status_that_has_replaced_a_will():
     history_of(Actor("s", "mqtt-device", 0, "status"), [Actor("r", "mqtt-watcher", 0, "status")], *steps, machines=1)
 
 
+def test_the_operator_waits_for_a_reader_that_is_slow_to_reconnect():
+    history_of(
+        Actor("s", "publish", 0, "topic"), [Actor("r", "shared", 0, "topic")], Step(0, "stop", 0, "", 8), machines=1
+    )
+
+
+def values_seen(history):
+    return [each.message and each.message[1] for each in history.events if each.what == "got"]
+
+
+@pytest.mark.parametrize("expected", [[1, 2], [1, 2, None]])
+def test_a_session_gets_the_value_that_was_set_while_its_daemon_stopped_once(expected):
+    sends = Step(0, "send", 1, "s", count=len(expected) - 1), Step(5, "send", 1, "s")
+    stops = Step(5.05, "stop", 1, lasts_s=1), Step(20, "stop", 1, lasts_s=1), Step(30, "stop", 2, lasts_s=1)
+    sender, reader = Actor("s", "retain", 1, "value"), Actor("r", "mqtt-watcher", 1, "value")
+    assert values_seen(history_of(sender, [reader], *sends, *stops, **LEAVES, latency_s=0.1)) == expected
+
+
+@pytest.mark.parametrize("fault", ["stop", "kill"])
+def test_a_session_gets_a_missed_value_although_its_site_restarts_after_fetching_it(fault, monkeypatch):
+    monkeypatch.setattr("dep2p.daemon.mqtt.late_values._WAIT_S", 20)
+    steps = Step(0, "send", 0, "s"), Step(5, "stop", 1, "", 20), Step(7, "send", 0, "s"), Step(40, fault, 1, "", 1)
+    history = history_of(Actor("s", "retain", 0, "value"), [Actor("r", "mqtt-watcher", 1, "value")], *steps)
+    assert values_seen(history) == [1, 2]
+
+
 def test_a_gap_waits_for_a_program_that_returns_after_its_daemon():
     steps = Step(0, "kill", 1, lasts_s=40), Step(15, "send", 0, "s", count=45)
     history = history_of(

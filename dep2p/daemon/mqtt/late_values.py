@@ -1,5 +1,6 @@
 """Gives subscribed clients the retained values and removals that they have missed, as during a partition."""
 
+from collections.abc import Iterable
 from typing import Final
 
 import trio
@@ -7,6 +8,8 @@ from msgspec.structs import replace
 
 from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message, mqtt_topic
 from dep2p.delivery.service import TTL_MAX_S
+from dep2p.gossipsub.headers import OwnHeader
+from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -27,13 +30,57 @@ class LateValues:
 
     def __init__(self, joined: Joined, dispatch: MqttDispatch) -> None:
         self._joined = joined
+        self._values = joined.services.retained
         self._dispatch = dispatch
         self._changed: dict[bytes, tuple[float, TopicRoute]] = {}
         """When each value came, and who was subscribed then: later subscribers have it already."""
         self._live: dict[bytes, tuple[float, int, TopicRoute]] = {}
         """When each live message came, the hash of its payload, and who got it."""
-        self.resumed: frozenset[MqttSession] = frozenset()
+        self._resumed: frozenset[MqttSession] = frozenset()
         """The sessions from before this start. They may have got a value that the node has lost and fetches again."""
+        self._inherited: set[str] = set()
+        """The names of the values that were owed at the start. The node may have seen their messages, but no broker."""
+        self._is_closed = False
+
+    def start(self, sessions: Iterable[MqttSession]) -> None:
+        """Take over the values that came while no broker ran, or that the last one had no time to deliver."""
+        self._resumed, self._inherited = frozenset(sessions), set(self._values.owed)
+        for name in sorted(self._inherited):
+            self.note(name)
+        self._values.is_owed = self._is_owed
+
+    def close(self) -> None:
+        """Leave the remaining values, and those that come while the node drains, to the next broker."""
+        self._is_closed = True
+        self._clear_owed()
+
+    def _is_owed(self, name: str) -> bool:
+        """Whether a stored session lacks a value that no log will bring."""
+        self._inherited.discard(name)
+        route = self._subscribed_route(name)
+        if route is None or not any(each.qos and each.session.is_stored for each in route.targets):
+            return False
+        for value in self._values.current(name, with_removals=True):
+            if self._was_live(value):
+                return False
+            if OwnHeader.MQTT_QOS in value.headers.own:
+                return leaves_out(value.headers, value.sender, self._dispatch.realm.own)
+            return self._is_closed or not self._joined.pubsub.has_seen(value.id)
+        return False
+
+    def _was_live(self, value: TopicMessage) -> bool:
+        live = self._live.get(mqtt_topic(value.topic))
+        return live is not None and live[1] == hash(value.body)
+
+    def _clear_owed(self) -> None:
+        if self._dispatch.space.journal.is_full:  # the deliveries are only in memory
+            return
+        for name in sorted(self._values.owed):
+            topic = mqtt_topic(name)
+            values = self._values.current(name, with_removals=True) if topic in self._live else ()
+            if topic not in self._changed or any(map(self._was_live, values)):
+                self._inherited.discard(name)
+                self._values.clear_owed(name)
 
     def note_live(self, route: TopicRoute, message: MqttMessage) -> None:
         """Note a retained message that no local client has sent."""
@@ -42,15 +89,19 @@ class LateValues:
 
     def note(self, name: str) -> None:
         """Note a value that came from another member."""
+        if (route := self._subscribed_route(name)) is not None:
+            self._changed[mqtt_topic(name)] = trio.current_time(), route
+
+    def _subscribed_route(self, name: str) -> TopicRoute | None:
         try:
-            route = self._dispatch.table.route(topic := mqtt_topic(name))
+            route = self._dispatch.table.route(mqtt_topic(name))
         except MqttError:
-            return
-        if route.targets and not route.is_local:
-            self._changed[topic] = trio.current_time(), route
+            return None
+        return route if route.targets and not route.is_local else None
 
     def deliver(self, now: float) -> None:
         """Deliver the values whose live messages have still not come, or came before a client subscribed."""
+        self._clear_owed()  # one tick after the deliveries, so that those are committed first
         until_s = trio.current_time() - _WAIT_S
         for topic in [topic for topic, (at_s, _) in self._changed.items() if at_s <= until_s]:
             if self._settle(topic, now):
@@ -62,18 +113,18 @@ class LateValues:
         """Deliver a value to the sessions that lack it. Returns False if it must wait."""
         sessions = {each.session for each in self._changed[topic][1].targets}
         route, live = self._dispatch.table.route(topic), self._live.get(topic)
-        for value in self._joined.services.retained.current(route.name, with_removals=True):
-            if value.sender == self._dispatch.realm.own:
+        for value in self._values.current(route.name, with_removals=True):
+            is_owed = route.name in self._values.owed and OwnHeader.MQTT_QOS not in value.headers.own
+            if value.sender == self._dispatch.realm.own and not is_owed:
                 continue
             message = mqtt_message(value.topic, value.body, value.headers, value.received_at_s)
             has_expired = now - stamp_of(value.headers) / 1e6 > TTL_MAX_S  # its live message has, in its author's log
+            was_seen = route.name not in self._inherited and self._joined.pubsub.has_seen(value.id)
             if leaves_out(value.headers, value.sender, self._dispatch.realm.own):
                 if live is not None:  # that message may be newer, and then its value is about to replace this one
                     return False
-                sessions -= {each.session for each in route.targets if each.qos == message.qos == 2} & self.resumed
-            elif (
-                comes_by_link(value.headers) and (live is not None or not has_expired)
-            ) or self._joined.pubsub.has_seen(value.id):
+                sessions -= {each.session for each in route.targets if each.qos == message.qos == 2} & self._resumed
+            elif was_seen or (comes_by_link(value.headers) and (live is not None or not has_expired)):
                 if live is None or live[1] != hash(value.body):
                     continue
                 sessions -= {each.session for each in live[2].targets}

@@ -130,7 +130,7 @@ class RealmBroker:
         except BaseException:
             await self.store.commit.abandon()
             raise
-        self._late.resumed = frozenset(self.broker.sessions.values())
+        self._late.start(self.broker.sessions.values())
         self._joined.services.retained.keep()
         self._joined.services.retained.on_received = self._on_value
         self._review_cover()
@@ -152,6 +152,7 @@ class RealmBroker:
             self._topics.receiver.broker = None
             self._reader.close()
             self._feed.close()
+            self._late.close()
             self.broker.space.journal.commit_trims()
             await self._dropped.record(is_last=True)
             await self.store.commit.aclose()

@@ -1,6 +1,6 @@
 """The retained values of one realm. The rest of this package is loaded when the node first meets a value."""
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, Protocol
@@ -81,6 +81,8 @@ class RetainedValues:
         """Called with the topic of each value that this node's copy gets from another member."""
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
         """Called with the topic and headers of such a value, while `current` still has the one before."""
+        self.is_owed: Callable[[str], bool] = lambda _topic: True
+        """Whether MQTT sessions lack a topic's new value. Until a broker has started, any of them may."""
         self._kept: tuple[ValueCopy, ValueExchange] | None = None
         self._watchers = FIFOCache[PeerId, bool](_WATCHERS_MAX)
         """The leaves that want news. They ask again with each read, which limits the rate."""
@@ -150,6 +152,7 @@ class RetainedValues:
                 await self._store.start()
                 copy = ValueCopy(self._keepers, self._engine())
                 copy.on_received = lambda topic: self.on_received(topic)
+                copy.is_owed = lambda topic: self.is_owed(topic)
                 copy.on_late = self._tell_watchers
                 copy.on_replacing = lambda topic, headers: self.on_replacing(topic, headers)
                 with trio.CancelScope(shield=True):
@@ -243,6 +246,16 @@ class RetainedValues:
         """Wait until this node's copy is committed. Raises StoreError."""
         if self._kept is not None:
             await self._kept[0].flush()
+
+    @property
+    def owed(self) -> Collection[str]:
+        """The topics for which `is_owed` was true, in this run or an earlier one."""
+        return () if self._kept is None else self._kept[0].owed
+
+    def clear_owed(self, topic: str) -> None:
+        """Remove a topic from `owed`."""
+        if self._kept is not None:
+            self._kept[0].clear_owed(topic)
 
     def current(self, topic: str, *, with_removals: bool = False) -> list[TopicMessage]:
         """Return the values of a topic or pattern in this node's copy."""

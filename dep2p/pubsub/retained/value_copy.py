@@ -47,6 +47,7 @@ class _StoredValue(Struct, frozen=True, array_like=True):
     published_ms: int
     envelope: bytes
     data: bytes
+    is_owed: bool = False
 
 
 class ValueCopy:
@@ -60,6 +61,9 @@ class ValueCopy:
         self.on_late: Callable[[str], None] = lambda _topic: None
         """Called with the topic of a value whose live message may have been lost."""
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
+        self.is_owed: Callable[[str], bool] = lambda _topic: False
+        self.owed: set[str] = set()
+        """The topics whose values the MQTT broker has yet to pass on. The mark is stored with the value."""
         self._keepers = keepers
         self._engine = engine
         self._watch = AuthorWatch(keepers)
@@ -80,6 +84,8 @@ class ValueCopy:
                 self._keepers.counts["values_refused_not_authentic"] += 1
             else:
                 values.append(KeptValue.of(message, stored.envelope, stored.published_ms))
+                if stored.is_owed:
+                    self.owed.add(message.topic)
         # In this order, values that share a signature are neighbours, which makes them cheaper to check.
         for at, value in enumerate(sorted(values, key=lambda each: each.key)):
             if not at % PAGE_ITEMS:
@@ -89,7 +95,7 @@ class ValueCopy:
 
     def unload(self) -> list[bytes]:
         """Return the records for `load`, should the realm be joined again."""
-        return list(map(_record, self.table.values()))
+        return list(map(self._record, self.table.values()))
 
     def store(self, value: KeptValue, source: PeerId, live: RpcMessage | None = None) -> None:
         """Take a value, unless a later one is there. It is durable after `flush`.
@@ -100,14 +106,25 @@ class ValueCopy:
             before = self.table.get(value.topic)
             self.table.put(value, now_ms)
             self._watch.authors.setdefault(value.version[2], None)
-            self._write(value.topic, _record(value))
+            is_change = not (value.is_dead and (before is None or before.is_dead))
+            if live is None and is_change and self.is_owed(value.topic):
+                self.owed.add(value.topic)
+            elif live is not None or is_change:
+                self.owed.discard(value.topic)
+            self._write(value.topic, self._record(value))
             self._keepers.counts["values_stored"] += 1
             self.on_stored(value, source, live)
-            if source != self._keepers.own and not (value.is_dead and (before is None or before.is_dead)):
+            if source != self._keepers.own and is_change:
                 self.on_received(value.topic)
                 is_late = live is None and now_ms - value.published_ms >= _LATE_MS
                 if is_late and not self._keepers.pubsub.has_seen(message_of(value.envelope, value.data).id):
                     self.on_late(value.topic)
+
+    def clear_owed(self, topic: str) -> None:
+        """Remove a topic from `owed`."""
+        self.owed.discard(topic)
+        if (value := self.table.get(topic)) is not None:
+            self._write(topic, self._record(value))
 
     async def drop_revoked(self) -> bool:
         """Drop the values that this copy took before it knew that their authors had lost the right. Other keepers
@@ -145,7 +162,12 @@ class ValueCopy:
         self._keepers.counts["deletions_forgotten"] += 1
         self._write(topic, None)
 
+    def _record(self, value: KeptValue) -> bytes:
+        return encode(_StoredValue(value.published_ms, value.envelope, value.data, value.topic in self.owed))
+
     def _write(self, topic: str, record: bytes | None) -> None:
+        if record is None:
+            self.owed.discard(topic)
         if self._engine is not None:
             name = hashlib.sha256(topic.encode()).hexdigest()[:32]
             self._engine.registry.store(f"retained/{self._realm_id}/{name}", record)
@@ -227,7 +249,3 @@ class ValueCopy:
         rows = self.page_of([value for _, value in found])
         end = end if len(rows) == len(found) else found[len(rows) - 1][0]
         return ValuesPage(rows, end, end >= self.table.end)
-
-
-def _record(value: KeptValue) -> bytes:
-    return encode(_StoredValue(value.published_ms, value.envelope, value.data))
