@@ -138,14 +138,15 @@ def plausible_addrs(addrs: Sequence[str], *, heard_over: AddressScope, own: Sequ
     unless a private one shares a subnet with one of this node's own: two nodes at home, introduced by one outside.
     """
     own_targets = [target for target in map(dial_target, own) if target is not None]
-    return tuple(addr for addr in addrs if _is_plausible(addr, heard_over, own_targets))
+    # A relayed address of this node begins with the socket of its relay, which is another node.
+    listening = {dial_target(addr) for addr in own if "/p2p-circuit" not in addr}
+    others = (addr for addr in addrs if "/p2p-circuit" in addr or dial_target(addr) not in listening)
+    return tuple(addr for addr in others if _is_plausible(addr, heard_over, own_targets))
 
 
 def _is_plausible(addr: str, heard_over: AddressScope, own: Sequence[DialTarget]) -> bool:
     target, scope = dial_target(addr), address_scope(addr)
     if target is None or scope is None:
-        return False
-    if target in own and "/p2p-circuit" not in addr:
         return False
     if scope >= heard_over:
         return True

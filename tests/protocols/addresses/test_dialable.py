@@ -87,6 +87,11 @@ def test_a_relay_on_this_node_is_no_own_address() -> None:
     assert plausible_addrs([circuit, "/ip4/198.51.100.1/tcp/1"], heard_over=PUBLIC, own=own) == (circuit,)
 
 
+def test_the_relay_of_this_node_keeps_its_address() -> None:
+    relay = "/ip4/198.51.100.1/tcp/1/p2p/QmRelay"
+    assert plausible_addrs([relay], heard_over=PUBLIC, own=[f"{relay}/p2p-circuit/p2p/QmOwn"]) == (relay,)
+
+
 def test_a_link_of_unknown_scope_brings_public_addresses_only() -> None:
     assert link_scope("") is PUBLIC and link_scope("/ip4/127.0.0.1/tcp/1") is LOOPBACK
 
