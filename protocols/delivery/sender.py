@@ -27,6 +27,8 @@ SLOWEST_BYTES_PER_S: Final = 2_048
 """Bytes that have left the node may still be in the kernel or a relay. A receiver gets this long to receive those of
 published or long-lived messages."""
 _IN_TRANSIT_BYTES_MAX: Final = 1 << 20
+_SUSPENDED_S: Final = 1.0
+"""A timeout that is noticed this late shows that the sender was suspended, and could not have heard an answer."""
 
 RETRIES_USED_UP: Final = "no acknowledgement: all attempts are used up"
 TOO_OLD: Final = "it was not acknowledged within the age allowed"
@@ -444,6 +446,7 @@ class SendWindow(Generic[M]):
         again: list[M] = []
         if self._passed:
             self._passed = {number: times for number, times in self._passed.items() if number in self.unsettled}
+        was_suspended = bool(late) and now > self._timeout_of(late[0]) + _SUSPENDED_S
         for message in late:
             passed = self._passed.get(message.number, 0)
             is_passed_over = message.sent_s < self._answered_s
@@ -452,7 +455,10 @@ class SendWindow(Generic[M]):
             # A message with a long life ends by its age alone: a receiver may be silent for many reasons.
             is_limited = not is_passed_over and message.ttl_s <= self._age_max_s
             if is_limited and message.tries - passed > self._policy.retries_max:
-                self._end(message, DeliveryState.FAILED, RETRIES_USED_UP)
+                if was_suspended:
+                    self._heard_s = now
+                else:
+                    self._end(message, DeliveryState.FAILED, RETRIES_USED_UP)
             else:
                 message.tries += 1
                 self._set(message, DeliveryState.RETRYING)

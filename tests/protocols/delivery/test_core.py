@@ -249,6 +249,18 @@ def test_what_was_passed_over_has_all_its_tries_when_the_receiver_falls_silent()
     assert left.reason == RETRIES_USED_UP
 
 
+def test_the_last_attempt_waits_again_after_the_sender_was_suspended() -> None:
+    window, _seen = _window(DeliveryPolicy(retries_max=0, dead_link_s=20.0))
+    messages = _add(window), _add(window)
+    window.link_up(0.0)
+    window.take(0.0, 100)
+    window.on_deadline(200.0)
+    assert [each.state for each in messages] == [DeliveryState.SENDING] * 2
+    assert window.next_deadline() == 225.0
+    window.on_deadline(225.0)
+    assert [each.reason for each in messages] == [RETRIES_USED_UP] * 2
+
+
 def test_links_that_end_cost_no_try() -> None:
     window, _seen = _window(DeliveryPolicy(retries_max=0))
     message = _add(window)
