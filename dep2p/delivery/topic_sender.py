@@ -282,7 +282,8 @@ class DeliveryTopics:
         if not self._pubsub.hubs.is_leaf:
             return await self._subscribers.expected(topic, ttl_s)
         timeout_s = self._membership.topology.timeout_s(_ASK_S * (5 if is_patient else 1), 6)
-        if await self._unasked.ask(topic, timeout_s):
+        # A call that gave up at once and then waited for its turn could be overtaken by one that has the answer.
+        if await self._unasked.ask(topic, timeout_s, waits_again=is_patient or len(self._calls) > 1):
             with trio.move_on_after(timeout_s):
                 await self._captures.look_up()
                 return await self._subscribers.expected(topic, ttl_s)

@@ -72,6 +72,8 @@ class UnaskedPublishes:
         self._lanes = lanes
         self._find = find
         self._starting_until_s = trio.current_time() + _STARTING_S
+        self._is_hub_silent = False
+        """Whether a publish has waited for the hub in vain since the `lane` last moved."""
         self._receipts: WeakValueDictionary[int, UnaskedReceipt] = WeakValueDictionary()
 
     @property
@@ -79,21 +81,28 @@ class UnaskedPublishes:
         """The lane in which the messages wait."""
         return self._log.lane(self._log.context.gate.rights.own, UNASKED_LANE)
 
-    async def ask(self, topic: str, timeout_s: float) -> bool:
-        """Return whether this node knows all subscribers of a topic, and has no earlier message left to ask about."""
+    async def ask(self, topic: str, timeout_s: float, *, waits_again: bool = False) -> bool:
+        """Return whether this node knows all subscribers of a topic, and has no earlier message left to ask about.
+
+        ``waits_again``: wait even for a hub that has left an earlier publish without an answer.
+        """
         hubs = self._hubs
         if not hubs.is_leaf or self._is_known(topic):
             return True
-        with trio.move_on_after(timeout_s):
+        if self._is_hub_silent and self.lane.backlog and not waits_again:
+            return False
+        with trio.move_on_after(timeout_s) as asking:
             with trio.move_on_at(self._starting_until_s):
                 await hubs.wait_for_hub()
             await hubs.learn(topic, Extent.ALL)
-        backlog = math.inf
+        backlog = 0 if asking.cancelled_caught else math.inf
         while hubs.connected() and 0 < self.lane.backlog < backlog:
             backlog = self.lane.backlog
             with trio.move_on_after(timeout_s):
                 await self.lane.flush()
-        return self._is_known(topic)
+        is_known = self._is_known(topic)
+        self._is_hub_silent = not is_known and bool(hubs.connected())
+        return is_known
 
     def _is_known(self, topic: str) -> bool:
         return not self._hubs.watch(topic, Extent.ALL) and bool(self._hubs.connected()) and not self.lane.backlog
@@ -129,6 +138,7 @@ class UnaskedPublishes:
         found = {key: await self._find(*key) for key in dict.fromkeys((each.topic, each.ttl_s) for each in page)}
         if hubs.is_leaf and not hubs.connected():
             return
+        self._is_hub_silent = False
         for (topic, _), readers in found.items():
             self._log.context.gaps.assign_unasked(topic, readers)
         appended: list[tuple[Receipt, RecordEntry, bool]] = []

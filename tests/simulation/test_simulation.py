@@ -107,6 +107,18 @@ def test_a_leaf_gets_a_value_that_another_leaf_has_set_while_it_was_cut_off():
     assert breaches_of(history) == []
 
 
+@pytest.mark.parametrize(("sender", "wait_s"), [("publish", 4), ("mqtt1", 1)])
+def test_a_leaf_waits_only_once_for_a_silent_hub(sender, wait_s):
+    senders = (Actor("s", sender, 1, "topic"),)
+    readers = Actor("near", "program", 1, "topic"), Actor("far", "program", 2, "topic")
+    steps = Step(0, "freeze", 0, lasts_s=40), *(Step(1 + each / 4, "send", 1, "s") for each in range(4))
+    history = simulate(Plan(0, "leaves", 3, senders=senders, readers=readers, steps=steps))
+    first_s = next(each.at_s for each in history.events if each.what == "tried")
+    got_s = [each.at_s for each in history.events if (each.who, each.what) == ("near", "got")]
+    assert got_s[3] - first_s < wait_s + 0.5
+    assert breaches_of(history) == []
+
+
 def test_subscribers_agree_with_a_value_whose_message_a_full_disk_has_refused():
     senders = (Actor("s", "mqtt-retain", 1, "value"),)
     readers = tuple(Actor(f"{kind}{at}", kind, at, "value") for at in (1, 2) for kind in ("watcher", "mqtt-watcher"))
