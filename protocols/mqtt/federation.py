@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import BacklogEntry
@@ -255,7 +256,7 @@ class Federation:
             return False
         cursor = self.cursors[lane] = epoch, number
         if is_stored:
-            journal.put(LANE_KEY + lane, lambda: (b"", 0) if journal.omits_messages else cursor)
+            journal.put(LANE_KEY + lane, lambda: UNSET if journal.omits_messages else cursor)
         return True
 
     def has_released(self, peer: PeerId, will_id: int) -> bool:

@@ -57,7 +57,10 @@ class BrokerJournal:
         return self.last_partition
 
     def put(self, key: str, record: Callable[[], object] | None, *, is_urgent: bool = True) -> None:
-        """Store what ``record`` returns at the time of the commit; None removes the key."""
+        """Store what ``record`` returns at the time of the commit; None removes the key.
+
+        If it returns ``msgspec.UNSET``, the stored value stays.
+        """
         self._records[key] = record
         self.on_change()
         if is_urgent:
@@ -117,7 +120,11 @@ class BrokerJournal:
             self._records, self._provisional, self._is_retry_due = self._provisional | self._records, {}, False
         self._taken_records = self._records
         batch.appends.sort(key=lambda row: row.partition)
-        batch.definitions = {key: None if get is None else encode_record(get()) for key, get in self._records.items()}
+        for key, get in self._records.items():
+            if get is None:
+                batch.definitions[key] = None
+            elif (record := get()) is not msgspec.UNSET:
+                batch.definitions[key] = encode_record(record)
         self._records, self._has_due_trims, self.held_acks = {}, False, 0
         self._taken += 1
         return batch

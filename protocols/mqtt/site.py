@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct
 
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, MqttBacklog
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
@@ -262,7 +262,7 @@ class MqttSite:
         if entries:
             self.position = (update.epoch, update.entries[-1][0])
             journal = self._space.journal
-            journal.put(POSITION_KEY + self.peer, lambda: (0, 0) if journal.omits_messages else self.position)
+            journal.put(POSITION_KEY + self.peer, lambda: UNSET if journal.omits_messages else self.position)
         return [entry for entry in entries if entry.message.will_id not in self.record.released]
 
     def lodge(self, wills: Mapping[int, Will | None]) -> None:

@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from dep2p.errors import StoreFullError, StoreUnknownError
+from dep2p.protocols.mqtt.federation import LANE_KEY
+from dep2p.storage.queue_store import open_and_load
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.delivery.test_log import in_a_fleet, numbers, read
 
@@ -123,3 +125,19 @@ def test_a_failed_or_late_commit_of_the_log_repeats_no_message_of_qos_2(tmp_path
             assert await near.payloads() == await read(messages) == [b"once"]
 
     in_a_fleet(scenario)(tmp_path)
+
+
+@in_a_fleet
+async def test_a_full_disk_keeps_the_place_of_the_last_stored_message(fleet):
+    async with Site(fleet.hub).running() as site, fleet.running("far") as far:
+        await (await site.subscriber("a", "reader", **PERSISTENT)).drop()
+        await far.publish_reliably("a", b"stored")
+        await trio.sleep(5)
+        places = {key: value for key, value in open_and_load(site.store).items() if key.startswith(LANE_KEY)}
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            fill_disk(site, monkeypatch)
+            await far.publish_reliably("a", b"waits")
+            await trio.sleep(5)
+            await site.crash()
+        assert places
+        assert places.items() <= open_and_load(site.store).items()
