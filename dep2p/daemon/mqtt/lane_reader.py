@@ -167,7 +167,8 @@ class LaneReader:
         with suppress(MqttError):
             for text in () if self._dispatch.table.route(message.topic).is_local else shares:
                 if any(matches(name, native.topic) for name in parse_filter(text).names):
-                    self._dispatch.keep_for_workers(text, message, native.id, now, arrival.may_reach)
+                    origin = arrival.author, native.seqno
+                    self._dispatch.keep_for_workers(text, message, native.id, now, arrival.may_reach, origin)
 
     def _comes_otherwise(self, arrival: Arrival) -> bool:
         """Whether the sessions get a message from its client, in an update, or as a retained value."""
@@ -240,7 +241,8 @@ class LaneReader:
         if message.retain:
             self._winners.note(route, message, arrival.author, stamp_of(arrival.message.headers))
         if not arrival.is_from_client:  # a client's own site chooses among those that share a subscription
-            self._dispatch.to_own_groups(route, message, arrival.message.id, now, arrival.age_s > 0, arrival.may_reach)
+            is_late, origin = arrival.age_s > 0, (arrival.author, arrival.message.seqno)
+            self._dispatch.to_own_groups(route, message, arrival.message.id, now, is_late, arrival.may_reach, origin)
             if counts["messages_dropped_backlog_full"] > dropped:
                 arrival.refusal = self._recent[arrival.message.id] = _FULL
                 self._full_places[arrival.message.id] = arrival.place or _place_in_link(arrival)

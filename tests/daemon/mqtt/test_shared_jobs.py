@@ -139,6 +139,7 @@ async def test_a_will_is_passed_to_the_same_site_in_each_outage(autojump_clock):
 async def test_a_replay_brings_what_a_full_backlog_has_refused(autojump_clock, monkeypatch, text, is_forgotten):
     if is_forgotten:
         monkeypatch.setattr("dep2p.daemon.mqtt.lane_reader._RECENT_MAX", 1)
+        monkeypatch.setattr("dep2p.protocols.mqtt.job_copies._REFUSED_MAX", 1)
     jobs = [each * 30_000 for each in JOBS[:5]]
     async with open_sites(natives=1, backlog_bytes_max=65_536) as (site, node):
         await (await site.subscriber(text, "worker", **PERSISTENT)).drop()
@@ -153,7 +154,7 @@ async def test_a_replay_brings_what_a_full_backlog_has_refused(autojump_clock, m
         assert (got, node.delivery().lost()) == (jobs[3:], [])
 
 
-@pytest.mark.parametrize("bound", [100])
+@pytest.mark.parametrize("bound", [1, 100])
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_replayed_job_is_not_left_to_a_site_that_takes_it_for_done(
     autojump_clock, monkeypatch, restarts, bound
