@@ -7,6 +7,7 @@ from itertools import accumulate
 
 from dep2p.base.limits import Limits
 from dep2p.config.mqtt import MqttConfig
+from tests.simulation.history import Event
 from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, SESSION_BOUND
 from tests.simulation.paths import NEWS_S, Paths
 from tests.simulation.plan import DAY_S, DEFAULT_TTL_S, PROCESS_FAULTS, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
@@ -129,6 +130,9 @@ class Excuses:
             machines |= set(range(self._plan.hubs)) if len(machines) > 1 else set()
         is_brief = reader.kind in ("program", "shared") or reader.is_roaming
         events = [each for what in ("subscribed", "resumed", "interrupted") for each in self._events[reader.name, what]]
+        if reader.kind == "shared":  # its session ends with the stop, which it notices only after what it has buffered
+            stops = (each for each in self._during(-math.inf, kinds=["stop"]) if each.step.machine == reader.machine)
+            events += [Event(each.began_s, reader.name, "interrupted") for each in stops]
         left_s = -math.inf
         for event in sorted(events, key=lambda each: each.at_s):
             if event.what == "interrupted":

@@ -84,3 +84,9 @@ def test_qos_2_may_repeat_only_if_its_site_crashes_on_a_full_disk(machine, full_
     actors = {"senders": (Actor("s", "mqtt2", 0, "topic0"),), "readers": (Actor("r", "mqtt2", 1, "topic0"),)}
     faults = [Fault(Step(0, "full-disk", machine), *full_s), Fault(Step(0, "kill", machine), 7, 8)]
     assert rules_broken([FIRST, SECOND, (10, "r", "got", TWO)], faults, **actors) == ["repeat"] * (not is_allowed)
+
+
+@pytest.mark.parametrize(("machine", "at_s", "is_owed"), [(1, 0.5, False), (1, 2.5, True), (2, 0.5, True)])
+def test_a_busy_worker_leaves_when_its_site_stops_although_it_notices_later(machine, at_s, is_owed):
+    events, stop = [(20, "r", "interrupted"), (31, "r", "subscribed")], Fault(Step(0, "stop", machine), at_s, 30)
+    assert rules_broken(events, [stop], readers=(Actor("r", "shared", 1, "topic0"),)) == ["needless loss"] * is_owed
