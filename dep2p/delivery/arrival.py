@@ -68,6 +68,8 @@ class Arrival(Struct, eq=False):
     """Whether it has come before on another link."""
     refusal: str = ""
     """Why one of its readers here will never get it."""
+    departure: str = ""
+    """Why the reader that it was sent for will not return. It is a refusal only if there is no other reader."""
     payload: bytes | None = None
     """Its data without a seal; None if this node cannot open it."""
     place: tuple[str, bytes, int] | None = None

@@ -327,8 +327,12 @@ class TopicReceiver:
             settle(arrival, "kept")
         elif is_brought_to(message.headers, self._mark):
             settle(arrival, "rejected", "no queue there captures the topic now")
+        elif self._captures.captures_here(message.topic):
+            settle(arrival, "absent")
+        elif arrival.departure and not self._programs.filters.was_read(message.topic):
+            settle(arrival, "rejected", arrival.departure)
         else:
-            settle(arrival, "absent" if self._captures.captures_here(message.topic) else "unsubscribed")
+            settle(arrival, "unsubscribed")
 
 
 def _may_pass(error: Dep2pError, arrival: Arrival) -> bool:

@@ -67,7 +67,7 @@ class MqttBroker:
         self.limits = limits
         self.space: BrokerSpace = dispatch.space
         self.sessions: dict[str, MqttSession] = {}
-        self.failover: Failover = Failover(dispatch.realm, self.sessions, self._end_moved)
+        self.failover: Failover = Failover(dispatch, self.sessions, self._end_moved)
         self.federation: Federation = Federation(dispatch, self.failover, rng)
         self.needs_new_cover: bool = False
         """Whether the node may follow more names than the clients need."""
@@ -225,6 +225,7 @@ class MqttBroker:
         for session in [session for session, at_s in self._due.items() if at_s <= now]:
             self._review(session, now)
         self.federation.ask_about_jobs(now)
+        self.failover.on_time(now)
         self.dispatch.jobs.keep_only(self._table.groups, now)
 
     def _review(self, session: MqttSession, now: float) -> None:

@@ -1,18 +1,19 @@
 """Lets a client use any of several sites: its latest connection ends its sessions at the others."""
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from cachetools import FIFOCache
 
-from dep2p.protocols.mqtt.dispatch import BrokerRealm
+from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.passwords import USER_PREFIX
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite, SiteUpdate, StampedLogin
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind, includes
 
+MOVED_KEY: Final = "moved"
 _PLACES_MAX: Final = 131_072
 _LEFT_NAMES_MAX: Final = 1_024
 _NEWS_S: Final = 60.0
@@ -28,11 +29,12 @@ class Failover:
     """Stamps each connection. A stamp exceeds all that this site has seen, so clocks matter only in a partition."""
 
     def __init__(
-        self, realm: BrokerRealm, sessions: Mapping[str, MqttSession], end: Callable[[MqttSession, float], None]
+        self, dispatch: MqttDispatch, sessions: Mapping[str, MqttSession], end: Callable[[MqttSession, float], None]
     ) -> None:
         self._sessions = sessions
         self._end = end
-        self._realm = realm
+        self._realm = dispatch.realm
+        self._journal = dispatch.space.journal
         self._places = FIFOCache[int, tuple[float, MqttSite | None]](_PLACES_MAX)
         """For a hub: when and where each user's client last connected, by a hash. None stands for this site."""
         self.scope: str | None = None
@@ -41,6 +43,7 @@ class Failover:
         self._left_names = FIFOCache[str, float](_LEFT_NAMES_MAX)
         """The subscriptions of clients that have moved away, and when."""
         self._left_s = -math.inf
+        self._is_stored = False
         self.peers: Collection[str] = ()
         """The sites that have the same logins. At any other, the same name may be another device."""
 
@@ -90,9 +93,24 @@ class Failover:
         self._latest_s = max(self._latest_s, at_s)
         session = None if client_id.startswith("$") else self._sessions.get(client_id)  # each site has a $bridge
         if session is not None and session.record.token == login and session.record.connected_at_s < at_s:
-            self._left_names.update({name: now for text in session.record.filters for name in parse_filter(text).names})
-            self._left_s = now
+            self._note_left((name for text in session.record.filters for name in parse_filter(text).names), now)
             self._end(session, now)
+
+    def restore(self, names: Iterable[str], now: float) -> None:
+        """Take what `_note_left` has stored. Publishers expect a site's subscriptions back for a while."""
+        self._note_left(names, now + _NEWS_S)
+
+    def _note_left(self, names: Iterable[str], now: float) -> None:
+        """Store a moved client's subscriptions. If this site stops soon, publishers hear of it only at its return."""
+        self._left_names.update(dict.fromkeys(names, now))
+        self._left_s, self._is_stored = max(self._left_s, now), True
+        self._journal.put(MOVED_KEY, lambda: [name for name, at_s in self._left_names.items() if now - at_s <= _NEWS_S])
+
+    def on_time(self, now: float) -> None:
+        """Delete what `_note_left` has stored, once publishers have had the time to hear of it."""
+        if self._is_stored and now - self._left_s > _NEWS_S:
+            self._is_stored = False
+            self._journal.put(MOVED_KEY, None, is_urgent=False)
 
     def was_for_moved_client(self, name: str, published_s: float) -> bool:
         """Whether a message may have been sent here for a client that gets it at its new site."""

@@ -18,6 +18,7 @@ from dep2p.protocols.mqtt.backlog import (
 )
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
+from dep2p.protocols.mqtt.failover import MOVED_KEY
 from dep2p.protocols.mqtt.federation import LANE_KEY
 from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, REFUSED_RANGE_KEY, JobCopy, JobRefusal
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
@@ -180,6 +181,8 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
         broker.space.journal.remove(partition)
     _restore_jobs(broker, definitions, logs, now)
     _restore_values(broker, definitions)
+    if moved := definitions.get(MOVED_KEY):
+        broker.failover.restore(decode(moved, type=list[str]), now)
     broker.dispatch.expect_workers(now)
     broker.federation.number_afresh()
     for session in list(broker.sessions.values()):

@@ -136,7 +136,8 @@ class LaneReader:
                 if not arrival.is_from_client and self._failover.was_for_moved_client(
                     native.topic, now - arrival.age_s
                 ):
-                    self._remember(native.id, _MOVED)  # its sender repeats it if the client returns
+                    arrival.departure = _MOVED
+                    self._remember(native.id, _MOVED)  # it may wait for a program, and the client may return
                 continue
             arrival.is_kept = True
             if self._comes_otherwise(arrival):
