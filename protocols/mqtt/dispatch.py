@@ -222,6 +222,8 @@ class MqttDispatch:
 
     def _take_or_refuse(self, copy: JobCopy, origin: JobOrigin | None, now: float) -> None:
         dropped = self.space.counts["messages_dropped_backlog_full"]
+        if copy.message.qos:  # another site may take it too, and then pass it to this one
+            self.copies.kept_here[copy.message.job_id] = True
         self._take(copy, now)
         if self.space.counts["messages_dropped_backlog_full"] > dropped:
             self.copies.note_refused(copy.message.job_id, JobRefusal(now, copy.share, origin))
@@ -243,6 +245,7 @@ class MqttDispatch:
         is_replay = self.copies.take_refused(text, job.job_id, origin)
         if is_replay or not (is_served or self.copies.is_known(text, job.job_id)):
             self.copies.remember(text, job.job_id, JobState.DONE)
+            self.copies.kept_here[job.job_id] = True
             self.jobs.add(text, job, is_owed=True)
             self.hand_out(text, now)
 

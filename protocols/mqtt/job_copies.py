@@ -88,7 +88,7 @@ class JobCopies:
         self._by_site: dict[tuple[PeerId, str], dict[int, JobCopy]] = {}
         self.by_id: dict[int, JobCopy] = {}
         self.kept_here: FIFOCache[int, bool] = FIFOCache(_KEPT_HERE_MAX)
-        """Jobs that came from another site, and were not passed on. After a takeover they may come once more."""
+        """Jobs that this site has taken or was sent, and has not passed on. Another site may send them once more."""
         self.taken_over: FIFOCache[int, bool] = FIFOCache(_PAST_MAX)
         """The same for the jobs of a lost site. It may return after any number of other jobs."""
         self._done_page = 0
@@ -147,7 +147,8 @@ class JobCopies:
 
     def is_known(self, share: str, job_id: int) -> bool:
         """Whether this site has had a job, or has left it to another."""
-        return (share, job_id) in self._past or job_id in self.by_id or job_id in self._space.held_jobs
+        has_had = job_id in self.kept_here or job_id in self._space.held_jobs
+        return has_had or (share, job_id) in self._past or job_id in self.by_id
 
     def is_kept_here(self, job_id: int) -> bool:
         """Whether a job that another site sends would be a repeat."""
@@ -171,6 +172,7 @@ class JobCopies:
     def note_refused(self, job_id: int, refusal: JobRefusal) -> None:
         """Store that a job has met a full backlog. All sites take it for done, but its publisher may replay it."""
         journal = self._space.journal
+        self.kept_here.pop(job_id, False)
         self._refused[job_id] = refusal
         journal.put(f"{REFUSED_KEY}{job_id}", lambda: refusal)
         if len(self._refused) <= _REFUSED_MAX:

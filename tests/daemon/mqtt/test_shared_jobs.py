@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.test_sites import isolate, publish_all
 from tests.daemon.mqtt.world import PERSISTENT, open_sites
@@ -82,6 +83,19 @@ async def test_a_programs_jobs_come_once_while_the_sites_disagree_about_their_wo
         assert sorted([job for each in staying for job in await each.payloads(wait_s=10)], key=int) == JOBS[:60]
         await trio.sleep(40)
         assert not any(each.server.site.broker.dispatch.copies.by_id for each in sites)
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+async def test_a_job_that_two_sites_take_comes_once_if_one_passes_it_to_the_other(autojump_clock, order):
+    async with open_sites(2) as sites:
+        await sites[0].subscriber(SHARE)  # it acknowledges nothing, so its site passes further jobs on
+        await publish_all(await sites[0].connect(), "jobs", 1, JOBS[:32])
+        worker, got = await sites[1].subscriber(SHARE), []
+        for at in order:
+            dispatch, job = sites[at].server.site.broker.dispatch, MqttMessage(b"jobs", b"job", 1)
+            dispatch.to_own_groups(dispatch.table.route(job.topic), job, b"id", 0.0, gets_it=lambda _peer: False)
+            got += await worker.payloads(wait_s=0.2)
+        assert got == [b"job"]
 
 
 async def test_a_site_that_was_cut_off_repeats_no_job_of_a_program(autojump_clock):
