@@ -2,11 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import typer.main
 
 from dep2p.cli.commands.queue.admin import register
+from dep2p.client import DurableInfo
 from tests.daemon.api.harness import Served, serving
 from tests.queues.admin_cases import HANDLE, prepare, state
 
@@ -222,3 +224,13 @@ def test_limits_schedules_and_deferred_messages_are_set_and_shown(queues: Served
     assert run("stats later").splitlines()[1].split()[:4] == ["c", "1", "0", "1"]
     assert "1 cancelled" in run(f"deferred cancel later {found}")
     run("rm later --yes")
+
+
+def test_the_list_of_durable_names_points_out_the_overtaken_ones(queues: Served, cli: Callable[..., Any]) -> None:
+    same = dict(id="1", topic="t", member="", is_shared=True, token="", saved_s=0, lag=3, is_lag_partial=False)
+    names = [DurableInfo(name="old", is_overtaken=True, **same), DurableInfo(name="new", **same)]
+    with patch("dep2p.protocols.queues.clients.operations.BaseQueues.durables", AsyncMock(return_value=names)):
+        done = cli("--socket", str(queues.socket), "queue", "durable", "ls", "jobs")
+    assert done.code == 0, done.err
+    assert [line.split()[0] for line in done.out.splitlines()] == ["NAME", "old", "new"]
+    assert done.err == "retention has removed messages that 'old' had not handled; LAG leaves them out\n"
