@@ -105,12 +105,14 @@ class Durable:
             self._waits_since_s = trio.current_time()
             self._changed.set()
 
-    async def record_removal(self, on_loss: OnLoss) -> None:
-        """Add to the node's losses that retention has removed unread messages, at most once a minute."""
-        if not self._removal_records.take(trio.current_time()):
-            _logger.warning("retention has overtaken the durable subscription %r of %r", self._name, self._topic)
-            with trio.CancelScope(shield=True):
-                await threads.run_sync(on_loss, _REMOVAL)
+    async def record_removal(self, on_loss: OnLoss) -> bool:
+        """Record the loss of unread messages to retention, at most once a minute. Returns whether it did."""
+        if self._removal_records.take(trio.current_time()):
+            return False
+        _logger.warning("retention has overtaken the durable subscription %r of %r", self._name, self._topic)
+        with trio.CancelScope(shield=True):
+            await threads.run_sync(on_loss, _REMOVAL)
+        return True
 
     async def keep_saving(self, sources: Sequence[CaptureSource]) -> None:
         """Save each change until cancelled; ``sources`` may change meanwhile. Raises SubscriptionTakenError."""

@@ -425,8 +425,8 @@ class Reader:
             self._take(Step(log, OUT_OF_TURN, is_upgrading=False))
 
     async def _report_removed(self) -> None:
-        if self._durable is not None:
-            await self._durable.record_removal(self._context.on_loss)
+        if self._durable is not None and await self._durable.record_removal(self._context.on_loss):
+            self._context.counts["removals_recorded"] += 1
         self._gap(_REMOVED)
 
     async def _pass_removed(self, log: int, removed: Sequence[Place]) -> None:

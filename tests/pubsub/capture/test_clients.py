@@ -40,6 +40,8 @@ async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
             assert (type(gap), [each.body for each in rest]) == (HistoryGap, [b"3", b"4", b"5"])
             (loss,) = (await client.status()).losses
             assert "retention removed them before a durable subscription" in loss.text
+            findings = [each.text for each in (await client.admin.monitor()).attention if each.kind == "drops"]
+            assert ["retention removed them" in each for each in findings] == [True], "one that can be acknowledged"
             async with client.subscribe("sensors.>", durable="x"):
                 with pytest.raises(FeedEndedError, match="taken the durable name"):
                     await anext(first)

@@ -25,6 +25,8 @@ def read_drops(control: Control, node_counts: Mapping[str, int]) -> dict[CountKe
                 counts[CountKey(prefix + name, queue)] += count
 
     add("", node_counts)
+    # These gaps are among the node's losses, which `check` shows until they are acknowledged.
+    add("", {"captures_gaps": -node_counts.get("captures_removals_recorded", 0)})
     add("control_", control.counts)
     add("control_", {"connections_refused": control.refused(), "log_lines_dropped": control.log_lines_dropped()})
     add("nsq_", {} if control.nsq is None else control.nsq.counts)
