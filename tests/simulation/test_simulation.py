@@ -6,7 +6,9 @@ import sys
 from unittest.mock import patch
 
 import pytest
+import trio
 
+from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.delivery.log import MessageLog
 from tests.simulation.contract import breaches_of
 from tests.simulation.loss_reports import SESSION_BOUND, Report
@@ -294,6 +296,35 @@ def test_a_session_gets_a_missed_value_although_its_site_restarts_after_fetching
     steps = Step(0, "send", 0, "s"), Step(5, "stop", 1, "", 20), Step(7, "send", 0, "s"), Step(40, fault, 1, "", 1)
     history = history_of(Actor("s", "retain", 0, "value"), [Actor("r", "mqtt-watcher", 1, "value")], *steps)
     assert values_seen(history) == [1, 2]
+
+
+@pytest.mark.parametrize(("author", "site"), [(1, 0), (1, 2), (0, 0)])
+def test_a_session_gets_the_value_whose_message_was_lost_with_its_sites_disk(author, site):
+    steps = Step(0, "crash", site, "r", 20), Step(1, "send", author, "s")
+    steps += Step(5, "snapshot", site, "", 10), Step(6, "send", author, "s"), Step(50, "crash", author, "s", 1)
+    readers = Actor("r", "mqtt-watcher", site, "value"), Actor("keeper", "mqtt-watcher", 1, "other")
+    assert values_seen(history_of(Actor("s", "mqtt-retain", author, "value"), readers, *steps, **LEAVES)) == [1, 2]
+
+
+@pytest.mark.parametrize("site", [0, 2])
+def test_a_value_does_not_overtake_the_messages_that_wait_in_its_authors_log(site, monkeypatch):
+    async def take_late(self, arrivals, take=LaneReader.take):
+        await trio.sleep_until(70)
+        await take(self, arrivals)
+
+    monkeypatch.setattr(LaneReader, "take", take_late)
+    steps = Step(0, "stop", site, "", 5), Step(1, "send", 1, "s", count=2), Step(60, "crash", 1, "s", 1)
+    sender, reader = Actor("s", "mqtt-retain", 1, "value"), Actor("r", "mqtt-watcher", site, "value")
+    assert values_seen(history_of(sender, [reader], *steps, **LEAVES)) == [1, 2]
+
+
+def test_the_value_that_won_comes_last_although_the_site_stops(monkeypatch):
+    monkeypatch.setattr("dep2p.daemon.mqtt.winning_values._QUIET_S", 25)
+    senders = Actor("loser", "mqtt-retain", 0, "value"), Actor("winner", "mqtt-retain", 1, "value")
+    steps = Step(0, "partition", 1, "", 3), Step(1, "send", 0, "loser"), Step(2, "send", 1, "winner")
+    readers = (Actor("r", "mqtt-watcher", 1, "value"),)
+    history = simulate(Plan(0, hubs=2, senders=senders, readers=readers, steps=(*steps, Step(15, "stop", 1, "", 1))))
+    assert [each.message[0] for each in history.events if each.what == "got"] == ["winner", "loser", "winner"]
 
 
 def test_a_gap_waits_for_a_program_that_returns_after_its_daemon():

@@ -1,12 +1,13 @@
 """Gives subscribed clients the retained values and removals that they have missed, as during a partition."""
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
-from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message, mqtt_topic
+from dep2p.daemon.mqtt.headers import comes_by_link, is_in_update, leaves_out, mqtt_message, mqtt_topic, will_id_of
 from dep2p.delivery.service import TTL_MAX_S
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.topic_types import TopicMessage
@@ -17,12 +18,23 @@ from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.pubsub.capture.last_values import stamp_of
+from dep2p.types import PeerId
 
 _WAIT_S: Final = 2.0
 """A value may overtake its live message by this much."""
 _LAG_S: Final = 30.0
 """A live message may overtake its value by this much."""
 _LIVE_MAX: Final = 4_096
+_ASK_S: Final = 10.0
+
+
+class _Awaited(Struct, frozen=True):
+    """A value that a keeper has brought before its author's log did."""
+
+    author: PeerId
+    message_id: bytes
+    payload_hash: int
+    route: TopicRoute
 
 
 class LateValues:
@@ -40,6 +52,7 @@ class LateValues:
         """The sessions from before this start. They may have got a value that the node has lost and fetches again."""
         self._inherited: set[str] = set()
         """The names of the values that were owed at the start. The node may have seen their messages, but no broker."""
+        self._awaited: dict[str, _Awaited] = {}
         self._is_closed = False
 
     def start(self, sessions: Iterable[MqttSession]) -> None:
@@ -47,15 +60,18 @@ class LateValues:
         self._resumed, self._inherited = frozenset(sessions), set(self._values.owed)
         for name in sorted(self._inherited):
             self.note(name)
-        self._values.is_owed = self._is_owed
+            if (route := self._subscribed_route(name)) is not None:
+                for value in self._values.current(name, with_removals=True):
+                    self._await_log(value, route)
+        self._values.is_owed = self._review_value
 
     def close(self) -> None:
         """Leave the remaining values, and those that come while the node drains, to the next broker."""
         self._is_closed = True
         self._clear_owed()
 
-    def _is_owed(self, name: str) -> bool:
-        """Whether a stored session lacks a value that no log will bring."""
+    def _review_value(self, name: str) -> bool:
+        """Note a value that came without its message. Return whether a stored session lacks it, and no log has it."""
         self._inherited.discard(name)
         route = self._subscribed_route(name)
         if route is None or not any(each.qos and each.session.is_stored for each in route.targets):
@@ -64,9 +80,47 @@ class LateValues:
             if self._was_live(value):
                 return False
             if OwnHeader.MQTT_QOS in value.headers.own:
+                self._await_log(value, route)
                 return leaves_out(value.headers, value.sender, self._dispatch.realm.own)
             return self._is_closed or not self._joined.pubsub.has_seen(value.id)
         return False
+
+    def _await_log(self, value: TopicMessage, route: TopicRoute) -> None:
+        headers, own = value.headers, self._dispatch.realm.own
+        comes_otherwise = will_id_of(headers) or is_in_update(headers, own) or leaves_out(headers, value.sender, own)
+        if value.sender and comes_by_link(headers) and OwnHeader.MQTT_SITES in headers.own and not comes_otherwise:
+            self._awaited[value.topic] = _Awaited(value.sender, value.id, hash(value.body), route)
+
+    async def replace_lost(self, has_sent_all: Callable[[PeerId], Awaitable[bool]], clock: Callable[[], float]) -> None:
+        """Deliver the values whose messages have left their authors' logs, as after a restore. Runs until cancelled.
+
+        A timeout would let a value overtake the earlier messages of a slow log, so the author is asked.
+        """
+        while True:
+            earlier = list(self._awaited.items())
+            await trio.sleep(_ASK_S)
+            answers = {self._dispatch.realm.own: True}
+            for name, each in earlier:
+                if self._awaited.get(name) is each and each.author not in answers:
+                    answers[each.author] = await has_sent_all(each.author)
+                if self._awaited.get(name) is each and answers[each.author]:
+                    self._replace(name, self._awaited.pop(name), clock())
+
+    def _replace(self, name: str, lost: _Awaited, now: float) -> None:
+        for value in self._values.current(name, with_removals=True):
+            if value.id == lost.message_id:
+                message = mqtt_message(value.topic, value.body, value.headers, value.received_at_s)
+                sessions = {each.session for each in lost.route.targets} - self._at_most_once(lost.route, message)
+                self._send(message, sessions, now)
+
+    def _at_most_once(self, route: TopicRoute, message: MqttMessage) -> set[MqttSession]:
+        """Return the sessions that may have got a message before this start, and must not get it twice."""
+        return {each.session for each in route.targets if each.qos == message.qos == 2} & self._resumed
+
+    def _send(self, message: MqttMessage, sessions: set[MqttSession], now: float) -> None:
+        route = self._dispatch.table.route(message.topic)
+        if targets := [each for each in route.targets if each.session in sessions]:
+            self._dispatch.to_sessions(replace(route, targets=targets), message, None, now)
 
     def _was_live(self, value: TopicMessage) -> bool:
         live = self._live.get(mqtt_topic(value.topic))
@@ -84,6 +138,8 @@ class LateValues:
 
     def note_live(self, route: TopicRoute, message: MqttMessage) -> None:
         """Note a retained message that no local client has sent."""
+        if (awaited := self._awaited.get(route.name)) is not None and awaited.payload_hash == hash(message.payload):
+            del self._awaited[route.name]
         if len(self._live) < _LIVE_MAX or message.topic in self._live:
             self._live[message.topic] = trio.current_time(), hash(message.payload), route
 
@@ -123,12 +179,10 @@ class LateValues:
             if leaves_out(value.headers, value.sender, self._dispatch.realm.own):
                 if live is not None:  # that message may be newer, and then its value is about to replace this one
                     return False
-                sessions -= {each.session for each in route.targets if each.qos == message.qos == 2} & self._resumed
+                sessions -= self._at_most_once(route, message)
             elif was_seen or (comes_by_link(value.headers) and (live is not None or not has_expired)):
                 if live is None or live[1] != hash(value.body):
                     continue
                 sessions -= {each.session for each in live[2].targets}
-            missed = replace(route, targets=[each for each in route.targets if each.session in sessions])
-            if missed.targets:
-                self._dispatch.to_sessions(missed, message, None, now)
+            self._send(message, sessions, now)
         return True

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -57,6 +58,7 @@ class SiteLinks:
         broker: MqttBroker,
         store: BrokerStore,
         wanted: Callable[[], SiteInterest],
+        backlog_of: Callable[[PeerId], tuple[int, int]],
         clock: Callable[[], float],
     ) -> None:
         self._membership = joined.membership
@@ -71,6 +73,7 @@ class SiteLinks:
         self._federation = broker.federation
         self._store = store
         self._wanted = wanted
+        self._backlog_of = backlog_of
         self._clock = clock
         self._room_bytes = joined.pubsub.params.message_bytes_max * 3 // 8
         self._nursery: trio.Nursery | None = None
@@ -237,7 +240,17 @@ class SiteLinks:
         if len(body) < BATCH_BYTES and site.backlog.size_bytes < BATCH_BYTES:
             await trio.sleep(linger_s(len(update.entries)))
 
+    async def has_sent_all(self, peer: PeerId) -> bool:
+        """Whether a site confirms that its log has no more messages of its clients for this one."""
+        site = self._federation.sites.get(peer)
+        if site is not None and site.is_up and self._readers.has_lanes(peer):
+            with suppress(Dep2pError):
+                return await self._messaging.request(peer, LINK_NAME, b"", timeout_s=_TIMEOUT_S / 3) == encode_record(0)
+        return False
+
     async def _answer(self, request: Request[bytes]) -> bytes:
+        if not request.body:
+            return encode_record(self._backlog_of(request.peer)[0])
         now = self._clock()
         try:
             update = _decode_update(request.body)

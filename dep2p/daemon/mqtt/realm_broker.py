@@ -108,7 +108,9 @@ class RealmBroker:
         self.broker.failover.peers = frozenset(map(parse_peer_id, config.failover_sites))
         if (config.password_file or config.tls_client_is_user) and not config.failover_sites:
             self.broker.failover.scope = config.prefix
-        self._links = SiteLinks(joined, self.broker, self.store, self._feed.interest, self.clock)
+        self._links = SiteLinks(
+            joined, self.broker, self.store, self._feed.interest, self.publisher.backlog_of, self.clock
+        )
         self.interest: InterestWait = self._links.interest
 
     def clock(self) -> float:
@@ -145,6 +147,7 @@ class RealmBroker:
                     nursery.start_soon(task)
                 nursery.start_soon(self.store.read_pages, self.broker, self.clock)
                 await nursery.start(self._links.run)
+                nursery.start_soon(self._late.replace_lost, self._links.has_sent_all, self.clock)
                 task_status.started()
                 await self._keep_time()
         finally:
@@ -152,6 +155,7 @@ class RealmBroker:
             self._topics.receiver.broker = None
             self._reader.close()
             self._feed.close()
+            self._winners.close(self.clock())
             self._late.close()
             self.broker.space.journal.commit_trims()
             await self._dropped.record(is_last=True)

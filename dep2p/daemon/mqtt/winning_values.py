@@ -85,6 +85,13 @@ class WinningValues:
                 elif at_s >= last.at_s + _VALUE_LAG_S:
                     del self._last[name]
 
+    def close(self, now: float) -> None:
+        """Send the known winners at once, since the next broker will not know what the sessions got last."""
+        for name, last in list(self._last.items()):
+            for value in self._values.current(name, with_removals=True):
+                if value.sender != last.author and stamp_of(value.headers) > last.stamp > 0:
+                    self._correct(last, value, now)
+
     def _correct(self, last: _Delivered, value: TopicMessage, now: float) -> None:
         is_logged = comes_by_link(value.headers) and not leaves_out(
             value.headers, value.sender, self._dispatch.realm.own
