@@ -101,6 +101,12 @@ class AbsentSubscribers:
         if (absent := self._absent.get(peer)) is not None:
             absent.until = min(absent.until, now + RETURN_S)
 
+    def expect_back(self, peer: PeerId, names: Iterable[str], now: float) -> bool:
+        """Wait for the subscriptions of a peer that has restarted and is connected. Returns whether they are kept."""
+        self.peer_down(peer, names, now)
+        self.peer_up(peer, now)
+        return peer in self._absent
+
     def of(self, topic: str, now: float, ttl_s: float = 0.0) -> list[PeerId]:
         """Return the remembered subscribers of a topic, by name or pattern, for a message that lives so long."""
         if not self._absent:

@@ -571,7 +571,7 @@ class Router:
             if state.early_grafts:
                 self._mesh.refuse_early_grafts(state, now)
             if state.stale_tick is not None:
-                self._subscriptions.sweep_stale(state)
+                self._subscriptions.sweep_stale(state, now)
             state.ihave_rpcs = state.asked_ids = state.iwant_ids = state.idontwant_ids = 0
             state.pruned_topics.clear()
             if state.unwanted:

@@ -1,8 +1,10 @@
 """The subscriptions of peers, filtered and capped, and the announcement of this node's own."""
 
+import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.gossipsub.effects import Lane
 from dep2p.gossipsub.events import StreamAccepted
 from dep2p.gossipsub.hubs.reports import HubReports
@@ -107,6 +109,7 @@ class Subscriptions:
         topic.peers[state.peer] = state
         state.topics[name] = topic
         state.topic_bytes += size
+        state.stale.pop(name, None)
         core.absent.forget(state.peer, name)
         self._reports.changed(name, state.peer, ReaderState.PRESENT)
         if state.further_topics:
@@ -170,7 +173,7 @@ class Subscriptions:
         state = self._core.peers.get(event.peer)
         if state is None or not state.topics:
             return
-        state.stale = dict.fromkeys(state.topics)
+        state.stale |= dict.fromkeys(state.topics)
         state.stale_tick = None
         if event.says_hello:
             self._doubt(state)
@@ -192,14 +195,25 @@ class Subscriptions:
         if state.writable and state.peer in topic.mesh:
             self._core.out.graft(state.peer, name)
 
-    def sweep_stale(self, state: PeerState) -> None:
-        """End the subscriptions that a new stream did not repeat in time. Runs at the heartbeat."""
-        if state.stale_tick is None or self._core.tick < state.stale_tick:
+    def sweep_stale(self, state: PeerState, now: float) -> None:
+        """End the subscriptions that a new stream did not repeat in time. Runs at the heartbeat.
+
+        The peer may have restarted before its old connection timed out, so they are expected back as after an outage.
+        """
+        core = self._core
+        if state.stale_tick is None or core.tick < state.stale_tick:
             return
         stale, state.stale, state.stale_tick = state.stale, {}, None
+        missed = [name for name in stale if name in state.topics]
+        if missed and core.absent.expect_back(state.peer, missed, now):
+            state.stale_tick = core.tick + math.ceil(RETURN_S / core.params.heartbeat_interval_s)
+        for name in missed:
+            core.count("subscription ended by a new stream")
+            self._remove(state, name)
+        if state.stale_tick is not None:
+            state.stale = dict.fromkeys(missed)
         for name in stale:
-            self._core.count("subscription ended by a new stream")
-            self.unsubscribe(state, name)
+            self._reports.changed(name, state.peer, ReaderState.ABSENT if name in state.stale else ReaderState.ENDED)
 
     def reachable(self, topic: TopicState, state: PeerState, now: float) -> None:
         """Note that messages can be sent to a subscriber from now on."""

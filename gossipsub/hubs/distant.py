@@ -62,8 +62,7 @@ class Distant:
                 if core.is_leaf and report.hops and reading is ReaderState.ENDED:
                     core.absent.peer_down(peer, (name,), now - 60.0 * report.hops)
                 if report.answers and reading is ReaderState.ABSENT and peer == hub.peer:  # it has just restarted
-                    core.absent.peer_down(peer, (name,), now)
-                    core.absent.peer_up(peer, now)
+                    core.absent.expect_back(peer, (name,), now)
             if name in hub.reported and hub.writable:
                 self._on_reachable(hub.reported[name], now)
 
@@ -104,7 +103,8 @@ class Distant:
     def _remove(self, hub: PeerState, name: str, peer: PeerId, reading: ReaderState | None, now: float) -> None:
         """``reading``: None if nothing has happened to the subscriber itself."""
         core, topic = self._core, self._core.topics.get(name)
-        if topic is not None and peer in (readers := topic.reported.get(hub.peer, {})):
+        readers = {} if topic is None else topic.reported.get(hub.peer, {})
+        if (was_present := peer in readers) and topic is not None:
             del readers[peer]
             hub.reported_bytes -= len(name) + _ENTRY_BYTES
             core.readers_version += 1
@@ -115,6 +115,9 @@ class Distant:
             return
         if reading is ReaderState.ENDED:
             core.absent.forget(peer, name)
-        elif peer not in core.peers and (topic is None or not topic.ways_to(peer)):
-            core.absent.peer_down(peer, (name,), now)
+        elif topic is None or not topic.ways_to(peer):
+            if peer not in core.peers:
+                core.absent.peer_down(peer, (name,), now)
+            elif was_present and peer != hub.peer:  # this node has met its next run before the hub has
+                core.absent.expect_back(peer, (name,), now)
         self._reports.changed(name, peer, reading)

@@ -108,7 +108,7 @@ class PeerState:
         self.unheard_leaves: dict[str, None] = {}
         """Topics that we left while our stream to it was down."""
         self.stale: dict[str, None] = {}
-        """Subscriptions said on an earlier stream and not again on the present one."""
+        """Subscriptions said on an earlier stream and not again on the present one, also while expected back."""
         self.stale_tick: int | None = None
         """The tick at which they end; None while none are in doubt."""
         self.denied: dict[str, None] = {}
