@@ -48,7 +48,7 @@ class TopicReader:
         """Confirm all messages that were received, except the last ``unread``. If cancelled, it may be repeated.
         ``error`` rejects the last of the confirmed ones."""
         handled = self.received - unread
-        while handled > self._confirmed and self._transport.has("route"):  # without a link the subscription is gone
+        while handled > self._confirmed and self._transport.may_have_feeds:
             with anyio.move_on_after(CONFIRM_S):  # a daemon that was only paused still waits, and does not ask again
                 path = f"/v1/topic-readers/{quote(self._id, safe='')}"
                 if await confirm(self._transport, path, ConfirmMessages(handled=handled, error=error)) is None:

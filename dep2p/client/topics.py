@@ -401,7 +401,7 @@ class ClientSubscription(BaseSubscription):
             await self._stack.__aexit__(kind, error, trace)
 
     async def _reject(self, reason: str) -> None:
-        if self._reader is not None and self._transport.has(HANDLER_FEEDS):
+        if self._reader is not None and not self._transport.lacks(HANDLER_FEEDS):
             await self._reader.confirm(len(self._ready), reason)
 
     def close(self) -> None:

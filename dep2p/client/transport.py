@@ -148,6 +148,11 @@ class Transport:
         core = None if self._link is None else self._link.core
         return core is not None and core.error is None and core.welcome is not None and feature in core.welcome.features
 
+    @property
+    def may_have_feeds(self) -> bool:
+        """Whether any link is open, even one that takes no new calls."""
+        return any(each.core.welcome is not None and each.core.error is None for each in self._links)
+
     def lacks(self, feature: str) -> bool:
         """Whether a link is open, to a daemon without this feature."""
         return not self.has(feature) and self.has("route")
