@@ -20,6 +20,8 @@ MARKS_MAX: Final = 16_384
 _CURSORS_MAX: Final = 64
 RUN_SEQNOS: Final = 1_000_000
 """A seqno that is lower by less than this is from the same run of its author. Runs start at the clock's nanoseconds."""
+_GAPS_MAX: Final = 4
+"""Looking into a gap costs a request."""
 _HOLES_MAX: Final = 32
 _AUTHORS_WITH_HOLES_MAX: Final = 256
 _HASH_BYTES: Final = 4
@@ -142,6 +144,12 @@ class Position(Struct):
         """Return the hole that includes a seqno."""
         holes = self.holes.get(author)
         return None if holes is None else next((each for each in holes.listed if each.low < seqno <= each.high), None)
+
+    def unread_before(self, author: bytes, seqno: int) -> list[tuple[int, int]]:
+        """Return the starts and ends of where an author's earlier messages may be: in its last gaps, and ahead."""
+        holes, mark = self.holes.get(author), self.marks.get(author)
+        gaps = [(each.low + 1, each.high + 1) for each in (holes.listed if holes else ()) if each.is_reported]
+        return [*(each for each in gaps[-_GAPS_MAX:] if each[1] <= seqno), (mark[0] + 1 if mark else 0, seqno)]
 
     def is_repeat(self, log: int, author: bytes, seqno: int, is_repaired: bool = False) -> bool:
         """Return whether a message was passed in another log, or out of turn."""

@@ -5,6 +5,7 @@ member when its own fails or lacks a message; `Position` tells it what it has ha
 """
 
 import logging
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -74,6 +75,8 @@ _ROWS_PER_STEP: Final = 128
 _STEPS_MAX: Final = 131_072
 _CROSSED_S: Final = 15.0
 """How long a reader waits for logs to repair each other when each lacks another message."""
+_OTHER_LANE_S: Final = 2.0
+"""How long it waits for the next of the missing messages that another lane of their author may be bringing."""
 
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
 _REPLACED: Final = (
@@ -141,6 +144,8 @@ class Reader:
         """The sources that have failed since any was last opened."""
         self._marks_each = catch_up.resume is not None and not catch_up.starts_over
         self._repairing: set[CaptureSource] = set()
+        self._filled_at_s = -math.inf
+        """When it last got a message that another had overtaken."""
         self._scope = trio.CancelScope()
 
     # Life
@@ -490,8 +495,15 @@ class Reader:
         return await self._deliver(source, opened, replace(page, rows=rows))
 
     async def _deliver_overtaken(self, source: CaptureSource, opened: Opened, by: Place, request: ReadLog) -> bool:
-        sources, mark = self._context.sources, self._position.marks.get(by[1])
-        start = 0 if mark is None else mark[0] + 1
+        for start, end in self._position.unread_before(by[1], by[2]):
+            if not await self._deliver_range(source, opened, start, (by[0], by[1], end), request):
+                return False
+        return True
+
+    async def _deliver_range(
+        self, source: CaptureSource, opened: Opened, start: int, by: Place, request: ReadLog
+    ) -> bool:
+        sources = self._context.sources
         while start < by[2]:
             question = FindOvertaken(capture=source.capture, topic=self._topic, by=by, start=start)
             found = await sources.ask(source, question, FoundSeqs)
@@ -504,6 +516,7 @@ class Reader:
                 ahead = Page([(OUT_OF_TURN, *row[1:]) for row in page.rows], 0, repaired=[OUT_OF_TURN])
                 if not await self._deliver(source, opened, ahead):
                     return False
+                self._filled_at_s = trio.current_time()
                 seqs = seqs[count:]
         return True
 
@@ -637,7 +650,7 @@ class Reader:
         return True
 
     def _must_ask_others(self, source: CaptureSource, opened: Opened, step: Step, message: TopicMessage) -> bool:
-        """Return whether an earlier message of the author is missing, and another member may still have it."""
+        """Return whether an earlier message of the author is missing, and another member or lane may bring it."""
         position, previous = self._position, previous_seqno(message.headers, self._topic)
         if not previous:
             return False
@@ -652,6 +665,9 @@ class Reader:
             unasked, since_s = {each for each in self._sources if each != source and not each.capture.is_last_only}, now
             self._holes[source] = (message.id, unasked, now)
         if any(each in self._sources and now - self._failing_since.get(each, now) < PATIENCE_S for each in unasked):
+            return True
+        is_fresh = opened.now_us / 1e6 - message.received_at_s < _OTHER_LANE_S
+        if now - max(self._filled_at_s, since_s if is_fresh else -math.inf) < _OTHER_LANE_S:
             return True
         return is_missing and now - since_s < _CROSSED_S and any(each[0] != message.id for each in self._holes.values())
 
