@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from functools import cached_property
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from dep2p.api.receipts import needed_of
 from dep2p.delivery.log import MessageLog
@@ -40,6 +40,21 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     def sent_to(self) -> bytes | None:
         """See `TopicRecord.sent_to`. None with named readers, since gossip may also reach unknown subscribers."""
         return None if self.named else sent_to_marks({*self.readers, *self.present})
+
+    def without(self, peers: Collection[PeerId]) -> "Audience":
+        """Return it without some members, which get the message once this leaf has asked its hub."""
+
+        def rest(some: Sequence[PeerId]) -> list[PeerId]:
+            return [each for each in some if each not in peers]
+
+        return structs.replace(
+            self,
+            readers=rest(self.readers),
+            capturing=rest(self.capturing),
+            present=rest(self.present),
+            counted=rest(self.counted),
+            served=tuple(rest(self.served or ())),
+        )
 
     @property
     def is_empty(self) -> bool:

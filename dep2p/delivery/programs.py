@@ -211,7 +211,10 @@ class ProgramFeed:
         message_id = arrival.message.id
         if message_id in self._holders or self._verdicts.of(message_id) is not None:
             return True
-        return self.may_come_by_gossip(arrival) and self._pubsub.has_seen(message_id) and message_id not in self._unread
+        if not self.may_come_by_gossip(arrival) or message_id in self._unread:
+            return False
+        programs = self._logged.programs(arrival.message.topic)  # gossip forgets a message within minutes
+        return self._pubsub.has_seen(message_id) or any(one.has_passed_on(message_id) for one in programs)
 
     @property
     def is_unused(self) -> bool:

@@ -263,7 +263,7 @@ class DeliveryTopics:
         for peer in named:
             if self._rights.lacks(peer, RightKind.SUBSCRIBE, topic):
                 raise AccessDeniedError(denial_text(f"the critical peer {peer}", RightKind.SUBSCRIBE, topic))
-        return Audience(
+        found = Audience(
             readers=readers,
             capturing=capturing,
             patterns=patterns,
@@ -273,6 +273,7 @@ class DeliveryTopics:
             wait_for=wait_for,
             served=None if is_asked else tuple(readers),
         )
+        return found if is_asked else self._unasked.without_newcomers(found, topic)
 
     def _is_expected(self, topic: str) -> bool:
         return self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
@@ -343,9 +344,10 @@ class DeliveryTopics:
         ):
             readers.append(self._rights.own)
         present, served = self._pubsub.peers(topic), None if is_asked else tuple(known)
-        return Audience(
+        found = Audience(
             readers=readers, capturing=capturing, patterns=patterns, present=present, is_from_client=True, served=served
         )
+        return found if is_asked else self._unasked.without_newcomers(found, topic)
 
     async def _look_up_briefly(self) -> None:
         if self._membership.topology.is_leaf:

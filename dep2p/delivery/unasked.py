@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec import structs
 
-from dep2p.delivery.audience import ReaderLanes
+from dep2p.delivery.audience import Audience, ReaderLanes
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.record_entry import RecordEntry, sent_to_marks
@@ -106,6 +106,16 @@ class UnaskedPublishes:
 
     def _is_known(self, topic: str) -> bool:
         return not self._hubs.watch(topic, Extent.ALL) and bool(self._hubs.connected()) and not self.lane.backlog
+
+    def without_newcomers(self, audience: Audience, topic: str) -> Audience:
+        """Leave out the readers that a hub has named since a waiting message, which the next one must not overtake."""
+        first = next((each for each in self.lane.core.unsettled.values() if each.topic == topic), None)
+        if first is None or audience.served is None or isinstance(audience.wait_for, int):
+            return audience
+        earlier = {self.lane.peer, *(decode_topic_record(first.body).served or ())}
+        if not self._hubs.connected():  # members on the same network must not wait for the uplink
+            earlier.update(audience.present)
+        return audience.without(set(audience.served) - earlier)
 
     def receipt_for(self, waiting: Receipt, *, needs_all: bool) -> Receipt:
         """Return the receipt of a message in the `lane`."""

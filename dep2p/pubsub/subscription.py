@@ -169,6 +169,10 @@ class Subscription(BaseSubscription):
             self._unconfirmed.want(message_id)
             self._lot.unpark()
 
+    def has_passed_on(self, message_id: bytes) -> bool:
+        """Whether its program has got a message, and has yet to confirm it. Called by the router's shell."""
+        return self._unconfirmed is not None and message_id in self._unconfirmed
+
     def close(self) -> None:
         """Close the subscription: buffered messages are still yielded, then iteration ends. Idempotent."""
         if self._is_over:

@@ -50,6 +50,9 @@ class Unconfirmed:
         self.is_wanted: bool = True
         """Whether the program is to be asked now. The first question tells it how to answer."""
 
+    def __contains__(self, message_id: bytes) -> bool:
+        return message_id in reversed(self._ids)
+
     def add(self, message_id: bytes) -> None:
         """Note a message that is passed on now."""
         self._ids.append(message_id)
@@ -73,7 +76,7 @@ class Unconfirmed:
 
     def want(self, message_id: bytes) -> None:
         """Note that a publisher waits for this message."""
-        if message_id in reversed(self._ids):
+        if message_id in self:
             self.is_wanted = True
         else:
             self.expect(message_id)

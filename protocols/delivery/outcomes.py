@@ -30,6 +30,8 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
     forgotten: int = 0
     """The highest number whose outcome is no longer known."""
     doubted_run: bytes = b""
+    passed: tuple[bytes, int] = (b"", 0)
+    """The run of the latest new message, and the highest number that the leaf has settled in that run."""
 
     def of(self, run: bytes, number: int) -> str | None:
         """Return "" for a handled message, the reason for a rejected one, and None for any other."""
@@ -57,10 +59,16 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
         """
         if run not in self.spans and number <= self.forgotten:
             self.doubted_run = run
-        return number <= self.forgotten or run == self.doubted_run
+        is_given_up = run == self.passed[0] and number <= self.passed[1]
+        return is_given_up or number <= self.forgotten or run == self.doubted_run
+
+    def note_new(self, run: bytes) -> None:
+        """Note that a message is delivered. An upload that was held up must not bring expired ones after it."""
+        self.passed = run, max(self.settled, self.passed[1] if run == self.passed[0] else 0)
 
     def note_current(self, run: bytes, number: int) -> None:
         """Note a message without an outcome that the leaf has sent itself, and so still keeps."""
+        self.passed = run, self.settled
         self.forgotten = min(self.forgotten, number - 1)
         if run == self.doubted_run:
             self.doubted_run = b""

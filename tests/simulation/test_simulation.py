@@ -60,6 +60,8 @@ SEEDS = (
     50_043,
     60_311,
     60_615,
+    80_299,
+    82_076,
     285_539,
     285_737,
 )
@@ -365,6 +367,24 @@ def test_a_session_gets_a_leafs_publish_once_if_another_link_repeats_it_after_a_
 def test_a_leafs_first_message_of_qos_0_does_not_wait_for_a_dead_uplink():
     steps = Step(0, "uplink", 0, lasts_s=15), Step(0.1, "send", 1, "s")
     history_of(Actor("s", "mqtt0", 1, "topic"), [Actor("r", "program", 1, "topic")], *steps, **LEAVES, latency_s=0.1)
+
+
+@pytest.mark.parametrize("shape", [{}, LEAVES], ids=["neighbour", "leaf"])
+def test_a_program_has_its_minute_after_a_reboot_that_its_publisher_has_not_noticed(shape):
+    steps = Step(0, "send", 1, "s"), Step(5, "power-cut", 0, lasts_s=1)
+    sender, reader = Actor("s", "mqtt1", 1, "topic"), Actor("r", "program", 0, "topic")
+    history = history_of(sender, [reader], *steps, Step(5.2, "crash", 0, "r", 30), Step(20, "send", 1, "s"), **shape)
+    assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2, 3]
+
+
+def test_a_durable_name_sees_no_gap_when_a_sites_clients_overtake_its_programs():
+    senders = Actor("client", "mqtt1", 0, "topic"), Actor("program", "publish", 0, "topic")
+    readers = Actor("copy", "capture", 1, "topic"), Actor("r", "durable", 1, "topic")
+    sends = [Step(at, "send", 0, senders[at % 2].name, count=5, amount=20_000) for at in range(1, 9)]
+    steps = Step(0, "send", 0, "program"), Step(0.5, "partition", 0, lasts_s=40), *sends
+    history = simulate(Plan(0, hubs=2, senders=senders, readers=readers, steps=steps))
+    assert [each for each in history.events if each.what == "gap"] == []
+    assert breaches_of(history) == []
 
 
 def test_shrinking_keeps_only_the_steps_that_matter():

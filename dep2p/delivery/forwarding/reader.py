@@ -180,6 +180,7 @@ class LeafMessages:
                 each = Arrival(outer.source, outer.number, outer.author, opened.messages[index], record, opened.signed)
                 each.index, each.age_s = index, outer.age_s + parcel.ages_s[index]
                 each.place, each.on_outcome = (key, run, number), on_outcome
+                outcomes.note_new(run)
                 unsettled.add(index)
                 new.append(each)
         if not new:
