@@ -55,6 +55,8 @@ def _is_idle() -> bool:
 
 
 def _is_readable(descriptor: int) -> bool:
+    if descriptor < 0:  # it is closed
+        return True
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
     return bool(poll.poll(_LOOK_S * 1000))

@@ -34,3 +34,19 @@ async def test_a_confirmation_that_times_out_is_sent_again(autojump_clock, monke
         assert len(lost) == 2
         assert not (await client.outbox.listing()).items
         assert len((await client.outbox.listing(failed=True)).items) == rejects
+
+
+async def test_a_message_on_a_suspect_link_is_confirmed(autojump_clock):
+    host = MemoryNetwork().host()
+    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity) as client:
+
+        @client.on_message("valve")
+        async def handle(body: bytes) -> None:
+            await trio.sleep(5)
+            client._transport._link.core.is_suspect = True
+            client._transport._link = None  # as when the next link has failed to open
+
+        await trio.sleep(1)
+        await client.publish_reliably("valve", b"open")
+        await trio.sleep(60)
+        assert not (await client.outbox.listing()).items

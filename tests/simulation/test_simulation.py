@@ -10,6 +10,7 @@ import trio
 
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.delivery.log import MessageLog
+from dep2p.delivery.topic_sender import DeliveryTopics
 from tests.simulation.contract import breaches_of
 from tests.simulation.loss_reports import SESSION_BOUND, Report
 from tests.simulation.plan import (
@@ -385,6 +386,18 @@ def test_a_durable_name_sees_no_gap_when_a_sites_clients_overtake_its_programs()
     history = simulate(Plan(0, hubs=2, senders=senders, readers=readers, steps=steps))
     assert [each for each in history.events if each.what == "gap"] == []
     assert breaches_of(history) == []
+
+
+@pytest.mark.parametrize("kind", ["publish", "mqtt1"])
+def test_a_reader_that_a_slow_hub_has_just_named_gets_the_earlier_messages_first(kind, monkeypatch):
+    async def slowly(*arguments, find=DeliveryTopics._other_readers):
+        await trio.sleep(9)
+        return await find(*arguments)
+
+    monkeypatch.setattr(DeliveryTopics, "_other_readers", slowly)
+    steps = Step(0, "freeze", 0, lasts_s=6), Step(1, "send", 1, "s"), Step(7, "send", 1, "s")
+    history = history_of(Actor("s", kind, 1, "topic"), [Actor("r", "program", 2, "topic")], *steps, **LEAVES)
+    assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2, 3]
 
 
 def test_shrinking_keeps_only_the_steps_that_matter():
