@@ -50,6 +50,8 @@ class Publications(Struct):
     """How many of the messages have waited for a commit of the log."""
     acks: list[tuple[AckPacket, int]] = []
     """The acknowledgements that follow, each with the index of its message or -1."""
+    index_by_id: dict[int, int] = {}
+    """The index of each QoS 2 message, by packet id. A repetition in the same read shares its outcome."""
 
 
 def _repeat(
@@ -59,6 +61,8 @@ def _repeat(
     ack = AckPacket(packets.PUBREC, packet.packet_id)
     if route.is_local or session.progress.received[packet.packet_id]:
         pending.acks.append((ack, -1))
+    elif (index := pending.index_by_id.get(packet.packet_id)) is not None:
+        pending.acks.append((ack, index))
     else:
         pending.acks.append((ack, len(pending.names)))
         _note_receivers(session, packet, route, updated, pending)
@@ -71,7 +75,10 @@ def _note_receivers(
 ) -> None:
     if updated:
         pending.updated[len(pending.names)] = [site.peer for site in updated]
-    if packet.message.qos == 2 and session.backlog.partition:
+    if packet.message.qos != 2:
+        return
+    pending.index_by_id[packet.packet_id] = len(pending.names)
+    if session.backlog.partition:
         pending.packets[len(pending.names)] = session.backlog.partition, packet.packet_id
         if route.targets or route.groups or updated:
             # A refusal frees the id. If the client missed it and sent the message again, these would get it twice.

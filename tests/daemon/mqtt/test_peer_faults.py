@@ -1,5 +1,6 @@
 """Losses that users have reported of other brokers. Each test names its report."""
 
+import pytest
 import trio
 
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet
@@ -61,3 +62,18 @@ async def test_a_will_whose_delay_outlasts_its_session_comes_also_after_a_crash(
         await (await site.connect("device", properties=LASTS_10_S, **will)).drop()
         await site.restart()
         assert await watcher.payloads(wait_s=60) == [b"x"]
+
+
+@pytest.mark.parametrize("session", [{}, PERSISTENT])
+@pytest.mark.parametrize("version", [4, 5])
+async def test_repetitions_that_come_in_one_read_are_published_once(autojump_clock, version, session):
+    """https://github.com/eclipse-mosquitto/mosquitto/issues/3602"""
+    async with open_sites(2) as sites:
+        readers = [await each.subscriber("a") for each in sites]
+        writer = await sites[0].connect("writer", version=version, **session)
+        firsts = [writer.publish_packet("a", b"%d" % each, 2, packet_id=each) for each in (1, 2)]
+        repetitions = [bytes([each[0] | 8]) + each[1:] for each in firsts]
+        await writer.send(b"".join(firsts + 2 * repetitions))
+        assert [await writer.read(5) for _ in range(6)] == 3 * [(0x50, b"\0\1"), (0x50, b"\0\2")]
+        for reader in readers:
+            assert await reader.payloads(wait_s=5) == [b"1", b"2"]
