@@ -241,7 +241,9 @@ class SiteLinks:
             await trio.sleep(linger_s(len(update.entries)))
 
     async def has_sent_all(self, peer: PeerId) -> bool:
-        """Whether a site confirms that its log has no more messages of its clients for this one."""
+        """Whether a site confirms that its log has no more messages of its clients for this one, or may send none."""
+        if self._membership.rights.is_shut_out(peer):
+            return True
         site = self._federation.sites.get(peer)
         if site is not None and site.is_up and self._readers.has_lanes(peer):
             with suppress(Dep2pError):
