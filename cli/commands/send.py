@@ -148,9 +148,7 @@ def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None)
             ]
             run.print(table(["ID", "NAME", "STATE", "SIZE", "AGE", "TAKEN", "TO", "REASON"], rows))
             if any(item.may_have_been_taken for item in found.items):
-                run.say(
-                    "TAKEN maybe: the message was sent but not acknowledged; if you resend it, it may be handled twice"
-                )
+                run.say("TAKEN maybe: the message may have been sent; if you resend it, it may be handled twice")
             run.say("send them again: dep2p outbox replay --all")
         else:
             run.print(table(["ID", "NAME", "STATE", "SIZE", "TRIES", "AGE", "TO", "LAST ERROR"], rows))
@@ -237,7 +235,7 @@ def replay(
     realm: RealmOption = None,
 ) -> int:
     """Resend failed or expired messages, each as a new message."""
-    _check_choice(ids, peer, everything)
+    _check_choice(ids, peer, everything, "dep2p outbox ls --failed")
 
     async def body(client: "Client") -> int:
         replayed = 0
@@ -260,9 +258,9 @@ def replay(
     return run.with_calls(body)
 
 
-def _check_choice(ids: list[str] | None, peer: str | None, everything: bool) -> None:
+def _check_choice(ids: list[str] | None, peer: str | None, everything: bool, listing: str = "dep2p outbox ls") -> None:
     if sum((bool(ids), peer is not None, everything)) != 1:
-        raise CliError("give exactly one of: ids, --peer PEER or --all", "D1001", tries=("dep2p outbox ls",))
+        raise CliError("give exactly one of: ids, --peer PEER or --all", "D1001", tries=(listing,))
 
 
 def _messages(count: int) -> str:
