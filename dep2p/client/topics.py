@@ -46,7 +46,7 @@ from dep2p.client.reconnection.held_connection import HeldConnection
 from dep2p.client.transport import Transport
 from dep2p.client.upload import Batches
 from dep2p.errors import Dep2pError, TopicNotFoundError
-from dep2p.gossipsub.headers import NO_HEADERS, ReplyWanted, decoded_headers, message_headers
+from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, ReplyWanted, decoded_headers, message_headers
 from dep2p.gossipsub.topic_types import (
     Acknowledgement,
     CatchUp,
@@ -72,6 +72,8 @@ _LAST_CONFIRM_S: Final = 2.0
 _BACKLOG_DRAIN_S: Final = 1.0
 """How long a durable handler takes further messages once its client stops. The rest waits for its next run."""
 _VALUED_MAX: Final = 200_000
+_COMMIT_S: Final = 5.0
+"""A live value may not be on any keeper's disk for so long."""
 _QUERY_HEADERS_BYTES_MAX: Final = 8_192
 _ACCEPTED: Final = Decoder(tuple[PublishResult, tuple[DeliveryReceipt, ...]]).decode
 _RESULT: Final = Decoder(PublishResult).decode
@@ -357,8 +359,8 @@ class ClientSubscription(BaseSubscription):
         self._ready: deque[TopicMessage] = deque()
         self._is_over = False
         self._is_durable = "durable" in params
-        self._valued: set[str] | None = set() if "retained" in params else None
-        """The topics of which the program may hold a retained value; None if that is not tracked."""
+        self._valued: dict[str, float] | None = {} if "retained" in params else None
+        """The topics of which the program may hold a retained value, and when it came live; None if not tracked."""
         self._is_in_hand = False
         """Whether the program has a message, and has not asked for the next one."""
         self._confirm_at_s = -math.inf
@@ -430,6 +432,8 @@ class ClientSubscription(BaseSubscription):
             elif isinstance(item, Lagged):
                 if isinstance(item, FeedInterrupted):
                     self._reader = None
+                if self._valued:
+                    self._review_values(self._valued, item)
                 self.lagged_total += item.count
                 return item
             else:
@@ -448,14 +452,28 @@ class ClientSubscription(BaseSubscription):
         )
         return self._is_direct
 
-    def _has_news(self, valued: set[str]) -> bool:
+    def _review_values(self, valued: dict[str, float], notice: Lagged) -> None:
+        """Remove the values that came just before a crash of the daemon, and that no keeper has afterwards."""
+        if isinstance(notice, FeedInterrupted):
+            since_s = time.monotonic() - _COMMIT_S
+            valued.update({topic: math.inf for topic, at_s in valued.items() if at_s > since_s})
+        elif isinstance(notice, CaughtUp):
+            lost = (topic for topic, at_s in valued.items() if at_s == math.inf)
+            self._ready += (
+                RetainedMessage(topic, b"", None, None, b"", None, NO_HEADERS, time.time()) for topic in lost
+            )
+
+    def _has_news(self, valued: dict[str, float]) -> bool:
         """Skip the removals of values that the program never had, which come after a reconnect. Return whether a
         message is left."""
         ready = self._ready
         while ready and not ready[0].body and ready[0].is_retained and ready[0].topic not in valued:
             ready.popleft()
-        if ready:
-            (valued.add if ready[0].body else valued.discard)(ready[0].topic)
+        if ready and not ready[0].body:
+            valued.pop(ready[0].topic, None)
+        elif ready:
+            is_live_value = not ready[0].is_retained and OwnHeader.RETAIN in ready[0].headers.own
+            valued[ready[0].topic] = time.monotonic() if is_live_value else -math.inf
             if len(valued) > _VALUED_MAX:
                 self._valued = None
         return bool(ready)

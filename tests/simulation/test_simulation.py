@@ -155,6 +155,13 @@ def test_a_site_that_crashes_remembers_a_reader_that_has_just_joined(reader, opt
     assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2]
 
 
+@pytest.mark.parametrize(("kill_s", "got"), [(0.001, [("s", 1), None]), (1, [("s", 1), ("s", 1)])])
+def test_a_watcher_keeps_a_value_through_a_crash_only_if_it_was_committed(kill_s, got):
+    steps = Step(0, "send", 0, "s"), Step(kill_s, "kill", 0, lasts_s=3)
+    history = history_of(Actor("s", "retain", 0, "value"), [Actor("r", "watcher", 0, "value")], *steps, machines=1)
+    assert [each.message for each in history.events if each.what == "got"] == got
+
+
 def test_a_busy_client_appends_whole_windows():
     senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", "capture", 1, "topic"),)
     with patch.object(MessageLog, "store", autospec=True, side_effect=MessageLog.store) as store:
