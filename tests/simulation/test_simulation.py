@@ -407,9 +407,10 @@ def test_a_reader_that_a_slow_hub_has_just_named_gets_the_earlier_messages_first
     assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2, 3]
 
 
-def test_a_session_gets_the_last_status_from_a_site_that_was_removed_before_it_could_send_it():
+@pytest.mark.parametrize("kind", ["mqtt-device", "mqtt-retain"])
+def test_a_session_gets_the_last_status_from_a_site_that_was_removed_before_it_could_send_it(kind):
     steps = Step(0, "partition", 2, lasts_s=60), Step(1, "send", 1, "s", count=2), Step(20, "removal", 1)
-    device, watcher = Actor("s", "mqtt-device", 1, "status"), Actor("r", "mqtt-watcher", 2, "status")
+    device, watcher = Actor("s", kind, 1, "status"), Actor("r", "mqtt-watcher", 2, "status")
     history_of(
         device,
         [watcher, Actor("keeper", "mqtt-watcher", 0, "status")],

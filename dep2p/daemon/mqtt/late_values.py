@@ -1,15 +1,23 @@
 """Gives subscribed clients the retained values and removals that they have missed, as during a partition."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final
 
 import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dep2p.daemon.mqtt.headers import comes_by_link, is_in_update, leaves_out, mqtt_message, mqtt_topic, will_id_of
+from dep2p.daemon.mqtt.headers import (
+    comes_by_link,
+    is_in_place_of,
+    is_in_update,
+    leaves_out,
+    mqtt_message,
+    mqtt_topic,
+    will_id_of,
+)
 from dep2p.delivery.service import TTL_MAX_S
-from dep2p.gossipsub.headers import OwnHeader
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
@@ -25,6 +33,7 @@ _WAIT_S: Final = 2.0
 _LAG_S: Final = 30.0
 """A live message may overtake its value by this much."""
 _LIVE_MAX: Final = 4_096
+_TOPICS_MAX: Final = 65_536
 _ASK_S: Final = 10.0
 
 
@@ -35,12 +44,15 @@ class _Awaited(Struct, frozen=True):
     message_id: bytes
     payload_hash: int
     route: TopicRoute
+    will_headers: MessageHeaders | None = None
+    """Set for a lost site's will that no log brings, because its author expects this site to have a copy."""
 
 
 class LateValues:
     """Watches the node's copy of the retained values."""
 
-    def __init__(self, joined: Joined, dispatch: MqttDispatch) -> None:
+    def __init__(self, joined: Joined, dispatch: MqttDispatch, sites: Collection[PeerId]) -> None:
+        self._sites = sites
         self._joined = joined
         self._values = joined.services.retained
         self._dispatch = dispatch
@@ -48,6 +60,8 @@ class LateValues:
         """When each value came, and who was subscribed then: later subscribers have it already."""
         self._live: dict[bytes, tuple[float, int, TopicRoute]] = {}
         """When each live message came, the hash of its payload, and who got it."""
+        self._last_hashes: dict[bytes, int] = {}
+        """The hash of the last live payload of each topic, however old."""
         self._resumed: frozenset[MqttSession] = frozenset()
         """The sessions from before this start. They may have got a value that the node has lost and fetches again."""
         self._inherited: set[str] = set()
@@ -91,19 +105,34 @@ class LateValues:
         if value.sender and comes_by_link(headers) and OwnHeader.MQTT_SITES in headers.own and not comes_otherwise:
             self._awaited[value.topic] = _Awaited(value.sender, value.id, hash(value.body), route)
 
+    def _await_will(self, value: TopicMessage, route: TopicRoute) -> None:
+        headers, own, payload_hash = value.headers, self._dispatch.realm.own, hash(value.body)
+        if OwnHeader.MQTT_LOST_SITE not in headers.own or is_in_place_of(headers, own):
+            return
+        was_delivered = self._last_hashes.get(mqtt_topic(value.topic)) == payload_hash
+        if value.sender and is_in_update(headers, own) and not was_delivered:
+            self._awaited[value.topic] = _Awaited(value.sender, value.id, payload_hash, route, headers)
+
     async def replace_lost(self, has_sent_all: Callable[[PeerId], Awaitable[bool]], clock: Callable[[], float]) -> None:
         """Deliver the values whose messages have left their authors' logs, as after a restore. Runs until cancelled.
 
         A timeout would let a value overtake the earlier messages of a slow log, so the author is asked.
+        A will is due once its site is forgotten: the copy here is gone, and that site cannot undo it any more.
         """
         while True:
             earlier = list(self._awaited.items())
             await trio.sleep(_ASK_S)
             answers = {self._dispatch.realm.own: True}
             for name, each in earlier:
-                if self._awaited.get(name) is each and each.author not in answers:
-                    answers[each.author] = await has_sent_all(each.author)
-                if self._awaited.get(name) is each and answers[each.author]:
+                if self._awaited.get(name) is not each:
+                    continue
+                if each.will_headers is not None:
+                    is_due = not any(is_in_place_of(each.will_headers, peer) for peer in self._sites)
+                elif each.author in answers:
+                    is_due = answers[each.author]
+                else:
+                    is_due = answers[each.author] = await has_sent_all(each.author)
+                if is_due and self._awaited.get(name) is each:
                     self._replace(name, self._awaited.pop(name), clock())
 
     def _replace(self, name: str, lost: _Awaited, now: float) -> None:
@@ -140,6 +169,8 @@ class LateValues:
         """Note a retained message that no local client has sent."""
         if (awaited := self._awaited.get(route.name)) is not None and awaited.payload_hash == hash(message.payload):
             del self._awaited[route.name]
+        if (route.targets and len(self._last_hashes) < _TOPICS_MAX) or message.topic in self._last_hashes:
+            self._last_hashes[message.topic] = hash(message.payload)
         if len(self._live) < _LIVE_MAX or message.topic in self._live:
             self._live[message.topic] = trio.current_time(), hash(message.payload), route
 
@@ -147,6 +178,8 @@ class LateValues:
         """Note a value that came from another member."""
         if (route := self._subscribed_route(name)) is not None:
             self._changed[mqtt_topic(name)] = trio.current_time(), route
+            for value in self._values.current(name, with_removals=True):
+                self._await_will(value, route)
 
     def _subscribed_route(self, name: str) -> TopicRoute | None:
         try:

@@ -101,7 +101,7 @@ class RealmBroker:
         self._dropped = DroppedMessages(self.broker.space, store.location, on_loss)
         self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self._winners, self.clock)
         self._topics.receiver.expect_broker()
-        self._late = LateValues(joined, self.broker.dispatch)
+        self._late = LateValues(joined, self.broker.dispatch, self.broker.federation.sites)
         self._moved = MovedClients(joined.services.retained, self.broker)
         self.broker.federation.on_released = self._on_released
         self.broker.dispatch.on_retained = self._on_retained
