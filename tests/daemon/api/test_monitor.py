@@ -224,6 +224,14 @@ def test_each_state_that_needs_attention_is_named_the_worst_first(condition: Nod
     assert ", ".join(f"{each.level} {each.kind}" for each in attention_of(condition)) == found
 
 
+def test_a_removed_node_is_told_to_leave_the_realm_instead_of_checking_its_network() -> None:
+    down = member("down")
+    [finding] = attention_of(NodeCondition(members=[down], removed_from=[down.realm]))
+    assert (finding.level, finding.kind) == ("fail", "cut_off")
+    assert "removed this node" in finding.text
+    assert "dep2p realm leave" in finding.todo
+
+
 def test_an_observer_sees_neither_log_nor_settings_nor_payloads_and_makes_no_login(served: Served) -> None:
     secret = served.http.post("/v1/tokens", json={"name": "wall", "rights": ["observe"]}).json()["secret"]
     served.http.headers["authorization"] = f"Bearer {secret}"

@@ -34,6 +34,8 @@ class NodeCondition:
     store_faults: Sequence[StoreFault] = ()
     store_checks: Sequence[StoreCheckSummary] = ()
     members: Sequence[MemberRow] = ()
+    removed_from: Sequence[str] = ()
+    """The names of the realms from which an admin has removed this node."""
     queues: Sequence[BacklogRow] = ()
     hosted: Sequence[HostedQueue] = ()
     copies: Sequence[tuple[str, CopyInfo]] = ()
@@ -123,6 +125,10 @@ def _members(node: NodeCondition) -> Iterator[Attention]:
     reached = {member.realm for member in node.members if member.state == "up"}
     cut_off = dict.fromkeys(member.realm for member in down if member.realm not in reached)
     for realm in cut_off:
+        if realm in node.removed_from:
+            todo = "Run `dep2p realm leave`. To join again, the node needs a new identity and a new invite."
+            yield _fail("cut_off", f"An admin has removed this node from the realm {realm}", todo, "members")
+            continue
         absent = _some(_last_seen([member for member in down if member.realm == realm]))
         todo = f"Run `dep2p netcheck` to find out why. {_FORGET}"
         yield _fail("cut_off", f"No member of the realm {realm} is up: {absent}", todo, "members")

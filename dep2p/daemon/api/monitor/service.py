@@ -334,6 +334,7 @@ class NodeMonitor:
             store_faults=store_faults(control),
             store_checks=msgspec.convert(node.queue_store.status(), StoreOwnershipSummary).checks,
             members=members,
+            removed_from=[each.name for each in realms if node.membership(each.realm_id).rights.removal(node.peer_id)],
             queues=queues,
             hosted=node.queue_store.hosted(),
             drops=tuple(drop_findings(read_drops(control, counts))),
