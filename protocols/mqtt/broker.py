@@ -111,9 +111,14 @@ class MqttBroker:
             session = self.add(
                 client_id, SessionRecord(access.token, access.rights.to_wire(), partition), access.rights
             )
+            session.is_unused = True
         elif session.rights != access.rights:
             self._change_rights(session, access.rights)
-        is_present = session is old and not session.record.is_restored
+        # A client that has given up on a CONNACK would take the empty session for the one from another site.
+        may_mislead = session.is_unused and any(
+            self.failover.must_tell(site, session) for site in self.federation.sites.values()
+        )
+        is_present = session is old and not (session.record.is_restored or may_mislead)
         session.record.expiry_s, session.record.is_restored = expiry_s, False
         return session, is_present
 

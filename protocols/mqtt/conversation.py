@@ -130,7 +130,9 @@ class MqttConversation:
                 if session is None:
                     assert isinstance(packet, packets.ConnectPacket)  # the decoder allows no other first
                     self._connect(packet, now)
-                elif isinstance(packet, PublishPacket):
+                    continue
+                session.is_unused = False
+                if isinstance(packet, PublishPacket):
                     self._publish(session, packet, pending, now)
                 elif isinstance(packet, AckPacket):
                     self._acknowledge(session, packet, pending)

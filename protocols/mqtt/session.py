@@ -105,6 +105,8 @@ class MqttSession:
         self.status: MqttMessage | None = None
         """The client's last retained message on the topic of its will."""
         self.is_stored: bool = False
+        self.is_unused: bool = False
+        """Whether its client has sent nothing but CONNECT, and so may not know that this session is a new one."""
         self.is_over = False
         self.stored_ids: frozenset[int] = _NO_IDS
         """The received ids from before this start."""

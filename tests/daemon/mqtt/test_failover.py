@@ -63,6 +63,14 @@ async def test_only_the_same_login_at_a_named_site_ends_a_connection(
         assert await watcher.payloads() == []
 
 
+async def test_an_abandoned_connect_does_not_make_a_client_skip_its_subscriptions(autojump_clock):
+    async with open_pair() as (one, other):
+        await other.subscriber("set", "door", **PERSISTENT)
+        await one.connect("door", **PERSISTENT)
+        await trio.sleep(5)
+        assert [(await one.subscriber("set", "door", **PERSISTENT)).has_session for _ in range(2)] == [0, 1]
+
+
 @pytest.fixture
 def users(tmp_path):
     (tmp_path / "passwords").write_text(password_line("ha") + password_line("plug"))
