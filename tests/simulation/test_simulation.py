@@ -11,6 +11,8 @@ import trio
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.topic_sender import DeliveryTopics
+from dep2p.errors import StreamClosedError
+from dep2p.queues.remote.link import QueueLink
 from tests.simulation.contract import breaches_of
 from tests.simulation.loss_reports import SESSION_BOUND, Report
 from tests.simulation.plan import (
@@ -160,6 +162,22 @@ def test_a_watcher_keeps_a_value_through_a_crash_only_if_it_was_committed(kill_s
     steps = Step(0, "send", 0, "s"), Step(kill_s, "kill", 0, lasts_s=3)
     history = history_of(Actor("s", "retain", 0, "value"), [Actor("r", "watcher", 0, "value")], *steps, machines=1)
     assert [each.message for each in history.events if each.what == "got"] == got
+
+
+def test_a_queue_batch_that_grows_after_a_failed_write_shares_no_numbers_with_the_next(monkeypatch):
+    refused = []
+
+    def refuse_once(link, frame, put=QueueLink.put):
+        if b"s 1 " in frame and not refused:
+            refused.append(frame)
+            raise StreamClosedError("the link has just ended")
+        put(link, frame)
+
+    monkeypatch.setattr(QueueLink, "put", refuse_once)
+    sender, worker = Actor("s", "put", 0, "queue", 1, is_concurrent=True), Actor("r", "worker", 1, "queue", 1)
+    history = history_of(sender, [worker], Step(0, "send", 0, "s"), Step(0.02, "send", 0, "s", count=5))
+    assert refused
+    assert [each.message[1] for each in history.events if each.what == "got"] == list(range(1, 8))
 
 
 def test_a_busy_client_appends_whole_windows():

@@ -312,21 +312,21 @@ class PeerPublisher:
 
     def _send(self, link: QueueLink, batch: _PublishBatch, *, put: bool = True) -> bytes:
         """Put a batch in flight, and return its frame. Without ``put`` the caller writes that."""
-        if not batch.first_number:
-            batch.first_number = self._next_number
-            self._next_number += batch.items
-        start = 0
+        first_number, start = batch.first_number or self._next_number, 0
         for part in batch.parts:
             part.start = start
             start += part.items
         encoded = [part.encoded for part in batch.parts]
         frame = wire.encode_publish_batch(
             link.new_id(),
-            wire.PublishBatch(batch.queue, self._publisher, batch.first_number, start, encoded),
+            wire.PublishBatch(batch.queue, self._publisher, first_number, start, encoded),
         )
         req_id = int.from_bytes(frame[4:8], "big")
         if put:
             link.put(frame)
+        if not batch.first_number:  # only now, because a batch that the link has refused may still grow
+            batch.first_number = first_number
+            self._next_number += batch.items
         self._link = link
         self._has_worked = True
         self._waiting.remove(batch)
