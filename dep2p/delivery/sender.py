@@ -15,6 +15,7 @@ from dep2p.delivery.frames import FrameWriter
 from dep2p.delivery.receipts import UNSTORED, Receipt
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
+from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, SLOW_LANES, UNASKED_LANE, lane_key
 from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
@@ -35,6 +36,8 @@ _BACKOFF: Final = Backoff(first_s=0.2, max_s=30.0)
 _NEVER: Final = float("inf")
 RESTART_S: Final = 10.0
 """A receiver that has just left is expected back for this many seconds; meanwhile it does not count as gone."""
+_LAST_DIAL_S: Final = 0.25
+"""How long a lane still waits for its own dial once the peer is connected."""
 _BATCH_ITEMS: Final = 64
 """The most messages in one write."""
 _WINDOW_BYTES: Final = 1 << 20
@@ -148,6 +151,7 @@ class PeerSender:
         self._frames: FrameWriter
         self._is_kept = False
         self._link_needed = trio.Event()
+        self._dialing: trio.CancelScope | None = None
         batch_items = RECORDS_MAX if lane == CLIENT_LANE else _BATCH_ITEMS
         self._write_items = max(1, min(batch_items, context.limits.delivery_queue_items_max // 2))
         self.unsent_for_added: int = 0
@@ -379,6 +383,8 @@ class PeerSender:
         """Try at once: the peer can be reached now."""
         self._is_unreachable = False
         self._link_needed.set()
+        if self._dialing is not None and self._context.gate.verified_connection(self.peer) is not None:
+            self._dialing.deadline = min(self._dialing.deadline, trio.current_time() + _LAST_DIAL_S)
 
     def fail_if_removed(self) -> bool:
         """Fail all messages if the receiver or this node was removed, since they would only wait until they expire."""
@@ -491,11 +497,21 @@ class PeerSender:
         finally:
             self._is_kept = self._is_unreachable = False
 
+    async def _connect(self) -> Connection:
+        """Leave a dial that hangs once the peer has connected, so that all its lanes resume together."""
+        gate = self._context.gate
+        try:
+            while True:
+                with trio.CancelScope() as self._dialing:
+                    return await gate.connect(self.peer, timeout_s=gate.dial_timeout_s)
+        finally:
+            self._dialing = None
+
     async def _one_link(self) -> None:
         """Open a link and stay until it is over."""
         context = self._context
         limits = context.limits
-        connection = await context.gate.connect(self.peer, timeout_s=context.gate.dial_timeout_s)
+        connection = await self._connect()
         if self.lane and not context.has_lanes(connection):
             if self.lane in PARCEL_LANES:
                 self._owner.parcels().on_failure(self.peer)

@@ -68,7 +68,7 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
 
     def note_current(self, run: bytes, number: int) -> None:
         """Note a message without an outcome that the leaf has sent itself, and so still keeps."""
-        self.passed = run, self.settled
+        self.passed = run, min(self.settled, number - 1)
         self.forgotten = min(self.forgotten, number - 1)
         if run == self.doubted_run:
             self.doubted_run = b""

@@ -75,7 +75,7 @@ _ROWS_PER_STEP: Final = 128
 _STEPS_MAX: Final = 131_072
 _CROSSED_S: Final = 15.0
 """How long a reader waits for logs to repair each other when each lacks another message."""
-_OTHER_LANE_S: Final = 2.0
+_OTHER_LANE_S: Final = 1.0
 """How long it waits for the next of the missing messages that another lane of their author may be bringing."""
 
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
