@@ -88,7 +88,7 @@ async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_ha
         await publish(others, range(14, 20))
         assert all(sorted(got[each]) == list(range(20)) for each in others)
         if count < 200:
-            await trio.sleep(400)
+            await trio.sleep(500)  # the last connections of the mesh close at about 400 s
             assert sum(len(each.host.connections()) for each in others) <= 6 * count
 
 
