@@ -8,8 +8,8 @@ from typing import Final
 
 from bench.harness.processes import WorkerError
 
-PREVIOUS_RELEASE: Final = "b3a55692"
-"""The commit of the release whose wire this tree must speak: 0.4.0."""
+PREVIOUS_RELEASE: Final = "861a32a0"
+"""The commit of the release whose wire this tree must speak: 0.5.0."""
 THIS_TREE: Final = Path(__file__).parents[2]
 
 

@@ -18,6 +18,7 @@ from dep2p.config.node_record import KEY, PEERS, RECORD, read_record, record_if_
 from dep2p.daemon.backup.archive import unpack_archive
 from dep2p.daemon.backup.parts import STORES, NodeFiles, unpacked_files
 from dep2p.daemon.backup.unfinished import private_folder
+from dep2p.daemon.mqtt.session_file import checked_version
 from dep2p.errors import Dep2pError
 from dep2p.host.connections.peers_file import read_addresses
 from dep2p.identity import Identity
@@ -114,6 +115,7 @@ def _mqtt_sessions(path: Path) -> tuple[bool, str]:
         store.on_loss, store.contents = losses.append, MQTT_STORE.contents
         with store.reading():
             definitions = store.load()
+            checked_version(path, definitions)
             messages = sum(count_messages(store, each) for each in stored_partitions(definitions))
     _raise_if_any(losses)
     return True, f"{sum(key.startswith(SESSION_KEY) for key in definitions):,} sessions, {messages:,} messages"
