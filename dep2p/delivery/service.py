@@ -46,7 +46,7 @@ _HEADS_MAX: Final = 256
 _CHECKPOINT_MASK: Final = 7
 """One checkpoint costs a fifth of a message."""
 TTL_MAX_S: Final = 30 * 86_400.0
-"""The longest time to live of a message: 30 days."""
+"""The longest time to live that a program may ask for: 30 days. That of MQTT messages is a setting."""
 _YIELD_ITEMS: Final = 64
 """A task that only ever sends yields to others after this many messages."""
 

@@ -22,7 +22,6 @@ from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
 from dep2p.delivery.audience import Audience
 from dep2p.delivery.client_window import ClientWindow
-from dep2p.delivery.service import TTL_MAX_S
 from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
@@ -37,6 +36,8 @@ from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
 
+_TTL_MAX_S: Final = 2**31
+"""Leaves room for rounding in the 32 bits in which a hub is told a message's remaining seconds."""
 _FOLLOWER_TTL_S: Final = 60.0
 """How long a message of QoS 0 may wait behind others."""
 _VALUES_BACKLOG_MAX: Final = 256, 262_144
@@ -58,7 +59,7 @@ class RealmPublisher:
         self._sites = broker.federation.sites
         self._federation = broker.federation
         self._counts = broker.space.counts
-        self._ttl_s = min(TTL_MAX_S, max(1, broker.limits.session_expiry_max_s))
+        self._ttl_s = min(_TTL_MAX_S, max(1, broker.limits.session_expiry_max_s))
         self.plain: PlainPublishes = PlainPublishes(joined.pubsub, self, self._counts)
         self.ids: LoggedIds = LoggedIds(self._log.context)
         self._own = joined.membership.rights.own

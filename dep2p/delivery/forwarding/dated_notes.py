@@ -1,4 +1,4 @@
-"""Notes of the log about another member's lanes. They go when they are older than any message can be."""
+"""Notes of the log about another member's lanes. They go after 60 days without a change."""
 
 from typing import Final
 

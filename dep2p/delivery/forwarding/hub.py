@@ -14,7 +14,6 @@ from dep2p.delivery.forwarding.dated_notes import DatedNotes
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.record_entry import RecordEntry
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.service import TTL_MAX_S
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES
@@ -166,7 +165,7 @@ class ParcelKeeper:
                     lanes.append(self._log.lane(reader, PARCEL_LANES[address.lane == CLIENT_LANE]))
                     last[lane] = parcel.records[-1].run, address.first + len(parcel.records) - 1
             record = TopicRecord(parcel.records[0].topic, parcel.records[0].seqno, b"", data, author=author)
-            entries.append(_ParcelEntry(record, min(TTL_MAX_S, max(1, *parcel.left_s)), partial(_same, lanes)))
+            entries.append(_ParcelEntry(record, max(1, *parcel.left_s), partial(_same, lanes)))
             await self._log.append(entries[-1], wait=False)
         for each in entries:
             await each.stored()
