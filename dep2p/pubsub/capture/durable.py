@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from dep2p.api.control.losses import ACCEPTED_MESSAGES, DataLoss
 from dep2p.base.seams import threads, time
@@ -29,6 +30,11 @@ _REMOVAL: Final = DataLoss(
     what=ACCEPTED_MESSAGES,
     cause="retention removed them before a durable subscription read them (this node's log has its name)",
 )
+_SKIP: Final = replace(
+    _REMOVAL,
+    cause="a durable handler raised an error and skipped them (this node's log has its name). `dep2p queue durable "
+    "reset` goes back to them, and retry_delay_s retries such messages",
+)
 
 
 class Durable:
@@ -40,6 +46,7 @@ class Durable:
         catch_up: CatchUp,
         topic: str,
         counts: Counter[str],
+        on_loss: OnLoss,
         first: Position,
         found: Iterable[SavedPosition],
     ) -> None:
@@ -49,8 +56,12 @@ class Durable:
         self._token = catch_up.token
         self._topic = topic
         self._counts = counts
+        self._on_loss = on_loss
+        self._unrecorded_skips = 0
         latest = max(found, key=lambda each: each.version, default=SavedPosition(0, 0, encode(first)))
-        self._position = decode(encode(first) if latest.is_deleted else latest.position, Position)
+        self.is_new: bool = latest.is_deleted
+        """Whether no position was found."""
+        self._position = decode(encode(first) if self.is_new else latest.position, Position)
         # The clock makes this subscription newer than one that only an unreachable member knows of.
         self._epoch = max(latest.epoch + 1, int(time.time() * 1_000))
         self._count = 1
@@ -95,6 +106,17 @@ class Durable:
         self._handled.add(message_id)
         self._move_on()
 
+    def skipped(self, message_id: bytes) -> None:
+        """Move past a message on which the program's handler has failed. The next `save` records the loss."""
+        self._unrecorded_skips += 1
+        self.handled(message_id)
+
+    async def _record_skips(self) -> None:
+        count, self._unrecorded_skips = self._unrecorded_skips, 0
+        _logger.warning("the durable handler %r of %r has skipped messages: %d", self._name, self._topic, count)
+        with trio.CancelScope(shield=True):
+            await threads.run_sync(self._on_loss, replace(_SKIP, count=count))
+
     def _move_on(self) -> None:
         steps = self._steps
         while steps and (not steps[0][0] or steps[0][0] in self._handled):
@@ -105,13 +127,13 @@ class Durable:
             self._waits_since_s = trio.current_time()
             self._changed.set()
 
-    async def record_removal(self, on_loss: OnLoss) -> bool:
+    async def record_removal(self) -> bool:
         """Record the loss of unread messages to retention, at most once a minute. Returns whether it did."""
         if self._removal_records.take(trio.current_time()):
             return False
         _logger.warning("retention has overtaken the durable subscription %r of %r", self._name, self._topic)
         with trio.CancelScope(shield=True):
-            await threads.run_sync(on_loss, _REMOVAL)
+            await threads.run_sync(self._on_loss, _REMOVAL)
         return True
 
     async def keep_saving(self, sources: Sequence[CaptureSource]) -> None:
@@ -129,6 +151,8 @@ class Durable:
             await trio.lowlevel.checkpoint()
             return 0
         saved = self.saved()
+        if self._unrecorded_skips:  # first, so that no crash leaves a saved position behind an unreported loss
+            await self._record_skips()
 
         async def save_at(source: CaptureSource) -> Saved:
             request = Save(

@@ -89,6 +89,10 @@ _SKIPPED: Final = (
     "a message that another capturing member lacked may have been taken for a repeat: read it with --since"
 )
 _LOST_PLACE: Final = "no reachable capturing member has the log that this reader was reading: messages may be missing"
+_UNKNOWN_NAME: Final = (
+    "the durable name starts over while a capturing member that may have its position is unreachable: unless the name "
+    "is new, messages were passed over, and `dep2p queue durable reset` goes back to them"
+)
 _UNCAPTURED: Final = "all capturing members were down: what was published meanwhile is missing, unless it was reliable"
 _FORGED: Final = "a stored message does not have its author's signature"
 _DENIED: Final = "the author of a stored message had no right to publish it"
@@ -170,6 +174,8 @@ class Reader:
         is_placed = await self._resume(self._catch_up.resume, opened) if self._catch_up.resume else False
         if self._name:
             self._take_name([each.saved for each in opened.values() if each.saved is not None], is_placed)
+            if len(opened) < len(self._sources) and not is_placed:
+                self._report_doubtful_start()
         for each in opened.values():
             self._note_coverage(each)
 
@@ -200,8 +206,22 @@ class Reader:
             saved = decode(latest.position, Position)
             if (saved.log, saved.cursors.get(own.log)) != (own.log, own.cursors[own.log]):
                 found = [replace(latest, count=0)]
-        self._durable = Durable(context.sources, self._catch_up, self._topic, context.counts, own, found)
+        self._durable = Durable(
+            context.sources, self._catch_up, self._topic, context.counts, context.on_loss, own, found
+        )
         self._position = decode(self._durable.saved().position, Position)
+
+    def _report_doubtful_start(self) -> None:
+        """Report a gap if the name starts over, since a copy that has not answered may know where it had stopped.
+
+        A position that is merely outdated repeats messages, and so does a start at the oldest one. Only a start at the
+        last values, or at a time counted from now, passes over any.
+        """
+        assert self._durable is not None
+        starts_by_time = self._durable.is_new and bool(self._position.since_s)
+        if starts_by_time or self._position.wants_last:
+            _logger.warning("the durable subscription %r of %r: %s", self._name, self._topic, _UNKNOWN_NAME)
+            self._gap(_UNKNOWN_NAME)
 
     async def _resume(self, text: str, opened: dict[CaptureSource, Opened]) -> bool:
         """Move to a bookmark. Without its log, report a gap, go by its time, and return False."""
@@ -276,6 +296,11 @@ class Reader:
         """Note that the program has handled a message."""
         if self._durable is not None:
             self._durable.handled(message_id)
+
+    def skipped(self, message_id: bytes) -> None:
+        """Note that the program's handler has failed on a message."""
+        if self._durable is not None:
+            self._durable.skipped(message_id)
 
     def waiting(self) -> tuple[str, float] | None:
         """Return `Durable.waiting`, if the subscription is durable."""
@@ -430,7 +455,7 @@ class Reader:
             self._take(Step(log, OUT_OF_TURN, is_upgrading=False))
 
     async def _report_removed(self) -> None:
-        if self._durable is not None and await self._durable.record_removal(self._context.on_loss):
+        if self._durable is not None and await self._durable.record_removal():
             self._context.counts["removals_recorded"] += 1
         self._gap(_REMOVED)
 

@@ -24,6 +24,10 @@ class Feeder(Protocol):
         """Note that the program has handled a message."""
         ...
 
+    def skipped(self, message_id: bytes) -> None:
+        """Note that the program's handler has failed on a message, which it will not get again."""
+        ...
+
 
 class _Owner:
     """A `SubscriptionOwner` for which a full buffer only stops the reading."""
@@ -37,7 +41,7 @@ class _Owner:
             self._feeder.handled(message_id)
 
     def message_failed(self, message_id: bytes, reason: str) -> None:
-        self.message_handled(message_id)  # the capturing queue has already acknowledged it
+        self._feeder.skipped(message_id)  # the capturing queue has already acknowledged it
 
     def subscription_low(self, subscription: Subscription) -> None:
         self.room.unpark_all()

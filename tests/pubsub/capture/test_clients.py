@@ -149,3 +149,17 @@ async def test_a_durable_handler_needs_attention_only_while_it_is_stuck(autojump
         assert await findings() == ([] if fault == "is slow" else stuck)
         repaired.set()
         assert await findings() == []
+
+
+async def test_messages_that_a_durable_handler_skips_are_a_loss(autojump_clock):
+    async with capturing_client(6) as client:
+
+        async def handle(message):
+            if int(message.body) % 2:
+                raise ConnectionError
+
+        client.on_message("sensors.>", durable="x")(handle)
+        client.on_message("sensors.>", since_s=60)(handle)
+        await trio.sleep(5)
+        assert [each.count for each in (await client.status()).losses] == [3]
+        assert any("durable handler raised" in each.text for each in (await client.admin.monitor()).attention)

@@ -3,9 +3,11 @@
 import pytest
 import trio
 
-from dep2p import QueueMessageNotFoundError, SubscriptionTakenError
+from dep2p import HistoryGap, QueueMessageNotFoundError, SubscriptionTakenError
 from dep2p.pubsub.capture import durable_names, saved_positions
+from dep2p.testing import MemoryNetwork
 from tests.pubsub.capture.test_capture import all_of, fleet, numbered, reliably, take
+from tests.pubsub.capture.test_repair import cut_off
 from tests.rights.certificates import certify
 
 
@@ -64,3 +66,34 @@ async def test_a_deleted_name_makes_room_for_another(autojump_clock, monkeypatch
         await node.queues.of().delete_durable("readings", "app")
         await read(node, durable="other")
         assert [each.name for each in await node.queues.of().durables("readings")] == ["other"]
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+@pytest.mark.parametrize("start", [{"last": True}, {"since_s": 1}, {}], ids=str)
+async def test_a_name_that_starts_over_on_a_stale_copy_misses_nothing_silently(autojump_clock, start, is_known):
+    network = MemoryNetwork()
+    async with fleet(capturing=2, network=network) as (first, second, shop):
+        if not is_known:
+            await cut_off(network, second, [first, shop])
+        await read(shop, **start)
+        network.heal()
+        await cut_off(network, first, [second, shop])
+        for each in await reliably(shop, numbered(0, 5), wait_for=1):
+            await each.wait()
+        items = await read(shop, **start)
+        if is_known or not start:
+            assert items == numbered(0, 5)
+        else:
+            assert isinstance(items[0], HistoryGap) and "durable reset" in items[0].reason
+
+
+async def test_a_skip_is_recorded_on_a_node_too(autojump_clock):
+    async with fleet(1) as (node,):
+
+        @node.on_message("sensors.>", durable="app")
+        async def handle(message):
+            raise ConnectionError
+
+        await reliably(node, numbered(0, 2))
+        await trio.sleep(5)
+        assert [each.count for each in node.losses.unacknowledged] == [2]
