@@ -30,6 +30,7 @@ from dep2p.protocols.capture.wire import (
     Save,
     Saved,
 )
+from dep2p.protocols.queues.aging.retention import ShortHistory
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.queue import Queue
@@ -89,6 +90,8 @@ class History:
         """The number up to which waiters have been woken."""
         self._stored = trio.Event()
         self._is_draining = False
+        self.shortfall: ShortHistory | None = None
+        """Set while a bound keeps the history shorter than its retention period."""
 
     def stored(self) -> None:
         """Note that new messages are committed."""
@@ -117,7 +120,19 @@ class History:
         while True:
             with suppress(StoreError):
                 await self.copy.tick()
+                self.shortfall = await self._shortfall()
             await trio.sleep(_TICK_S)
+
+    async def _shortfall(self) -> ShortHistory | None:
+        queue, log = self._queue, self._log
+        if not queue.retention.cut_by or not queue.options.retention_s:
+            return None
+        oldest = await self._engine.inspector.page(log, next(iter(log.kept))[0], 1, 1) if log.kept else []
+        age_s = (self._engine.wall_us() - oldest[0].published_us) / 1e6 if oldest else 0.0
+        if age_s >= queue.options.retention_s:
+            queue.retention.cut_by = ""
+            return None
+        return ShortHistory(queue.name, queue.retention.cut_by, log.kept.items, age_s, queue.options.retention_s)
 
     # Other copies
 

@@ -67,6 +67,7 @@ from dep2p.types import PeerId, peer_id_from_bytes
 
 if TYPE_CHECKING:
     from dep2p.protocols.queues.admin import CopyInfo
+    from dep2p.protocols.queues.aging.retention import ShortHistory
     from dep2p.protocols.queues.queue import Queue
     from dep2p.pubsub.capture.history import History
     from dep2p.pubsub.capture.reader import Reader
@@ -197,6 +198,10 @@ class Captures:
     def lagging(self) -> "list[tuple[str, CopyInfo]]":
         """Return the queues that stay behind a copy on a member that is up, with that copy."""
         return [(queue.name, copy) for queue, each in self._running.items() for copy in each.repair.lagging()]
+
+    def short_histories(self) -> "list[ShortHistory]":
+        """Return the queues whose bounds remove messages before the end of their retention period."""
+        return [each.history.shortfall for each in self._running.values() if each.history.shortfall]
 
     def durable_waits(self) -> list[tuple[str, float]]:
         """Return the name of each durable subscription here, and the seconds that it has waited for its program."""

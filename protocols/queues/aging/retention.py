@@ -29,6 +29,18 @@ class LogRange(NamedTuple):
     high: int
 
 
+class ShortHistory(NamedTuple):
+    """A capturing queue that keeps less than its retention period."""
+
+    queue: str
+    cut_by: str
+    """See `Retention.cut_by`."""
+    items: int
+    age_s: float
+    """The age of its oldest finished message."""
+    retention_s: float
+
+
 def retains(options: QueueOptions) -> bool:
     """Whether a queue keeps finished messages."""
     return bool(options.retention_s or options.retention_items or options.retention_bytes)
@@ -57,6 +69,8 @@ class Retention:
         self._seen_us: dict[int, int] = {}
         """For each period whose end is in the future, since when that is known: its time counts from then."""
         self._is_swept = False
+        self.cut_by: str = ""
+        """The bound that has last removed messages before their time; empty if none has."""
 
     def restore(self, end_us: int, raw: bytes) -> None:
         """Restore a period from the store. Raises ``ValueError``."""
@@ -111,8 +125,12 @@ class Retention:
                 if wall_us - self._seen_us.get(end_us, end_us) >= options.retention_s * 1e6:
                     yield from _kept_of(self._periods[end_us], logs)
                     self._set(end_us, [])
-            yield from _over_items(logs.values(), options.retention_items or options.items_max)
-            yield from _over_bytes(logs.values(), options.retention_bytes or options.bytes_max)
+            for each in _over_items(logs.values(), options.retention_items or options.items_max):
+                self.cut_by = "retention_items" if options.retention_items else "items_max"
+                yield each
+            for each in _over_bytes(logs.values(), options.retention_bytes or options.bytes_max):
+                self.cut_by = "retention_bytes" if options.retention_bytes else "bytes_max"
+                yield each
         self._is_swept = False
 
 

@@ -62,6 +62,7 @@ class QueueChanges:
 
         def apply() -> None:
             self.queue.options = options
+            self.queue.retention.cut_by = ""
             self.queue.recount()
             self._registry.define_queue(self.queue)
 

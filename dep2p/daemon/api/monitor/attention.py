@@ -10,6 +10,7 @@ from dep2p.api.control.replies import StoreCheckSummary
 from dep2p.daemon.api.monitor.store_faults import StoreFault
 from dep2p.delivery.types import OutboxItem
 from dep2p.protocols.queues.admin import CopyInfo
+from dep2p.protocols.queues.aging.retention import ShortHistory
 from dep2p.protocols.queues.hosts import HostedQueue
 
 _BEHIND_S: Final = 300.0
@@ -40,6 +41,7 @@ class NodeCondition:
     hosted: Sequence[HostedQueue] = ()
     copies: Sequence[tuple[str, CopyInfo]] = ()
     """The capturing queues that stay behind another copy."""
+    histories: Sequence[ShortHistory] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
     readers: Sequence[OutboxItem] = ()
@@ -145,6 +147,14 @@ def _members(node: NodeCondition) -> Iterator[Attention]:
         yield _warn("limited_relay", text, "Use a member with a public address as a relay.", "peers", "limited")
 
 
+def _short_history(history: ShortHistory) -> Attention:
+    text = (
+        f"The capturing queue {history.queue} keeps only {_age(history.age_s)} of its {_age(history.retention_s)} "
+        f"({_counted(history.items, 'message', 'messages')}): {history.cut_by} removes older ones"
+    )
+    return _warn("drops", text, "Raise the bound or shorten the period with `dep2p queue retain`.", "queues")
+
+
 def _messages(node: NodeCondition) -> Iterator[Attention]:
     if names := [queue.name for queue in node.queues if queue.dead]:
         text = f"{_counted(node.figures.dead, 'dead letter', 'dead letters')} in {_some(names)}"
@@ -165,6 +175,7 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         names = [f"{each.name} on …{each.host[-4:]}" for each in twins]
         text = f"Other members host queues with the same names as this node's: {_some(names)}"
         yield _warn("queue_twins", text, "Export one of each pair, import it into the other, and delete it.", "queues")
+    yield from map(_short_history, node.histories)
     for name, copy in node.copies:
         how = f"is {_counted(copy.behind, 'message', 'messages')} behind" if copy.behind else "cannot be compared with"
         text = f"The capturing queue {name} {how} its copy on …{copy.node[-4:]}"
