@@ -1,8 +1,9 @@
 """The messages that wait for one session or one other site, in order. Those of an absent client are only on disk."""
 
+import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -12,6 +13,7 @@ from dep2p.protocols.fairness.shares import SHARE_OF_FREE, MemberShares
 from dep2p.protocols.mqtt.journal import BrokerJournal, encode_record
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.prefix import SitePrefix
+from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import MessageRow
 
 _ENTRY_BYTES: Final = 320
@@ -130,6 +132,15 @@ class BrokerSpace:
         return held_bytes < self.backlog_bytes_max and held_bytes + more_bytes <= self.free_bytes - for_others
 
 
+class EntryExpiry(NamedTuple):
+    """What it takes to drop an entry without reading it."""
+
+    at_s: float
+    seq: int
+    own_bytes: int
+    """Its size without a shared payload."""
+
+
 class StoredBacklog(Struct):
     """A partition as the start has found it."""
 
@@ -140,6 +151,9 @@ class StoredBacklog(Struct):
     shared: dict[int, int] = {}
     """The partition of each shared payload, by the entry's number."""
     gone: list[int] = []
+    cut: list[tuple[int, int]] = []
+    """The inclusive ranges of numbers that have no rows."""
+    expiries: list[EntryExpiry] = []
     unread: int = 0
     unread_bytes: int = 0
     damaged: int = 0
@@ -155,10 +169,16 @@ def stored_entry(row: MessageRow) -> tuple[BacklogEntry | None, int]:
     return entry, partition
 
 
+def _own_bytes(entry: BacklogEntry, shared: SharedPayload | None) -> int:
+    return entry.size_bytes - (0 if shared is None else shared.size_bytes)
+
+
 class MqttBacklog:
     """Numbered entries. With a partition they are on disk, and the limits count them also if they are only there."""
 
     __slots__ = (
+        "_cut",
+        "_expiries",
         "_space",
         "_token",
         "_unread_bytes",
@@ -180,7 +200,11 @@ class MqttBacklog:
         self.floor: int = 0
         """All entries up to this number are gone."""
         self.holes: dict[int, None] = {}
-        """The numbers above the floor whose entries are gone."""
+        """The numbers above the floor whose entries are gone, although their rows stay until the floor passes."""
+        self._cut = Ranges()
+        """Those whose rows are gone too. Behind one entry that stays, any number of others may expire."""
+        self._expiries: list[EntryExpiry] = []
+        """A heap. It may also have entries that are gone."""
         self.last: int = 0
         self.size_bytes: int = 0
         self.shared: dict[int, SharedPayload] = {}
@@ -196,12 +220,15 @@ class MqttBacklog:
 
     def is_unread(self, seq: int) -> bool:
         """Whether an entry is only on disk."""
-        return bool(self.unread) and self.floor < seq <= self.last and seq not in self.entries and seq not in self.holes
+        return bool(self.unread) and seq not in self.entries and self._has(seq)
+
+    def _has(self, seq: int) -> bool:
+        return self.floor < seq <= self.last and seq not in self.holes and seq not in self._cut
 
     @property
     def finished(self) -> int:
         """How many entries have left it."""
-        return self.floor + len(self.holes)
+        return self.floor + len(self.holes) + self._cut.items
 
     def has_room(self, size_bytes: int) -> bool:
         """Whether it may take so much more memory."""
@@ -221,9 +248,13 @@ class MqttBacklog:
         self.last += 1
         if shared is not None:
             self._hold(self.last, shared, entry.message.payload)
+        if entry.message.expires_at_s is not None:
+            heapq.heappush(
+                self._expiries, EntryExpiry(entry.message.expires_at_s, self.last, _own_bytes(entry, shared))
+            )
         may_leave = is_absent and self.partition and not (entry.share or self._space.journal.is_full)
         if may_leave and self.size_bytes + entry.size_bytes > RESIDENT_BYTES:
-            self._count_unread(1, entry.size_bytes - (0 if shared is None else shared.size_bytes))
+            self._count_unread(1, _own_bytes(entry, shared))
         else:
             self._keep(self.last, entry, shared)
         if self.partition:
@@ -304,12 +335,42 @@ class MqttBacklog:
         """Remove an entry above the floor."""
         if seq in self.entries:
             self._forget(seq)
-        if seq != self.floor + 1:
+        if seq == self.floor + 1:
+            self._raise_floor(seq)
+        else:
             self.holes[seq] = None
-            return
+        if self._expiries and len(self._expiries) > 2 * self.count:
+            self._expiries = sorted(each for each in self._expiries if self._has(each.seq))
+
+    def drop_expired(self, now: float, sent: int = 0, report: Callable[[int], None] = lambda _seq: None) -> None:
+        """Free the room of expired entries, and ``report`` each first. Those up to ``sent`` stay, as MQTT demands."""
+        while self._expiries and self._expiries[0].at_s < now:
+            expiry = heapq.heappop(self._expiries)
+            if expiry.seq <= sent or not self._has(expiry.seq):
+                continue
+            report(expiry.seq)
+            self._space.counts["messages_expired"] += 1
+            if expiry.seq in self.entries:
+                self._forget(expiry.seq)
+            else:
+                self._count_unread(-1, -expiry.own_bytes)
+                self._release(expiry.seq)
+            self._note_cut(expiry.seq, expiry.seq)
+            if self.partition and (whole := self._cut.around(expiry.seq)):
+                self._space.journal.cut(self.partition, *whole)
+
+    def _note_cut(self, low: int, high: int) -> None:
+        if low == self.floor + 1:
+            self._raise_floor(high)
+        else:
+            self._cut.add_range(low, high)
+
+    def _raise_floor(self, seq: int) -> None:
+        """Move the floor to a number, and on to just before the next entry."""
+        seq = self._cut.take_after(seq)
         while seq + 1 in self.holes:
-            seq += 1
-            del self.holes[seq]
+            del self.holes[seq + 1]
+            seq = self._cut.take_after(seq + 1)
         self.floor = seq
         if not self.entries:
             self.entries = {}  # a dict never shrinks
@@ -329,6 +390,9 @@ class MqttBacklog:
             self._keep(seq, entry, shared)
         for seq in stored.gone:
             self.finish(seq)
+        for low, high in stored.cut:
+            self._note_cut(low, high)
+        self._expiries = sorted(stored.expiries)
 
     def discard(self) -> None:
         """Remove everything for good."""

@@ -231,7 +231,13 @@ class MqttBroker:
             self._review(session, now)
         self.federation.ask_about_jobs(now)
         self.failover.on_time(now)
+        self.dispatch.jobs.drop_expired(now)
         self.dispatch.jobs.keep_only(self._table.groups, now)
+
+    def drop_expired(self, now: float) -> None:
+        """Free the room of expired messages, which all sessions share. It visits each, so call it every few seconds."""
+        for session in self.sessions.values():
+            session.drop_expired(now)
 
     def _review(self, session: MqttSession, now: float) -> None:
         record = session.record

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from dep2p.errors import StoreFullError
+from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 
 LAST_PARTITION_KEY: Final = "last partition"
@@ -42,6 +43,7 @@ class BrokerJournal:
         self._taken = 0
         self._has_due_trims = False
         self._batch = StoreBatch()
+        self._cuts: dict[int, Ranges] = {}
         self._records: dict[str, Callable[[], object] | None] = {}
         self._deferred: dict[str, Callable[[], object] | None] = {}
         self._failed: StoreBatch | None = None
@@ -87,9 +89,23 @@ class BrokerJournal:
         """Remove the messages up to ``seq`` in the next commit. A commit of its own would delay the next publish."""
         self._batch.trims[partition] = seq
 
+    def cut(self, partition: int, low: int, high: int) -> None:
+        """As `trim`, for an inclusive range in the middle of a partition."""
+        self._cuts.setdefault(partition, Ranges()).add_range(low, high)
+
+    def _take_cuts(self, batch: StoreBatch) -> None:
+        """While the disk is full they wait, because their messages may not be written yet."""
+        for partition in batch.partitions_removed:
+            self._cuts.pop(partition, None)
+        for partition, ranges in self._cuts.items():
+            ranges.drop_up_to(batch.trims.get(partition, 0))
+        if not self.omits_messages:
+            batch.gaps = {partition: list(ranges) for partition, ranges in self._cuts.items() if ranges}
+            self._cuts = {}
+
     def commit_trims(self) -> None:
         """Ask for a commit if trims or deferred records are waiting for one, or messages for space."""
-        if self._batch.trims or self._deferred or self.is_full:
+        if self._batch.trims or self._cuts or self._deferred or self.is_full:
             self._is_retry_due = self.is_full
             self._has_due_trims = True
             self.on_change()
@@ -118,6 +134,7 @@ class BrokerJournal:
             self._provisional |= self._records
         elif self.is_full:
             self._records, self._provisional, self._is_retry_due = self._provisional | self._records, {}, False
+        self._take_cuts(batch)
         self._taken_records = self._records
         batch.appends.sort(key=lambda row: row.partition)
         for key, get in self._records.items():
@@ -145,6 +162,9 @@ class BrokerJournal:
         self._batch.appends[:0] = batch.appends
         self._batch.partitions_removed[:0] = batch.partitions_removed
         self._batch.trims = batch.trims | self._batch.trims
+        for partition, ranges in batch.gaps.items():
+            for low, high in ranges:
+                self.cut(partition, low, high)
 
     def uncertain(self, _batch: StoreBatch, _error: Exception, /) -> None:
         """Do nothing: clients keep waiting for their acknowledgements."""

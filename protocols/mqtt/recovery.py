@@ -10,6 +10,7 @@ from dep2p.protocols.mqtt.backlog import (
     DROPS_KEY,
     PAYLOAD_KEY,
     RESIDENT_BYTES,
+    EntryExpiry,
     MqttBacklog,
     SharedPayload,
     StoredBacklog,
@@ -92,14 +93,22 @@ class StoredBroker:
         seq, last, rows = log
         progress, size = progress or SessionProgress(sent=last), 0
         found = StoredBacklog(seq, max(last, progress.sent, *progress.holes))  # on a full disk, progress runs ahead
-        for row in (each for each in rows if each.seq not in progress.holes):
+        for row in rows:
+            if row.seq > seq + 1:
+                found.cut.append((seq + 1, row.seq - 1))
+            seq = row.seq
+            if seq in progress.holes:
+                found.gone.append(seq)
+                continue
             entry, partition = stored_entry(row)
             shared_bytes = self.payloads[partition].size_bytes if partition in self.payloads else 0
             if entry is None or (partition and not shared_bytes):
                 found.damaged += 1
+                found.gone.append(seq)
                 continue
-            found.gone += range(seq + 1, row.seq)
-            seq, size = row.seq, size + entry.size_bytes + shared_bytes
+            size += entry.size_bytes + shared_bytes
+            if entry.message.expires_at_s is not None:
+                found.expiries.append(EntryExpiry(entry.message.expires_at_s, seq, entry.size_bytes))
             if partition:
                 found.shared[seq] = partition
             if seq <= progress.sent or entry.share or size <= RESIDENT_BYTES:
@@ -107,7 +116,9 @@ class StoredBroker:
             else:
                 found.unread += 1
                 found.unread_bytes += entry.size_bytes
-        found.gone += range(seq + 1, found.last + 1)
+        if last > seq:
+            found.cut.append((seq + 1, last))
+        found.gone += range(max(seq, last) + 1, found.last + 1)
         return found
 
 

@@ -183,6 +183,17 @@ class MqttSession:
         expired = sum(end_s is not None and end_s < now for end_s in ends_s)
         return len(ends_s) - expired + (0 if only_jobs else self.backlog.unread), expired
 
+    def drop_expired(self, now: float) -> None:
+        """Drop the messages that have expired before they were sent, so that they keep no new ones out."""
+        self.backlog.drop_expired(now, self.progress.sent, self._report_expired)
+
+    def _report_expired(self, seq: int) -> None:
+        if self._traced and seq in self._traced:
+            self._report_dropped(seq, "expired")
+            del self._traced[seq]
+        elif seq in self.backlog.entries:
+            self._report_dropped(seq, "expired")
+
     def _report_dropped(self, seq: int, reason: str) -> None:
         known = self._traced.get(seq) if self._traced else None
         message_id, topic = known or (b"", self.backlog.entries[seq].message.topic)
@@ -207,7 +218,7 @@ class MqttSession:
             if outlet is not None and (reason := outlet.offer(entry.message, entry.retain, entry.identifiers, now)):
                 self._space.on_dropped(self.client_id, self._space.traced_id, entry.message.topic, reason)
                 self.dropped += 1
-        elif not self.backlog.add(entry, shared, self.outlet is None):
+        elif not self._add(entry, shared, now):
             self.dropped += 1
             self._space.lose("messages_dropped_backlog_full")
             self._space.on_dropped(self.client_id, self._space.traced_id, entry.message.topic, "buffer full")
@@ -215,6 +226,13 @@ class MqttSession:
             if self._space.traced_id and not entry.share:
                 self._note_traced(entry.message.topic)
             self._send_entries(now)
+
+    def _add(self, entry: BacklogEntry, shared: SharedPayload | None, now: float) -> bool:
+        is_absent = self.outlet is None
+        if self.backlog.add(entry, shared, is_absent):
+            return True
+        self.drop_expired(now)
+        return self.backlog.add(entry, shared, is_absent)
 
     def _keeps_as_missed(self, entry: BacklogEntry) -> bool:
         """Let a retained message replace the missed one of its topic, and return whether it waits in its place."""

@@ -36,6 +36,11 @@ class WaitingJobs:
         """Remove the oldest job, in the commit that stores it for its worker."""
         self.backlogs[text].finish(self.backlogs[text].floor + 1)
 
+    def drop_expired(self, now: float) -> None:
+        """Free the room of expired jobs."""
+        for backlog in self.backlogs.values():
+            backlog.drop_expired(now)
+
     def expect_workers(self, shares: Iterable[str], now: float) -> None:
         """Keep jobs for a while without a worker, because a daemon's stop or crash has ended their sessions."""
         self._kept_until_s |= dict.fromkeys(shares, now + _RETURN_S)

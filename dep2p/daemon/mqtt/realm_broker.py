@@ -174,6 +174,7 @@ class RealmBroker:
                 self._links.review(self._config.site_timeout_s)
                 await self._dropped.record()
             self._moved.restore_statuses(self.clock())
+            self.broker.drop_expired(self.clock())
             self.broker.dispatch.local_values.expire(self.clock())
             if self.store.commit.error_text:
                 self.broker.space.counts["commits_failed"] += 1
