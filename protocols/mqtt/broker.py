@@ -232,6 +232,7 @@ class MqttBroker:
         self.federation.ask_about_jobs(now)
         self.failover.on_time(now)
         self.dispatch.jobs.drop_expired(now)
+        self.dispatch.review_windows(now)
         self.dispatch.jobs.keep_only(self._table.groups, now)
 
     def drop_expired(self, now: float) -> None:

@@ -174,6 +174,12 @@ class MqttDispatch:
         if group.review_room():
             self.on_room_changed()
 
+    def review_windows(self, now: float) -> None:
+        """Give more jobs to workers that may be waiting for a whole batch."""
+        for group in list(self.table.groups.values()):
+            if group.window.review(group.connected(), now, is_busy=group.is_busy(list(group.sites))):
+                self.hand_out(group.text, now)
+
     def _assign(self, group: SharedGroup, sites: list[MqttSite], message: MqttMessage, now: float) -> None:
         chosen = group.choose(sites, self.table.route(message.topic).name)
         if isinstance(chosen, MqttSession):

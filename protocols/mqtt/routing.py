@@ -6,16 +6,15 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from dep2p.protocols.mqtt.job_window import JobWindow
 from dep2p.protocols.mqtt.packets import FilterOptions
-from dep2p.protocols.mqtt.session import IN_FLIGHT_MAX, MqttSession
+from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import checked_name, is_hidden, is_local, parse_filter
 from dep2p.types import PeerId
 
 _CACHED_MAX: Final = 65_536
 """The routes in the cache, together with their targets. Long names count several times."""
-_WORKER_JOBS: Final = 32
-"""The unacknowledged messages of a worker that states no lower Receive Maximum than the broker's."""
 _SITE_JOBS: Final = 128
 """The unconfirmed jobs for each worker of another site."""
 
@@ -28,11 +27,6 @@ class PatternIndex(Protocol):
     def match(self, name: str) -> list[str]: ...
 
 
-def _has_room(session: MqttSession) -> bool:
-    most = 0 if session.outlet is None else session.outlet.receive_max
-    return session.backlog.count < (_WORKER_JOBS if most == IN_FLIGHT_MAX else most) and session.backlog.has_room(0)
-
-
 class SharedGroup:
     """The clients of one shared subscription, here and at other sites."""
 
@@ -43,12 +37,13 @@ class SharedGroup:
         """The number of connected clients at each site."""
         self.is_full: bool = False
         """Whether workers are connected here, and none of them has room."""
+        self.window: JobWindow = JobWindow()
         self._turn = 0
 
     def review_room(self) -> bool:
         """Update `is_full`, and return whether it has changed."""
         was_full = self.is_full
-        self.is_full = not any(map(_has_room, self.sessions)) and bool(self.connected())
+        self.is_full = not any(map(self.window.has_room, self.sessions)) and bool(self.connected())
         return self.is_full != was_full
 
     def _site_has_room(self, site: MqttSite) -> bool:
@@ -57,7 +52,7 @@ class SharedGroup:
     def is_busy(self, sites: list[MqttSite]) -> bool:
         """Whether workers are connected here or at these sites, and none of them has room."""
         active = self.active(sites)
-        has_room = any(map(_has_room, self.sessions)) or any(map(self._site_has_room, active))
+        has_room = any(map(self.window.has_room, self.sessions)) or any(map(self._site_has_room, active))
         return not has_room and bool(active or self.connected())
 
     def connected(self) -> list[MqttSession]:
@@ -77,7 +72,7 @@ class SharedGroup:
             return None
         if not local and not active:
             return allowed[0] if allowed else max(sites, key=lambda each: each.is_up, default=None)
-        ready = list(filter(_has_room, local)), list(filter(self._site_has_room, active))
+        ready = list(filter(self.window.has_room, local)), list(filter(self._site_has_room, active))
         if any(ready):
             local, active = ready
         turn = self._turn % (len(local) + sum(self.sites[each] for each in active))
