@@ -1,4 +1,8 @@
-"""Translates Mosquitto's configuration into the settings of [mqtt]."""
+"""Translates Mosquitto's configuration into the settings of [mqtt].
+
+No listener admits more clients, or grants them more topics, than it did. That holds for options that we have never
+heard of too, because a listener is kept only if each line that may concern it is translated or listed as harmless.
+"""
 
 import re
 from collections.abc import Iterator
@@ -26,14 +30,60 @@ _SIZES: Final = {
     "memory_limit": "memory_bytes_max",
 }
 _OF_LOGINS: Final = (*_LOGIN_FILES, "allow_anonymous")
-_OF_LISTENER: Final = (*_TLS_FILES, "protocol", "cafile", "require_certificate", "use_identity_as_username")
-_GUARDS: Final = ("psk_hint", "crlfile", "bind_interface", "mount_point", "use_subject_as_username")
-"""Without one of these, a listener would be more open than it was."""
+_OF_LISTENER: Final = (
+    *_TLS_FILES,
+    "protocol",
+    "cafile",
+    "require_certificate",
+    "use_identity_as_username",
+    "listener_allow_anonymous",
+)
+_TRANSLATED: Final = (*_OF_LOGINS, *_OF_LISTENER, *_SIZES, "listener", "port", "bind_address", "per_listener_settings")
+_HARMLESS: Final = re.compile(
+    r"""
+    # the process, its storage and its log
+    user | pid_file | include_dir | sys_interval | persistence(_file|_location)? | retained_persistence
+    | autosave_(interval|on_changes) | persistent_client_expiration | retain_expiry_interval | check_retain_source
+    | store_clean_interval | log_(dest|facility|timestamp|timestamp_format|type) | connection_messages
+    | websockets_log_level
+    # sizes and the manner of delivery
+    | max_(inflight_bytes|inflight_messages|keepalive|queued_messages|qos|topic_alias|topic_alias_broker) | maximum_qos
+    | global_max_(clients|connections) | message_size_limit | packet_buffer_size | websockets_headers_size
+    | allow_duplicate_messages | queue_qos0_messages | upgrade_outgoing_qos | retry_interval | set_tcp_nodelay
+    # a client may choose any id anyway
+    | allow_zero_length_clientid | (listener_)?auto_id_prefix
+    # the choice of ciphers
+    | tls_version | ciphers | ciphers_tls1\.3 | dhparamfile
+    # without these, a listener offers less
+    | capath | http_dir | websockets_origin | enable_control_api | disable_client_cert_date_checks
+    # these do nothing without a plugin, whose own line counts
+    | (auth|plugin)_opt_.* | auth_plugin_deny_special_chars | plugin_load
+    """,
+    re.VERBOSE,
+)
+_HARMLESS_VALUES: Final = {
+    "use_username_as_clientid": ("false", "0"),
+    "use_subject_as_username": ("false", "0"),
+    "retain_available": ("true", "1"),
+    "socket_domain": ("ipv4",),
+    "tls_keyform": ("pem",),
+}
+_OF_ONE_LISTENER: Final = re.compile(
+    "psk_hint|crlfile|bind_interface|mount_point|use_subject_as_username|use_username_as_clientid|socket_domain"
+    "|plugin_use|accept_protocol_versions|enable_proxy_protocol|proxy_protocol_v2_require_tls|tls_engine.*|tls_keyform"
+)
+"""Unsupported options that are known to concern only the listener above them. Any other may concern all."""
+_OF_OTHER_LOGINS: Final = ("plugin", "auth_plugin", "psk_file")
+"""The same, but only with ``per_listener_settings``."""
 _USE_PREFIX: Final = (
     "import it without mount_point, and set prefix instead; that applies to all listeners, and the topics of the ACL "
     "file and the bridge must then leave it out"
 )
-_OF_BRIDGE: Final = re.compile("address(es)?|topic|(remote_)?(username|password|clientid)|bridge_.*")
+_OF_BRIDGE: Final = re.compile(
+    "connection|address(es)?|topic|(remote_|local_)?(username|password|clientid)|bridge_.*|(local_)?cleansession"
+    "|idle_timeout|keepalive_interval|notifications(_local_only)?|notification_topic|restart_timeout|round_robin"
+    "|start_type|threshold|try_private"
+)
 _UNIT_S: Final = {"h": 3_600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 31_536_000}
 _ADVICE: Final = {
     "persistence.*|autosave_.*": "not needed: sessions and retained messages are always stored in the data directory",
@@ -53,6 +103,13 @@ class _ConfLine(Struct):
     value: str
     is_used: bool = False
     remark: str = ""
+
+    @property
+    def may_restrict_clients(self) -> bool:
+        """Whether a listener might be more open without this line, which cannot be translated."""
+        if self.option in _TRANSLATED or _HARMLESS.fullmatch(self.option) or _OF_BRIDGE.fullmatch(self.option):
+            return False
+        return first_word(self.value)[0] not in _HARMLESS_VALUES.get(self.option, ())
 
 
 def _lines(file: Path, *, is_main: bool = True) -> Iterator[_ConfLine]:
@@ -99,6 +156,13 @@ def _logins(lines: list[_ConfLine]) -> dict[str, object]:
     return found
 
 
+def _why_closed(guards: list[_ConfLine]) -> str:
+    if [each.option for each in guards] == ["mount_point"]:
+        return _USE_PREFIX
+    options = ", ".join(dict.fromkeys(each.option for each in guards))
+    return f"it might be more open without {options}, which dep2p lacks. If that is safe, import a copy without it"
+
+
 def _listener(lines: list[_ConfLine], common: dict[str, object] | None) -> dict[str, object]:
     """Return the settings of a listener. Raises ``ValueError`` if it cannot be carried over."""
     port, host = first_word((_take(lines, "listener", "port") or "1883").partition("#")[0])
@@ -107,25 +171,37 @@ def _listener(lines: list[_ConfLine], common: dict[str, object] | None) -> dict[
         r"localhost|[\d.]+|[\da-fA-F]*:[\da-fA-F:.]+", host
     ):
         raise ValueError("it needs a TCP port, and an IP address or none")
-    if guards := [each.option for each in lines if each.option in _GUARDS and each.value != "false"]:
-        raise ValueError(_USE_PREFIX if guards == ["mount_point"] else f"{guards[0]} is not supported")
+    if guards := [each for each in lines if each.may_restrict_clients]:
+        raise ValueError(_why_closed(guards))
+    protocol = first_word(_take(lines, "protocol"))[0]
+    if protocol not in ("", "mqtt", "websockets"):
+        raise ValueError("its protocol is neither mqtt nor websockets")
     found, tls = dict(common or _logins(lines)), _files(lines, _TLS_FILES)
+    if _take(lines, "listener_allow_anonymous"):
+        found["allow_anonymous"] = _flag(lines, "listener_allow_anonymous")
+    is_required, is_user = _flag(lines, "require_certificate"), _flag(lines, "use_identity_as_username")
+    if is_user and not is_required:
+        raise ValueError("use_identity_as_username needs require_certificate")
+    if is_required and not any(tls.values()):
+        raise ValueError("client certificates need a certfile and a keyfile")
     if has_tls := any(tls.values()):
-        authority, is_required = _files(lines, {"cafile": "file"})["file"], _flag(lines, "require_certificate")
+        authority = _files(lines, {"cafile": "file"})["file"]
         if is_required and not authority:
             raise ValueError("client certificates need a cafile")
-        is_user = _flag(lines, "use_identity_as_username") and is_required
         found |= tls | {"tls_client_ca_file": authority if is_required else "", "tls_client_is_user": is_user}
     elif not host.startswith("127.") and host not in ("localhost", "::1"):
         found["allow_plain"] = True
     kinds = ("listen", "tls")
-    if _take(lines, "protocol").startswith("websockets"):
+    if protocol == "websockets":
         kinds = ("websocket", "websocket_tls")
         _leave_out([each for each in lines if each.option == "protocol"], "list the web pages that connect in origins")
     return {kinds[has_tls]: f"[{host}]:{port}" if ":" in host else f"{host}:{port}"} | found
 
 
 def _bridge(lines: list[_ConfLine]) -> dict[str, object]:
+    if any(each.option == "local_username" for each in lines):
+        _leave_out(lines, "this bridge is left out: the rights of its local_username would not apply")
+        return {}
     sent, taken, prefix = list[str](), list[str](), None
     for line in [each for each in lines if each.option == "topic"]:
         words = ["" if each == '""' else each for each in line.value.split()]
@@ -159,12 +235,20 @@ def _bridge(lines: list[_ConfLine]) -> dict[str, object]:
 
 def _listeners(lines: list[_ConfLine]) -> dict[str, object]:
     common = None if _flag(lines, "per_listener_settings") else _logins(lines)
-    own = ("listener", *_OF_LISTENER, *_GUARDS, *(() if common else _OF_LOGINS))
+    own = ("listener", *_OF_LISTENER, *(() if common else (*_OF_LOGINS, *_OF_OTHER_LOGINS)))
     groups = [[each for each in lines if each.option in ("port", "bind_address")]]
-    for line in [each for each in lines if each.option in own]:
+    common_guards: list[_ConfLine] = []
+    for line in lines:
         if line.option == "listener":
             groups.append([])
-        groups[-1].append(line)
+        if line.option in own or (line.may_restrict_clients and _OF_ONE_LISTENER.fullmatch(line.option)):
+            groups[-1].append(line)
+        elif line.may_restrict_clients:
+            common_guards.append(line)
+    if common_guards:
+        for group in (common_guards, *groups):
+            _leave_out(group, f"every listener is left out: {_why_closed(common_guards)}")
+        return {"auth": "always"}
     if all(each.option in _OF_LOGINS for each in groups[0]):
         del groups[0]
     found: dict[str, object] = {}

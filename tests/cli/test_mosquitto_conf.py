@@ -58,3 +58,37 @@ def test_a_mount_point_is_referred_to_the_prefix(tmp_path):
     found = import_mosquitto(tmp_path / "main")
     assert "listen" not in found.settings
     assert "set prefix instead" in found.remarks[-1]
+
+
+@pytest.mark.parametrize(
+    ("line", "kept"),
+    [
+        ("use_username_as_clientid false", {"listen", "websocket"}),
+        ("log_dest stdout\nmax_inflight_messages 5\nsocket_domain ipv4", {"listen", "websocket"}),
+        ("connection c\ntry_private false\ncleansession true", {"listen", "websocket"}),
+        ("use_username_as_clientid true", {"websocket"}),
+        ("socket_domain ipv6", {"websocket"}),
+        ("protocol http_api", {"websocket"}),
+        ("use_identity_as_username true", {"websocket"}),
+        ("require_certificate true", {"websocket"}),
+        ("listener_allow_anonymous false", {"listen"}),
+        ("per_listener_settings true\nplugin /acl.so", {"websocket"}),
+        ("per_listener_settings true\nglobal_plugin /acl.so", set()),
+        ("plugin /acl.so", set()),
+        ("clientid_prefixes secure-", set()),
+        ("option_of_a_later_mosquitto false", set()),
+    ],
+)
+def test_only_harmless_options_leave_a_listener_open(tmp_path, line, kept):
+    (tmp_path / "main").write_text(f"allow_anonymous true\nlistener 1\n{line}\nlistener 2\nprotocol websockets")
+    found = import_mosquitto(tmp_path / "main")
+    assert found.settings.keys() & {"listen", "websocket"} == kept
+    assert any("listener is left out" in each for each in found.remarks) == (len(kept) < 2)
+
+
+@pytest.mark.parametrize("line", ["plugin /acl.so", "use_username_as_clientid true"])
+def test_the_default_listener_is_left_out_too(tmp_path, line):
+    (tmp_path / "main").write_text(line)
+    found = import_mosquitto(tmp_path / "main")
+    assert "listen" not in found.settings
+    assert f"more open without {line.split()[0]}" in found.remarks[0]
