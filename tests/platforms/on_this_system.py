@@ -249,6 +249,14 @@ def test_folders_names_and_ports(top):
     assert (user_data_dir("unused", {"LOCALAPPDATA": str(top)}) == top / "unused") == IS_WINDOWS
 
 
+def test_a_listener_gets_its_port_again_while_an_old_connection_lingers():
+    with listen_tcp("127.0.0.1", 0, 1) as first, socket.create_connection(address := first.getsockname()):
+        first.accept()[0].close()
+        first.close()
+        with listen_tcp(*address, 1) as second:
+            assert second.getsockname() == address
+
+
 if __name__ == "__main__":  # presses Ctrl-C in the console of a Windows process
     kernel = ctypes.windll.kernel32
     kernel.FreeConsole()

@@ -23,12 +23,13 @@ _DARWIN_UNSENT_BYTES: Final = 0x1024
 """SO_NWRITE of sys/socket.h."""
 REUSE_PORT: Final[int] = getattr(socket, "SO_REUSEPORT", 0)
 """0 where sockets cannot share a port."""
-OWN_PORT: Final[tuple[int, int, int]] = (
-    socket.SOL_SOCKET,
-    getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR),
-    1,
-)
-"""The option with which a restarted listener gets its port again, and no other program shares it."""
+OWN_PORT: Final[tuple[int, int, int]] = (socket.SOL_SOCKET, socket.SO_REUSEADDR, int(not IS_WINDOWS))
+"""The option with which a restarted listener gets its port again, and no other account shares it.
+
+Windows does both by default. There SO_REUSEADDR would let others take the port, and SO_EXCLUSIVEADDRUSE can refuse a
+restart for as long as a connection of the last run lingers. The latter would only add that programs of the same account
+cannot bind one address beside a wildcard listener. See Microsoft's "Using SO_REUSEADDR and SO_EXCLUSIVEADDRUSE".
+"""
 
 
 def unix_family() -> int:
