@@ -8,6 +8,7 @@ import typer
 from dep2p.base.loading.distributions import HAS_NODE
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.render import table
+from dep2p.config.environment import CHECK_FILE_ONLY
 
 FileOption = Annotated[Path | None, typer.Option("--config", help="Read this file instead of the default one.")]
 
@@ -36,11 +37,19 @@ def check_config(
     given: Annotated[
         Path | None, typer.Argument(help="The file; by default the one the daemon reads.", metavar="[FILE]")
     ] = None,
+    file_only: Annotated[
+        bool,
+        typer.Option(
+            "--file-only",
+            envvar=CHECK_FILE_ONLY,
+            help="Check only the keys and their values, not whether a daemon could start on this machine.",
+        ),
+    ] = False,
 ) -> None:
     """Check the settings, and the files and addresses that they name. Exit status 2 if the daemon would refuse them."""
     config = run.config(file=given)
     warnings = list(config.warnings)
-    if HAS_NODE:
+    if HAS_NODE and not file_only:
         from dep2p.daemon.preflight import certificate_warnings, check_start
 
         check_start(config)
@@ -99,7 +108,14 @@ def register(app: typer.Typer) -> None:
         examples=[("dep2p config show --origin", "each value with the flag, variable or file that set it")],
         notes="Flags override DEP2P_* variables, which override the file, which overrides the defaults.",
     )(show_config)
-    command(sub, "check", examples=[("dep2p config check ./config.toml", "before a restart")])(check_config)
+    command(
+        sub,
+        "check",
+        examples=[
+            ("dep2p config check ./config.toml", "before a restart"),
+            ("dep2p config check --file-only ./config.toml", "on a build machine"),
+        ],
+    )(check_config)
     command(sub, "path", examples=[("dep2p config path", "the file that the daemon reads")])(config_path)
     command(sub, "example", examples=[("dep2p config example", "a commented file to start from")])(example_config)
     command(sub, "variables", examples=[("dep2p config variables", "each with its setting or purpose")])(list_variables)

@@ -12,11 +12,13 @@ CONTEXT: Final = "DEP2P_CONTEXT"
 CONFIG: Final = "DEP2P_CONFIG"
 DATA_DIR: Final = "DEP2P_DATA_DIR"
 CONTROL_SOCKET: Final = "DEP2P_CONTROL_SOCKET"
+CHECK_FILE_ONLY: Final = "DEP2P_CHECK_FILE_ONLY"
 
 RESERVED: Final[Mapping[str, str]] = {
     SOCKET: "the control socket: where the daemon listens, and where programs and commands find it",
     CONTEXT: "the context that programs and commands use",
     CONFIG: "the configuration file",
+    CHECK_FILE_ONLY: "1 makes `config check` act as with `--file-only`",
     "DEP2P_TRACEBACK": "1 prints the traceback of an internal error",
     "DEP2P_PEER": "set by `reply --command` for its program",
     "DEP2P_NAME": "set by `reply --command` for its program",
