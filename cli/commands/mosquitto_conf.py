@@ -307,12 +307,13 @@ def import_mosquitto(file: Path) -> MosquittoImport:
         elif bridges and _OF_BRIDGE.fullmatch(line.option):
             bridges[-1].append(line)
     settings = _listeners(lines) | dict(_limits(lines)) | (_bridge(bridges[0]) if bridges else {})
+    settings["failover"] = False  # the users of two Mosquittos have nothing to do with each other
     for group in bridges[1:]:
         _leave_out(group, "a daemon has one bridge; members of a realm need none between them")
     for line in [each for each in lines if not (each.is_used or each.remark)]:
         advice = (text for options, text in _ADVICE.items() if re.fullmatch(options, line.option))
         line.remark = next(advice, "not carried over: dep2p has no such setting or value")
     return MosquittoImport(
-        {key: value for key, value in settings.items() if value or key == "bridge_tls"},
+        {key: value for key, value in settings.items() if value or key in ("bridge_tls", "failover")},
         [f"{each.place}: {each.option}: {each.remark}" for each in lines if each.remark],
     )

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from dep2p.cli.commands.queue.options import YesOption, ask
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.render import table
@@ -54,6 +55,27 @@ def _backlog_cells(receiver: "MqttClientSummary | MqttSiteSummary") -> list[str]
     return [str(receiver.backlog), str(receiver.dropped), one_line(filters_text(receiver.subscriptions)) or "-"]
 
 
+def end_session(
+    run: Invocation,
+    client_id: Annotated[str, typer.Argument(help="The client id.", metavar="CLIENT")],
+    login: Annotated[
+        str | None,
+        typer.Option("--login", metavar="LOGIN", help="Its TOKEN in `mqtt clients`, if several sessions have the id."),
+    ] = None,
+    yes: YesOption = False,
+) -> None:
+    """End a client's session, with its subscriptions and the messages that wait for it."""
+    from dep2p.api.control.mqtt import EndMqttSession, MqttSessionEnded
+
+    ask(run, f"End the session of {client_id!r}, and drop its waiting messages?", yes=yes)
+    call = EndMqttSession(client_id=client_id, login="" if login == "-" else login)
+    ended = run.with_transport(lambda transport: transport.ask("POST", "/v1/mqtt/end-session", MqttSessionEnded, call))
+    if run.json:
+        run.emit(ended)
+    else:
+        run.print(f"ended the session of {client_id!r}; messages lost: {ended.lost:,}")
+
+
 def import_settings(
     run: Invocation, file: Annotated[Path, typer.Argument(help="Mosquitto's configuration.", metavar="FILE")]
 ) -> None:
@@ -71,7 +93,7 @@ def import_settings(
 
 def register(app: typer.Typer) -> None:
     """Add the group ``mqtt``."""
-    mqtt = group(app, "mqtt", "Inspect the MQTT listener, or move from Mosquitto.")
+    mqtt = group(app, "mqtt", "Manage the MQTT listener's sessions, or move from Mosquitto.")
     command(
         mqtt,
         "import",
@@ -85,3 +107,10 @@ def register(app: typer.Typer) -> None:
         notes="A site is another member with an MQTT listener. The backlog counts unacknowledged messages. With --json "
         "the list also has all subscriptions, the bytes of each backlog, and the expiry of each session.",
     )(clients)
+    command(
+        mqtt,
+        "end-session",
+        examples=[("dep2p mqtt end-session plug-1 --login user:shared", "after the device has got a login of its own")],
+        notes="It needs full control of the daemon. A connected client is disconnected, its will is published, and it "
+        "may connect again. `dep2p losses` records the dropped messages.",
+    )(end_session)

@@ -61,6 +61,9 @@ class MqttConfig:
     and cannot reach other topics."""
     local_topics: tuple[str, ...] = ()
     """MQTT filters, such as "camera/#", whose messages and retained values stay among this daemon's clients."""
+    failover: bool = True
+    """Take clients with the same user name and client id at two sites for one device, whose later connection ends its
+    earlier session. Turn it off if each site has its own users."""
     failover_sites: tuple[str, ...] = ()
     """Peer ids of the sites that serve the same clients. A client that connects to one of them ends its session here,
     if it has the same client id and login. If it is empty, only users of password files and certificates fail over."""

@@ -75,7 +75,7 @@ class BrokerSpace:
         """While a trace is on, the id of the pub/sub message that is being passed on."""
         self.on_room: Callable[[str, float], None] = lambda _share, _now: None
         """Called with a shared subscription and the time, when one of its workers may have room again."""
-        self.on_unread: Callable[[str], None] = lambda _client_id: None
+        self.on_unread: Callable[[str], None] = lambda _key: None
         """Asks for the next page of a session's backlog."""
         self.backlog_bytes_max = backlog_bytes_max
         self.free_bytes: int = bytes_max

@@ -15,7 +15,7 @@ from dep2p.protocols.mqtt.federation import Federation, counted_from, random_id
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import FilterOptions, MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
-from dep2p.protocols.mqtt.session import MqttSession, SessionRecord
+from dep2p.protocols.mqtt.session import MqttSession, SessionRecord, namesake_key
 from dep2p.protocols.mqtt.site import SHARES_MAX, MqttSite
 from dep2p.protocols.mqtt.topics import TopicFilter, is_hidden, is_local, parse_filter
 from dep2p.protocols.queues.records import MessageRow
@@ -89,9 +89,8 @@ class MqttBroker:
         self, client_id: str, access: ClientAccess, is_clean: bool, expiry_s: int, now: float
     ) -> tuple[MqttSession, bool]:
         """Return a client's session, and whether it existed. Closes its previous connection. Raises MqttError."""
-        if (old := self.sessions.get(client_id)) is not None:
-            if access.token and access.token != old.record.token and self.rights_of(old.record.token) is not None:
-                raise MqttError(ReasonCode.NOT_AUTHORIZED, "the client id belongs to another token: choose another id")
+        key = self._key_for(client_id, access.token)
+        if (old := self.sessions.get(key)) is not None:
             if old.outlet is not None:
                 old.outlet.close(MqttError(ReasonCode.SESSION_TAKEN_OVER, "another client uses the same client id"))
                 self.detach(old, now)
@@ -105,12 +104,10 @@ class MqttBroker:
             self._end_revoked(now)
             if not self._has_room(access.token):
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "there are too many sessions: raise mqtt.sessions_max")
-        session = self.sessions.get(client_id)
+        session = self.sessions.get(key)
         if session is None:
             partition = self.space.journal.new_partition() if expiry_s else 0
-            session = self.add(
-                client_id, SessionRecord(access.token, access.rights.to_wire(), partition), access.rights
-            )
+            session = self.add(key, SessionRecord(access.token, access.rights.to_wire(), partition), access.rights)
             session.is_unused = True
         elif session.rights != access.rights:
             self._change_rights(session, access.rights)
@@ -122,6 +119,20 @@ class MqttBroker:
         session.record.expiry_s, session.record.is_restored = expiry_s, False
         return session, is_present
 
+    def _key_for(self, client_id: str, login: str) -> str:
+        """Choose a client's session, so that no login reads or ends that of another valid one. Raises MqttError."""
+        own_key, holder = namesake_key(client_id, login), self.sessions.get(client_id)
+        if own_key in self.sessions:
+            return own_key
+        if holder is None or holder.record.token == login:
+            return client_id
+        has_full_access, is_abandoned = not login, self.rights_of(holder.record.token) is None
+        if has_full_access or is_abandoned:
+            return client_id
+        if holder.outlet is not None or client_id.startswith("$"):  # such as $bridge
+            raise MqttError(ReasonCode.NOT_AUTHORIZED, "another login is using the client id: choose another id")
+        return own_key
+
     def _has_room(self, token: str) -> bool:
         """No token gets more sessions than stay free, or a device with ever new client ids would lock all out."""
         held = len(self._by_token.get(token, ())) if token else 0
@@ -132,12 +143,12 @@ class MqttBroker:
             for session in [each for each in self._by_token[token] if each.outlet is None]:
                 self.space.lose("messages_dropped_denied", self.end(session, now))
 
-    def add(self, client_id: str, record: SessionRecord, rights: RightSet) -> MqttSession:
+    def add(self, key: str, record: SessionRecord, rights: RightSet) -> MqttSession:
         """Add a new or a stored session."""
         prefix = self.space.prefix
         filters = {prefix.filter(text, record.prefix): options for text, options in record.filters.items()}
         record = replace(record, filters={}, prefix=prefix.text)
-        session = self.sessions[client_id] = MqttSession(self.space, client_id, record, rights)
+        session = self.sessions[key] = MqttSession(self.space, key, record, rights)
         self._by_token.setdefault(record.token, {})[session] = None
         for text, options in filters.items():
             try:
@@ -219,6 +230,15 @@ class MqttBroker:
         if not session.is_over:
             self.space.lose("messages_dropped_client_moved", self.end(session, now))
 
+    def end_by_order(self, session: MqttSession, now: float) -> int:
+        """End a session and its connection for an operator. Return how many messages are lost with it."""
+        if session.outlet is not None:
+            session.outlet.close(MqttError(ReasonCode.ADMINISTRATIVE_ACTION, "an operator has ended the session"))
+            session.attach(None)
+        lost = self.end(session, now)
+        self.space.lose("messages_dropped_by_operator", lost)
+        return lost
+
     def _presence_changed(self, session: MqttSession, now: float) -> None:
         for text in session.record.filters:
             if (group := self._table.groups.get(text)) is not None:
@@ -260,7 +280,7 @@ class MqttBroker:
 
     def end(self, session: MqttSession, now: float, *, only_jobs: bool = False) -> int:
         """Delete a session that has no connection. Return how many of its messages no client has confirmed or gets."""
-        del self.sessions[session.client_id]
+        del self.sessions[session.key]
         del self._by_token[session.record.token][session]
         if not self._by_token[session.record.token]:
             del self._by_token[session.record.token]

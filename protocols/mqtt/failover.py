@@ -8,7 +8,7 @@ from cachetools import FIFOCache
 
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.passwords import USER_PREFIX
-from dep2p.protocols.mqtt.session import MqttSession
+from dep2p.protocols.mqtt.session import MqttSession, namesake_key
 from dep2p.protocols.mqtt.site import MqttSite, SiteUpdate, StampedLogin
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind, includes
@@ -16,6 +16,10 @@ from dep2p.protocols.rights.right_set import EVERY_NAME, RightKind, includes
 MOVED_KEY: Final = "moved"
 _PLACES_MAX: Final = 131_072
 _LEFT_NAMES_MAX: Final = 1_024
+_CONTESTED_MAX: Final = 4_096
+_CONTEST_MOVES: Final = 3
+_CONTEST_S: Final = 600.0
+"""A client that loses a live connection so often within this time is probably two clients."""
 _NEWS_S: Final = 60.0
 """For so long after a client has moved, publishers may still send its messages to both sites."""
 
@@ -35,6 +39,9 @@ class Failover:
         self._end = end
         self._realm = dispatch.realm
         self._journal = dispatch.space.journal
+        self._counts = dispatch.space.counts
+        self._displaced = FIFOCache[str, list[float]](_CONTESTED_MAX)
+        """By the key of a session: the last times at which another site has ended its connection."""
         self._places = FIFOCache[int, tuple[float, MqttSite | None]](_PLACES_MAX)
         """For a hub: when and where each user's client last connected, by a hash. None stands for this site."""
         self.scope: str | None = None
@@ -72,6 +79,9 @@ class Failover:
             room_bytes -= len((client_id + stamped[0]).encode()) + 16
         while site.lacks_clients and room_bytes > 0:
             if (session := self._sessions.get(site.lacks_clients.popitem()[0])) is not None:
+                if session.client_id in update.clients:  # an update has room for one login of each id
+                    site.lacks_clients[session.key] = None
+                    return
                 update.clients[session.client_id] = session.record.token, session.record.connected_at_s
                 room_bytes -= len((session.client_id + session.record.token).encode()) + 16
 
@@ -91,10 +101,21 @@ class Failover:
 
     def _end_older(self, client_id: str, login: str, at_s: float, now: float) -> None:
         self._latest_s = max(self._latest_s, at_s)
-        session = None if client_id.startswith("$") else self._sessions.get(client_id)  # each site has a $bridge
+        if client_id.startswith("$"):  # each site has a $bridge
+            return
+        session = self._sessions.get(namesake_key(client_id, login)) or self._sessions.get(client_id)
         if session is not None and session.record.token == login and session.record.connected_at_s < at_s:
             self._note_left((name for text in session.record.filters for name in parse_filter(text).names), now)
+            if session.outlet is not None:
+                self._note_displaced(session, now)
             self._end(session, now)
+
+    def _note_displaced(self, session: MqttSession, now: float) -> None:
+        recent = [at_s for at_s in self._displaced.get(session.key, ()) if now - at_s <= _CONTEST_S]
+        recent.append(now)
+        self._displaced[session.key] = recent[-_CONTEST_MOVES:]
+        if len(recent) >= _CONTEST_MOVES:
+            self._counts["clients_displaced"] += 1
 
     def restore(self, names: Iterable[str], now: float) -> None:
         """Take what `_note_left` has stored. Publishers expect a site's subscriptions back for a while."""

@@ -134,7 +134,7 @@ class Federation:
         """Tell the sites between which clients fail over about a connection."""
         for site in self.sites.values():
             if self._failover.must_tell(site, session):
-                site.lacks_clients[session.client_id] = None
+                site.lacks_clients[session.key] = None
                 self._realm.wake(site)
 
     def ask_about_jobs(self, now: float) -> None:

@@ -25,7 +25,7 @@ from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, REF
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage
-from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord
+from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord, client_id_of
 from dep2p.protocols.mqtt.site import POSITION_KEY, SITE_KEY, SiteRecord
 from dep2p.protocols.mqtt.waiting_jobs import JOBS_KEY
 from dep2p.protocols.queues.records import MessageRow
@@ -84,9 +84,9 @@ class StoredBroker:
                 for shared in (self.payloads[backlog.shared[seq]] for seq in backlog.entries if seq in backlog.shared):
                     shared.data = shared.data or stored_payload(read(shared.partition)[2])
 
-    def progress_of(self, client_id: str) -> SessionProgress:
+    def progress_of(self, key: str) -> SessionProgress:
         """Return the progress of a session."""
-        stored = self.definitions.get(PROGRESS_KEY + client_id)
+        stored = self.definitions.get(PROGRESS_KEY + key)
         return decode(stored, type=SessionProgress) if stored else SessionProgress()
 
     def _backlog(self, log: StoredLog, progress: SessionProgress | None) -> StoredBacklog:
@@ -179,7 +179,7 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
             record = decode(value, type=SessionRecord)
             rights = RightSet(record.rights).for_name(record.token) if record.token else ALL_RIGHTS
             if ":" in record.token:  # not a token, so its rights come from the settings
-                rights = broker.rights_of(record.token, name) or rights
+                rights = broker.rights_of(record.token, client_id_of(name)) or rights
             session = broker.add(name, record, rights)
             session.is_stored = True
             session.progress = stored.progress_of(name)

@@ -39,6 +39,16 @@ _RECEIVED_ID_BYTES: Final = 64
 _NO_IDS: Final = frozenset[int]()
 
 
+def namesake_key(client_id: str, login: str) -> str:
+    """Return the key of a session whose client id was taken by another login. MQTT allows no NUL in a client id."""
+    return f"{client_id}\0{login}"
+
+
+def client_id_of(key: str) -> str:
+    """Return the client id in a `MqttSession.key`."""
+    return key.partition("\0")[0]
+
+
 def digest_of(message: MqttMessage) -> int:
     """Return what tells a new message from an old one with the same id, as a snapshot that was put back may have."""
     return crc32(message.payload, crc32(message.topic))
@@ -53,7 +63,7 @@ class SessionRecord(Struct):
     """The stored state of a session that changes rarely."""
 
     token: str
-    """The name of the token that owns the client id; empty without one."""
+    """The name of the token that owns the session; empty without one."""
     rights: list[str] = []
     partition: int = 0
     expiry_s: int = 0
@@ -86,11 +96,13 @@ class SessionProgress(Struct):
 
 
 class MqttSession:
-    """The state of one client id."""
+    """The state of one client id and login."""
 
-    def __init__(self, space: BrokerSpace, client_id: str, record: SessionRecord, rights: RightSet) -> None:
+    def __init__(self, space: BrokerSpace, key: str, record: SessionRecord, rights: RightSet) -> None:
         self._space = space
-        self.client_id = client_id
+        self.key = key
+        """Names it in the broker and the store, for its whole life: the client id, or else its `namesake_key`."""
+        self.client_id: str = client_id_of(key)
         self.record = record
         self.rights = rights
         self.backlog: MqttBacklog = MqttBacklog(space, record.partition, record.token)
@@ -153,14 +165,14 @@ class MqttSession:
         self.count_state()
         was_stored, self.is_stored = self.is_stored, bool(self.backlog.partition or self.record.will)
         if self.is_stored or was_stored:
-            self._space.journal.put(SESSION_KEY + self.client_id, (lambda: self.record) if self.is_stored else None)
+            self._space.journal.put(SESSION_KEY + self.key, (lambda: self.record) if self.is_stored else None)
             return self._space.journal.ticket
         return 0
 
     def save_progress(self, *, is_urgent: bool = True) -> None:
         """Store the progress of a persistent session."""
         if self.backlog.partition:
-            self._space.journal.put(PROGRESS_KEY + self.client_id, self._progress, is_urgent=is_urgent)
+            self._space.journal.put(PROGRESS_KEY + self.key, self._progress, is_urgent=is_urgent)
 
     def _progress(self) -> SessionProgress:
         self.progress.holes = self.backlog.holes
@@ -169,7 +181,7 @@ class MqttSession:
     def discard(self) -> None:
         """Remove the session from memory and from the store."""
         if self.backlog.partition:
-            self._space.journal.put(PROGRESS_KEY + self.client_id, None)
+            self._space.journal.put(PROGRESS_KEY + self.key, None)
             for seq in sorted({*self.backlog.entries, *(self._traced or ())} - self.progress.released.keys()):
                 if seq in self.backlog.entries or self.backlog.is_unread(seq):
                     self._report_dropped(seq, "session ended")
@@ -277,7 +289,7 @@ class MqttSession:
             if seq > backlog.last or seq - backlog.floor > PACKET_ID_MAX:
                 return
             if backlog.unread and backlog.is_unread(seq):
-                self._space.on_unread(self.client_id)
+                self._space.on_unread(self.key)
                 return
             self._cursor = seq
             if (entry := backlog.entries.get(seq)) is not None:

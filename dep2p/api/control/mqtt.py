@@ -1,5 +1,6 @@
 """The clients of a daemon's MQTT listener, and its links to other sites."""
 
+from dep2p.api.control.calls import Call
 from dep2p.api.control.reply import Reply
 from dep2p.types import PeerId
 
@@ -64,6 +65,23 @@ class MqttClientList(Reply, frozen=True, kw_only=True):
     """None if the listener is off."""
     clients: tuple[MqttClientSummary, ...]
     sites: tuple[MqttSiteSummary, ...]
+
+
+class EndMqttSession(Call, frozen=True, kw_only=True):
+    """End one session of this daemon."""
+
+    client_id: str
+    login: str | None = None
+    """The session's ``token``; needed only if several sessions have the client id."""
+
+
+class MqttSessionEnded(Reply, frozen=True, kw_only=True):
+    """A session that was ended."""
+
+    client_id: str
+    login: str
+    lost: int
+    """The messages that were waiting for it, and that no other worker has taken."""
 
 
 def filters_text(filters: tuple[str, ...]) -> str:

@@ -19,6 +19,7 @@ _CAUSES: Final = {
     "messages_dropped_site_gone": "their site has left, or did not return",
     "messages_dropped_session_expired": "their session expired, or the last client left their shared subscription",
     "messages_dropped_client_moved": "their client moved to another site, where it got only what was published later",
+    "messages_dropped_by_operator": "their session was ended with `dep2p mqtt end-session`",
     "messages_dropped_too_large": "they exceeded their client's maximum packet size",
     "messages_dropped_refused": "their client, or the broker behind the bridge, refused them",
     "messages_dropped_worker_gone": "their worker ended its session, and no other could take them, as at QoS 2",
@@ -34,6 +35,7 @@ class DroppedMessages:
         self._recorder = DropRecorder(place, MQTT_MESSAGES, on_loss)
         self._writes = TokenBucket(1 / 60, burst=20)
         self._lines = TokenBucket(1, burst=1_000)
+        self._recording = trio.Lock()
         space.on_left_behind = self._name_client
 
     def _name_client(self, client_id: str, count: int) -> None:
@@ -41,10 +43,11 @@ class DroppedMessages:
         if not self._lines.take(trio.current_time()):
             _logger.warning("the session of the MQTT client %r has ended; messages lost: %d", client_id, count)
 
-    async def record(self, *, is_last: bool = False) -> None:
+    async def record(self, *, is_urgent: bool = False) -> None:
         """Record the new drops."""
-        if self._space.unrecorded_drops and (is_last or not self._writes.take(trio.current_time())):
-            for counter, count in list(self._space.unrecorded_drops.items()):
-                with trio.CancelScope(shield=True):
-                    if await self._recorder.record(_CAUSES.get(counter, counter), count):
-                        self._space.add_drops(counter, -count)
+        if self._space.unrecorded_drops and (is_urgent or not self._writes.take(trio.current_time())):
+            with trio.CancelScope(shield=True):
+                async with self._recording:
+                    for counter, count in list(self._space.unrecorded_drops.items()):
+                        if await self._recorder.record(_CAUSES.get(counter, counter), count):
+                            self._space.add_drops(counter, -count)

@@ -37,6 +37,8 @@ def mqtt_certificate(config: MqttConfig, data_dir: Path) -> ListenerCertificate 
     certificate = ListenerCertificate("mqtt", config.tls_cert_file, config.tls_key_file, data_dir)
     if config.allow_anonymous and config.auth == "always":
         raise ConfigError('[mqtt] allow_anonymous contradicts auth = "always". Remove one of them.')
+    if config.failover_sites and not config.failover:
+        raise ConfigError("[mqtt] failover_sites contradicts failover = false. Remove one of them.")
     if config.tls_client_is_user and not config.tls_client_ca_file:
         raise ConfigError("[mqtt] tls_client_is_user needs tls_client_ca_file, the authority of the certificates.")
     if config.tls_client_ca_file and not (config.tls or config.websocket_tls):

@@ -106,7 +106,8 @@ class RealmBroker:
         self.broker.federation.on_released = self._on_released
         self.broker.dispatch.on_retained = self._on_retained
         self.broker.failover.peers = frozenset(map(parse_peer_id, config.failover_sites))
-        if (config.password_file or config.tls_client_is_user) and not config.failover_sites:
+        has_users = config.password_file or config.tls_client_is_user
+        if config.failover and has_users and not config.failover_sites:
             self.broker.failover.scope = config.prefix
         self._links = SiteLinks(
             joined, self.broker, self.store, self._feed.interest, self.publisher.backlog_of, self.clock
@@ -158,8 +159,15 @@ class RealmBroker:
             self._winners.close(self.clock())
             self._late.close()
             self.broker.space.journal.commit_trims()
-            await self._dropped.record(is_last=True)
+            await self._dropped.record(is_urgent=True)
             await self.store.commit.aclose()
+
+    async def end_session(self, session: MqttSession) -> int:
+        """Do `MqttBroker.end_by_order`, and wait until that and its loss are on disk."""
+        lost = self.broker.end_by_order(session, self.clock())
+        await self.store.wait(self.broker.space.journal.ticket)
+        await self._dropped.record(is_urgent=True)
+        return lost
 
     async def _keep_time(self) -> None:
         while True:

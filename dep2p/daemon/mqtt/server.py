@@ -319,7 +319,8 @@ class MqttServer:
             self.counts["connections_refused_full"] += 1
         elif reason is ReasonCode.SERVER_UNAVAILABLE:
             self.counts["connections_refused_unavailable"] += 1
-        else:  # any stranger can cause the second, so `check` does not show it
+        elif reason is not ReasonCode.ADMINISTRATIVE_ACTION:
+            # Any stranger can cause the second, so `check` does not show it.
             self.counts["packets_refused" if was_accepted else "connections_denied"] += 1
 
     def _log(self, client: str, error: MqttError, kind: str = "errors") -> None:

@@ -79,9 +79,9 @@ class BrokerStore:
             yield from page
             seq = page[-1].seq
 
-    def want_page(self, client_id: str) -> None:
+    def want_page(self, key: str) -> None:
         """Have `read_pages` serve a session."""
-        self._unread[client_id] = None
+        self._unread[key] = None
         self._has_unread.wake_all()
 
     async def read_pages(self, broker: MqttBroker, clock: Callable[[], float]) -> None:
@@ -107,7 +107,7 @@ class BrokerStore:
                 return True
         except (StoreError, msgspec.DecodeError):
             broker.space.counts["commits_failed"] += 1
-        self.want_page(session.client_id)
+        self.want_page(session.key)
         return False
 
     def _page(self, partition: int, seqs: range, shared: list[int]) -> tuple[list[MessageRow], dict[int, bytes]]:

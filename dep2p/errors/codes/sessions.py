@@ -62,4 +62,12 @@ SESSION_ROWS: Final = (
         409,
         EXIT_FAILED,
     ),
+    ErrorInfo(
+        "D5150",
+        "no such MQTT session",
+        "This daemon has no session with that client id and login. A session stays at the site where it began.",
+        "List the sessions with `dep2p mqtt clients`.",
+        404,
+        EXIT_NOT_FOUND,
+    ),
 )

@@ -107,9 +107,9 @@ async def test_one_token_cannot_take_all_sessions_and_a_revoked_one_gives_them_u
         assert await reasons(good, "y") == [0]
 
 
-@pytest.mark.parametrize(("auth", "reason"), [("auto", 0x87), ("always", 0)])
-async def test_a_client_keeps_its_id_when_tokens_become_necessary(autojump_clock, tmp_path, auth, reason):
+@pytest.mark.parametrize(("auth", "sessions"), [("auto", 2), ("always", 1)])
+async def test_a_client_keeps_its_id_when_tokens_become_necessary(autojump_clock, tmp_path, auth, sessions):
     async with open_sites(tokens=TokenTable(tmp_path / "tokens"), auth=auth) as (site,):
         await (await site.connect("device", stream=site.open(needs_token=False), **PERSISTENT)).drop()
         client = await site.connect("device", password=await issue(site, "device", "publish"), **PERSISTENT)
-        assert (client.reason, client.has_session) == (reason, 0)
+        assert (client.reason, client.has_session, len(site.server.clients())) == (0, 0, sessions)

@@ -57,6 +57,7 @@ ROUTES = {
             *(f"POST {_REALM}/{part}" for part in ("proposals", "authority")),
             *(f"DELETE {_REALM}{part}" for part in ("", "/members/{peer}", "/invites/{invite}")),
             "POST /v1/realms",
+            "POST /v1/mqtt/end-session",
             "POST /v1/peers/{peer}/ping",
             "POST /v1/trace/start",
             "POST /v1/trace/stop",

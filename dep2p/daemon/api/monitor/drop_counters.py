@@ -504,7 +504,13 @@ SHOWN: Final = (
     ShownCounters(
         "mqtt_messages_dropped_client_moved", "drops", "topics",
         "MQTT messages were dropped because their client moved to another site, and sessions do not move",
-        "Retain what such a client must not miss, or keep it at one site.",
+        "Retain what such a client must not miss, or keep it at one site. If these are different devices, set "
+        "mqtt.failover = false.",
+    ),
+    ShownCounters(
+        "mqtt_clients_displaced", "refusals", "log",
+        "MQTT clients with the same id and login keep displacing each other between two sites",
+        "The log names them. Give each its own client id, or set mqtt.failover = false to keep sessions at their site.",
     ),
     ShownCounters(
         "mqtt_messages_dropped_overtaken", "drops", "topics",

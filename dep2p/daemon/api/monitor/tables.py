@@ -398,9 +398,12 @@ def _in_mqtt(name: str) -> str:
 
 
 def _mqtt_clients(at: TableReading) -> Iterator[AnyRow]:
+    seen = set[str]()
     for each in () if at.control.mqtt is None else at.control.mqtt.clients():
+        key = f"{each.client_id} ({each.token})" if each.client_id in seen else each.client_id
+        seen.add(key)
         yield rows.MqttClientRow(
-            key=each.client_id,
+            key=key,
             name=each.client_id,
             state="connected" if each.connected else "away",
             subscriptions=filters_text(each.subscriptions),
