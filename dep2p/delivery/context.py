@@ -13,6 +13,7 @@ from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.limits import Limits
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.admission import LogAdmission
+from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.gaps import DropReports, GapReports
 from dep2p.delivery.journal import Journal
 from dep2p.errors import SealedContentError
@@ -44,6 +45,8 @@ class DeliveryGate(RealmGate, Protocol):
 
     def subscribe_verified(self, on_verified: Callable[[Connection], None]) -> Callable[[], None]: ...
 
+    def clock_offsets_ms(self) -> list[int]: ...
+
     @property
     def topology(self) -> Topology: ...
 
@@ -67,6 +70,8 @@ class DeliveryContext:
     """The size of the waiting messages that are in memory, in all lanes."""
     notes: dict[str, bytes] = field(default_factory=dict[str, bytes])
     """Small values that are stored with the log. Change them by `note`."""
+    ages: MessageAges = field(init=False)
+    """Set when the log is restored."""
     gaps: GapReports = field(init=False)
     drops: DropReports = field(init=False)
     zstd: Zstd = field(init=False)

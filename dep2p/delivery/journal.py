@@ -161,6 +161,7 @@ class _Changes:
         following.batch.cleared[:0] = batch.cleared
         following.batch.lost[:0] = batch.lost
         following.batch.forgotten[:0] = batch.forgotten
+        following.batch.forgotten_peers[:0] = batch.forgotten_peers
         if isinstance(error, StoreError) and error.is_about_batch and not refused:
             logger.error("cannot store the delivery state of %d senders: %s", len(batch.inboxes), error)
         else:
@@ -214,6 +215,10 @@ class Journal:
         """See `DeliveryStore.read`."""
         return await self._commits.read(lambda: self.store.read(realm, lane, numbers, items_max, bytes_max))
 
+    async def read_lost(self, realm: str, peer: str, after: int) -> list[LostMessage]:
+        """See `DeliveryStore.read_lost`."""
+        return await self._commits.read(lambda: self.store.read_lost(realm, peer, after))
+
     async def stage_backup(self) -> BinaryIO:
         """Return a copy of the store as an open file without a name. Raises StoreError."""
         if not isinstance(self.store, SqliteDeliveryStore):
@@ -254,6 +259,16 @@ class Journal:
     def remove_all(self, realm: str, lane: str, numbers: Iterable[int]) -> None:
         """Remove acknowledged messages soon. If a crash brings them back, their receiver recognises them."""
         self._changed(is_lazy=True).removed += [(realm, lane, number) for number in numbers]
+
+    def keep_lost(self, realm: str, message: LostMessage) -> None:
+        """Store a lost message."""
+        self._changed().lost.append((realm, message))
+
+    def clear_lost(self, realm: str, peer: str) -> None:
+        """Keep none of a receiver's lost messages."""
+        batch = self._changed()
+        batch.lost = [(its_realm, each) for its_realm, each in batch.lost if (its_realm, each.peer) != (realm, peer)]
+        batch.forgotten_peers.append((realm, peer))
 
     def forget_lost(self, realm: str, messages: Iterable[LostMessage]) -> None:
         """Keep these lost messages no more."""

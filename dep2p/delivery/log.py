@@ -18,8 +18,10 @@ import trio
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.token_bucket import TokenBucket
+from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.entry import LogEntry, SingleEntry
+from dep2p.delivery.lost_list import EXPIRED_WHILE_OFF, LostList
 from dep2p.delivery.receipts import EXPENDABLE, UNSTORED, Receipt, Statuses
 from dep2p.delivery.sender import HeldParcels, LaneUploads, PeerSender, window_items
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
@@ -37,7 +39,7 @@ from dep2p.protocols.delivery.lanes import (
     lane_key,
     split_key,
 )
-from dep2p.protocols.delivery.lost import LostMessage, LostMessages
+from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -78,7 +80,7 @@ class MessageLog:
         self.parcels: Callable[[], HeldParcels]
         self.lanes: dict[str, PeerSender] = {}
         """By `lane_key`."""
-        self.lost: LostMessages = LostMessages(limits.delivery_lost_items_max, limits.delivery_lost_bytes_max)
+        self.lost: LostList = LostList(context)
         self.watchers: dict[Statuses, None] = {}
         self.policy: DeliveryPolicy = DeliveryPolicy(
             ack_timeout_s=limits.delivery_ack_timeout_s,
@@ -107,6 +109,7 @@ class MessageLog:
             context.realm_id, window_items(context), context.limits.delivery_queue_bytes_max
         )
         context.notes.update(stored.notes)
+        context.ages = MessageAges(context.notes, context.note, self._add_downtime)
         heads = {key: stored_receipts(context, key, rows) for key, rows in groupby(stored.rows, attrgetter("peer"))}
         highest = {key: last for key, (_, last) in stored.backlogs.items()}
         for each in stored.lost:  # held and skipped messages have numbers beyond their window's
@@ -122,14 +125,20 @@ class MessageLog:
                 _restore_lane(sending, heads[key], window.next_number, *stored.backlogs[key])
             if sending.lane in SLOW_LANES:  # its subscription has ended with the last run
                 context.drops.lose("messages_dropped_slow_program", sending.drop_all(DROPPED))
-        self._forget(self.lost.restore(stored.lost))
+        self.lost.restore(stored.lost, stored.shelved)
         if count := sum(each.backlog for each in self.lanes.values()):
             self._counts["messages_restored"] += count
             logger.info("the outbox has %d stored messages for %d readers", count, len(heads))
         return stored.inboxes
 
+    def _add_downtime(self, off_s: float) -> None:
+        for lane in self.lanes.values():
+            lane.core.make_older(self.context.ages.started_s, off_s)
+            self.context.due.schedule(lane)
+
     def stop(self) -> None:
         """Wake all waiters, because no message will complete any more."""
+        self.context.ages.store()
         for lane in list(self.lanes.values()):
             lane.stop()
         for watcher in list(self.watchers):
@@ -250,7 +259,7 @@ class MessageLog:
             return False
         number = new.number = core.reserve()
         lane.count(1, size)
-        at_us, ttl_ms = context.clock.latest_unix_us(new.created_s), round(new.ttl_s * 1_000)
+        at_us, ttl_ms = context.ages.stamp_us(new.created_s), round(new.ttl_s * 1_000)
         row = OutboxRow(context.realm_id, lane.key, number, at_us, new.name, "", new.head, new.flags, new.body, ttl_ms)
         entry.rows = (row,)
         self._journal.add(entry)
@@ -344,7 +353,7 @@ class MessageLog:
             return
         context, first = self.context, kept[0][1]
         now_us, ttl_ms = (
-            context.clock.latest_unix_us(trio.current_time() if first.head else first.created_s),
+            context.ages.stamp_us(trio.current_time() if first.head else first.created_s),
             round(first.ttl_s * 1_000),
         )
         name, topic = (first.name, first.topic) if first.head else ("", "")  # so records of all topics share rows
@@ -406,6 +415,9 @@ class MessageLog:
         """Keep a message that failed or expired, and report it."""
         ended_us = self.context.clock.unix_us(trio.current_time())
         age_s = trio.current_time() - message.created_s
+        expiry_s = message.created_s + (message.ttl_s or self.policy.age_max_s)
+        if message.state is DeliveryState.EXPIRED and expiry_s <= self.context.ages.started_s:
+            message.reason = EXPIRED_WHILE_OFF
         lost = LostMessage(
             peer=message.peer,
             number=message.lane * LANE_SPAN + message.number,
@@ -427,7 +439,7 @@ class MessageLog:
                 self.context.gaps.add_unasked(message.topic, list(dict.fromkeys([message.peer, *map(PeerId, served)])))
         elif message.topic and not (message.was_refused or message.reason == NOT_TAKEN):
             self.context.gaps.add(message.peer, message.topic)
-        self._forget(self.lost.add(lost))
+        self.lost.add(lost)
         self._lost_unsaid += 1
         if not self._lost_lines.take(trio.current_time()):
             also = f" (and {self._lost_unsaid - 1} others before it)" if self._lost_unsaid > 1 else ""
@@ -442,15 +454,14 @@ class MessageLog:
             )
         return lost
 
-    def _forget(self, lost: list[LostMessage]) -> None:
-        self.context.drops.lose("messages_lost_forgotten", len(lost))
-        self._journal.forget_lost(self.context.realm_id, lost)
+    def take_back(self, message: LostMessage) -> None:
+        """Count a message as lost no more, neither in the list nor in the gap that its reader has yet to get."""
+        self.lost.remove([message])
+        self.context.gaps.remove(PeerId(message.peer), {message.topic: 1})
 
     def take_back_loss(self, message: LostMessage) -> None:
         """Forget a lost message whose acknowledgement has come after all."""
-        self.lost.take(message.id)
-        self._journal.forget_lost(self.context.realm_id, [message])
-        self.context.gaps.remove(PeerId(message.peer), {message.topic: 1})
+        self.take_back(message)
         self._counts["messages_acknowledged_late"] += 1
         if self.context.trace_log is not None:
             from dep2p.delivery.trace_events import trace_late_acknowledgement

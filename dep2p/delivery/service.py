@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import aclosing
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
@@ -13,6 +14,7 @@ from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import as_bytes, check_number, check_text
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.limits import Limits
+from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.context import DeliveryContext, DeliveryGate
 from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.journal import Journal
@@ -112,6 +114,34 @@ class _DirectEntry(LogEntry):
         return [self._receipt]
 
 
+class _ReplayEntry(_DirectEntry):
+    """A lost message, as a new one in the lane that it had."""
+
+    def __init__(self, log: MessageLog, lost: LostMessage) -> None:
+        receipt = Receipt(
+            lost.head,
+            lost.flags,
+            _body_to_replay(lost),
+            trio.current_time(),
+            is_restored=True,
+            ttl_s=lost.ttl_ms / 1_000,
+            peer=PeerId(lost.peer),
+            name=lost.name,
+            topic=lost.topic,
+            lane=lost.number // LANE_SPAN,
+        )
+        super().__init__(log, receipt, False)
+        self._lost = lost
+
+    def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        self._receipt.created_s = trio.current_time()  # it may have waited for room
+        return super().write(lanes)
+
+    def accept(self) -> None:
+        self._log.take_back(self._lost)
+        super().accept()
+
+
 @has_old_names
 class ReliableDelivery:
     """The reliable messages of one realm, both ways. The handler of a direct one is that of notifies of its name."""
@@ -197,15 +227,22 @@ class ReliableDelivery:
 
     async def _restore(self) -> None:
         if not self._journal.is_durable:
+            self.context.ages = MessageAges({}, self.context.note, lambda _off_s: None)
             await trio.lowlevel.checkpoint()
             return
         for key, inbox in (await self._log.restore()).items():
             self.inbound.restore(key, inbox)
+        self._review_clock()
+
+    def _review_clock(self) -> None:
+        offsets_ms = sorted(self.context.gate.clock_offsets_ms())
+        self.context.ages.review(offsets_ms[len(offsets_ms) // 2] / 1_000 if offsets_ms else None)
 
     async def _close_idle(self) -> None:
         idle_s = self.context.limits.link_idle_timeout_s or _IDLE_CHECK_S
         while True:
             await trio.sleep(idle_s)
+            self._review_clock()
             for sending in self._sending.values():
                 sending.close_if_idle()
 
@@ -252,6 +289,8 @@ class ReliableDelivery:
         self.context.admission.admit()
 
     def _on_verified(self, connection: Connection) -> None:
+        if self.context.ages.is_clock_behind:
+            self._review_clock()
         for sending in self._log.lanes_of(connection.peer):
             link = sending.link
             if link is not None and link.connection.is_superseded and link.connection.id != connection.id:
@@ -418,36 +457,24 @@ class ReliableDelivery:
         StreamClosedError.
         """
         replayed = 0
-        for message in self._chosen_lost(message_id, peer):
-            receipt = Receipt(
-                *(message.head, message.flags, _body_to_replay(message), trio.current_time()),
-                peer=PeerId(message.peer),
-                name=message.name,
-                topic=message.topic,
-                lane=message.number // LANE_SPAN,
-            )
-            receipt.is_restored = True
-            receipt.ttl_s = message.ttl_ms / 1_000
-            await self.accept(receipt)
-            replayed += self.forget_lost(message.id)
+        async with aclosing(self._lost.pages(message_id, peer)) as pages:
+            async for page in pages:
+                await self._replay(page)
+                replayed += len(page)
+        await trio.lowlevel.checkpoint()
         return replayed
+
+    async def _replay(self, page: list[LostMessage]) -> None:
+        """Append messages so that they share commits. Each leaves the list once it is in the outbox."""
+        entries = [_ReplayEntry(self._log, each) for each in page]
+        for entry in entries:
+            await self._log.append(entry)
+        for entry in entries:
+            await entry.stored()
 
     def forget_lost(self, message_id: str | None = None, *, peer: PeerId | None = None) -> int:
         """Forget one lost message, all lost messages for a peer, or all of them. Returns how many."""
-        forgotten = [
-            found
-            for message in self._chosen_lost(message_id, peer)
-            if (found := self._lost.take(message.id)) is not None
-        ]
-        self._journal.forget_lost(self.realm_id, forgotten)
-        return len(forgotten)
-
-    def _chosen_lost(self, message_id: str | None, peer: PeerId | None) -> list[LostMessage]:
-        return [
-            message
-            for message in self._lost.all()
-            if message_id in (None, message.id) and (peer is None or message.peer == peer)
-        ]
+        return self._lost.forget(message_id, peer)
 
     def retry_now(self) -> None:
         """Try again now to reach every peer with waiting messages."""

@@ -14,7 +14,6 @@ from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.sender import NONE_PAGED, SETTLED_STEP, TOO_OLD, SendWindow
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import WINDOW_MAX
-from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.storage.delivery_store import SPARSE_NOTE, OutboxRow
 
 PAGE_ITEMS: Final = 512
@@ -26,11 +25,10 @@ _REVIEW_S: Final = 1.0
 def stored_receipts(context: DeliveryContext, key: str, rows: Iterable[OutboxRow]) -> list[Receipt]:
     """Return the messages of a lane's rows."""
     (peer, lane), now = split_key(key), trio.current_time()
-    wall_us, found = context.clock.unix_us(now), list[Receipt]()
+    found: list[Receipt] = []
+    context.ages.review()
     for row in rows:
-        # A clock that was set back makes no message older, and neither does one that was set for the first time.
-        was_unset = row.created_us < EARLIEST_S * 1e6 <= wall_us
-        created_s = now - (0.0 if was_unset else max(0.0, (wall_us - row.created_us) / 1e6))
+        created_s = now - context.ages.age_s(row.created_us, now)
         topic = row.topic if row.head else decode_topic_record(row.body).topic
         fields = row.head, row.flags, row.body, created_s, True, row.ttl_ms / 1_000, row.number
         found.append(Receipt(*fields, peer=peer, name=row.name or topic, topic=topic, lane=lane))

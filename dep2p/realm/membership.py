@@ -413,6 +413,10 @@ class Membership(LedgerStanding):
         self._table.book.set_queue_owner(name, peer)
         self._files.note_changes()
 
+    def clock_offsets_ms(self) -> list[int]:
+        """Return how far the clock of each connected member is ahead of this machine's."""
+        return list(self._core.clock_offsets(self.admission.time()).values())
+
     def save_soon(self) -> None:
         """Store the members without the usual delay, because a crash must not make this node forget one."""
         self._files.hurry()

@@ -60,8 +60,14 @@ SPARSE_NOTE: Final = "sparse "
 RELIABLE: Final = "reliable messages"
 OVERHEAD_BYTES: Final = 512
 """The memory of a waiting message besides its head and body."""
+_LOST_PAGE_BYTES: Final = 262_144
 _PAGE_BYTES_MIN: Final = 512
 _RANGE: Final = struct.Struct(">II")
+
+
+def shelf_of(realm: str) -> str:
+    """Return the name under which a realm keeps the lost messages that are not loaded at a start."""
+    return f"{realm}/shelf"
 
 
 class OutboxRow(Struct, frozen=True, gc=False):
@@ -72,7 +78,7 @@ class OutboxRow(Struct, frozen=True, gc=False):
     """The key of its lane, here and in all other rows but those of lost messages."""
     number: int
     created_us: int
-    """Unix microseconds."""
+    """Microseconds of the `AgeClock`."""
     name: str
     """For displays; it is in ``head`` too."""
     topic: str
@@ -112,6 +118,8 @@ class DeliveryBatch:
     """Messages that were lost, each with its realm."""
     forgotten: list[tuple[str, str, int]] = field(default_factory=list[tuple[str, str, int]])
     """Lost messages that are not kept any more: (realm, peer, number)."""
+    forgotten_peers: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
+    """The same for all lost messages of each (realm, peer) that earlier batches have stored."""
     windows: dict[tuple[str, str], SendWindowRow] = field(default_factory=dict[tuple[str, str], SendWindowRow])
     """By (realm, peer)."""
     epochs: dict[tuple[str, str], SendWindowRow] = field(default_factory=dict[tuple[str, str], SendWindowRow])
@@ -128,7 +136,7 @@ class DeliveryBatch:
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to write: a numbering is written with a message."""
-        has_messages = self.added or self.removed or self.cleared or self.lost or self.forgotten
+        has_messages = self.added or self.removed or self.cleared or self.lost or self.forgotten or self.forgotten_peers
         return not (has_messages or self.inboxes or self.epochs or self.notes)
 
     @property
@@ -157,6 +165,8 @@ class StoredDelivery:
     windows: dict[str, SendWindowRow] = field(default_factory=dict[str, SendWindowRow])
     inboxes: dict[str, InboxRow] = field(default_factory=dict[str, InboxRow])
     lost: list[LostMessage] = field(default_factory=list[LostMessage])
+    shelved: Counter[str] = field(default_factory=Counter[str])
+    """How many lost messages `shelf_of` the realm has for each receiver."""
 
 
 class DeliveryStore(Protocol):
@@ -185,6 +195,10 @@ class DeliveryStore(Protocol):
         """Return the first messages with these numbers: at least one, if there is any. Raises StoreError."""
         ...
 
+    def read_lost(self, realm: str, peer: str, after: int) -> list[LostMessage]:
+        """Return a page of a receiver's lost messages with higher numbers. Raises StoreError."""
+        ...
+
     def commit(self, batch: DeliveryBatch) -> None:
         """Write all of it, durable on return, or nothing. Raises StoreError, StoreFullError."""
         ...
@@ -206,6 +220,10 @@ class MemoryDeliveryStore:
     used_bytes = 0
 
     def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
+        """Return no messages."""
+        return []
+
+    def read_lost(self, realm: str, peer: str, after: int) -> list[LostMessage]:
         """Return no messages."""
         return []
 
@@ -416,6 +434,11 @@ def _messages(rows: Iterable[_Row]) -> Iterator[OutboxRow]:
             _FOLLOWERS.decode(followers) if following else (), first.number + 1
         ):
             yield structs.replace(first, number=number, created_us=created_us, body=body)
+
+
+def _lost_message(row: _Row) -> LostMessage:
+    lost = LostMessage(*row[1:])
+    return replace(lost, may_have_been_taken=bool(lost.may_have_been_taken))
 
 
 def _pack(ranges: list[tuple[int, int]]) -> bytes:
@@ -639,9 +662,9 @@ class SqliteDeliveryStore:
                 found.windows[peer] = SendWindowRow(epoch, next_number)
             for _realm, peer, epoch, floor, done, rejected in self._rows_of_realm("inboxes", realm):
                 found.inboxes[peer] = InboxRow(epoch, floor, _unpack(done), _unpack(rejected))
-            for row in self._rows_of_realm("lost", realm, "ended_us"):
-                lost = LostMessage(*row[1:])
-                found.lost.append(replace(lost, may_have_been_taken=bool(lost.may_have_been_taken)))
+            found.lost = [_lost_message(row) for row in self._rows_of_realm("lost", realm, "ended_us")]
+            by_peer = "select peer, count(*) from lost where realm = ? group by peer"
+            found.shelved.update(dict(self._db.execute(by_peer, (shelf_of(realm),))))
         except sqlite3.Error as error:
             raise self._explain(error) from error
         except (struct.error, DecodeError) as error:
@@ -649,6 +672,22 @@ class SqliteDeliveryStore:
         for peer in {row.peer for row in found.rows} - found.windows.keys():
             found.windows[peer] = SendWindowRow(bytes(EPOCH_BYTES), 1)  # it was damaged: all wait for a new epoch
         return found
+
+    def read_lost(self, realm: str, peer: str, after: int) -> list[LostMessage]:
+        """Return a page of a receiver's lost messages with higher numbers."""
+        condition = "where realm = :realm and peer = :peer and number > :after order by number"
+        values = {"realm": realm, "peer": peer, "after": after}
+        page, room_bytes = list[LostMessage](), _LOST_PAGE_BYTES
+        try:
+            with contextlib.closing(self._rows("lost", [], condition, values)) as rows:
+                for row in rows:
+                    page.append(_lost_message(row))
+                    room_bytes -= page[-1].size_bytes + OVERHEAD_BYTES
+                    if room_bytes <= 0:
+                        break
+        except sqlite3.Error as error:
+            raise self._explain(error) from error
+        return page
 
     def _backlog(self, first: OutboxRow, *, is_sparse: bool) -> tuple[int, int]:
         """Return the count and the highest number of a lane's messages."""
@@ -747,6 +786,8 @@ class SqliteDeliveryStore:
         self._put("notes", [(*key, value) for key, value in notes.items() if value is not None])
 
     def _write_lost(self, batch: DeliveryBatch) -> None:
+        for realm, peer in batch.forgotten_peers:
+            self._db.execute("delete from lost where realm=? and peer=?", (realm, peer))
         if batch.forgotten:
             self._db.executemany("delete from lost where realm=? and peer=? and number=?", batch.forgotten)
         forgotten = set(batch.forgotten)

@@ -16,19 +16,11 @@ class WallClock:
     def __init__(self) -> None:
         self._steady = SteadyClock()
         self._looked_s = float("-inf")
-        self._offset_s = self._latest_offset_s = 0.0
+        self._offset_s = 0.0
 
     def unix_us(self, now_s: float) -> int:
         """Return Unix microseconds. ``now_s``: trio's time."""
         if not 0.0 <= now_s - self._looked_s < _LOOK_S:
             self._looked_s = now_s
-            unix_s = time.time()
-            self._offset_s = self._steady.offset_s(now_s, unix_s, boot_s())
-            self._latest_offset_s = max(self._offset_s, unix_s - now_s)
+            self._offset_s = self._steady.offset_s(now_s, time.time(), boot_s())
         return int((self._offset_s + now_s) * 1e6)
-
-    def latest_unix_us(self, now_s: float) -> int:
-        """Return `unix_us`, or the machine's time if that is later: for a time stamp from which a later run counts an
-        age. A step forward may be a correction, and the next start believes the machine."""
-        self.unix_us(now_s)
-        return int((self._latest_offset_s + now_s) * 1e6)

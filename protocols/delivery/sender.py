@@ -259,6 +259,13 @@ class SendWindow(Generic[M]):
             self._note_expiry(message)
         self._queue_unsettled()
 
+    def make_older(self, accepted_until_s: float, by_s: float) -> None:
+        """Add to the age of the messages that were accepted up to a time."""
+        for message in self.unsettled.values():
+            if message.created_s <= accepted_until_s:
+                message.created_s -= by_s
+                self._note_expiry(message)
+
     def _queue_unsettled(self) -> None:
         self.unsent = deque(message for number, message in self.unsettled.items() if number < self._held_from)
 

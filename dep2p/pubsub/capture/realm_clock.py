@@ -26,8 +26,7 @@ class RealmClock:
     def now_us(self) -> int:
         """Return the time in Unix microseconds."""
         if trio.current_time() >= self._review_at_s:
-            admission = self._membership.admission
-            offsets = list(admission.core.clock_offsets(admission.time()).values())
+            offsets = self._membership.clock_offsets_ms()
             ordered = sorted(offsets if offsets and self._membership.topology.is_leaf else [0, *offsets])
             median = ordered[len(ordered) // 2]
             self._offset_ms = median if _TOLERANCE_MS < abs(median) < 2**48 else 0

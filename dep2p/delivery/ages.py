@@ -1,0 +1,71 @@
+"""Stamps the messages that go to disk, and tells their ages when they come back. See `AgeClock` for the rules."""
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import trio
+from msgspec import msgpack
+
+from dep2p.base.seams import time
+from dep2p.base.system.clocks import asleep_s
+from dep2p.protocols.timing.age_clock import AgeClock, AgeClockState
+
+_NOTE: Final = "clock"
+_LOOK_S: Final = 0.001
+"""The interval for reading the machine's clocks."""
+_STORE_S: Final = 60.0
+"""While messages are accepted, the time is stored this often, so that the next start notices a clock that went back."""
+
+
+class MessageAges:
+    """``on_downtime`` is told by how much the messages of earlier runs have turned out to be older."""
+
+    def __init__(
+        self,
+        notes: Mapping[str, bytes],
+        note: Callable[[str, bytes | None], None],
+        on_downtime: Callable[[float], None],
+    ) -> None:
+        stored = msgpack.decode(notes[_NOTE], type=AgeClockState) if _NOTE in notes else None
+        self.started_s: float = trio.current_time()
+        self._note = note
+        self._on_downtime = on_downtime
+        self._asleep_s = asleep_s()
+        self._clock = AgeClock(stored, self.started_s + self._asleep_s, time.time())
+        self._looked_s = self._stored_s = -math.inf
+        self.store()
+
+    @property
+    def is_clock_behind(self) -> bool:
+        """Whether the machine's clock has shown an earlier time than in the last run, and is not known to be right."""
+        return self._clock.state.right_offset_s is not None
+
+    def stamp_us(self, created_s: float) -> int:
+        """Return the stamp for a time on trio's clock."""
+        if created_s > self._looked_s + _LOOK_S:
+            self._looked_s = created_s
+            self.review()
+            if created_s > self._stored_s + _STORE_S:
+                self.store()
+        return int(self._clock.time_s(created_s + self._asleep_s) * 1e6)
+
+    def age_s(self, stamp_us: int, now: float) -> float:
+        """Return the age of a stored message."""
+        return self._clock.age_s(stamp_us / 1e6, now + self._asleep_s)
+
+    def review(self, members_offset_s: float | None = None) -> None:
+        """Notice sleep and a clock that was set. ``members_offset_s``: how far the members' clocks are ahead."""
+        self._asleep_s = asleep_s()
+        is_news = members_offset_s is not None and self.is_clock_behind
+        if is_news or self._clock.is_stepped(trio.current_time() + self._asleep_s, time.time()):
+            self.store(members_offset_s)
+
+    def store(self, members_offset_s: float | None = None) -> None:
+        """Give the state of the clock to the next commit."""
+        self._stored_s, self._asleep_s, unix_s = trio.current_time(), asleep_s(), time.time()
+        members_unix_s = None if members_offset_s is None else unix_s + members_offset_s
+        off_s = self._clock.observe(self._stored_s + self._asleep_s, unix_s, members_unix_s)
+        self._note(_NOTE, msgpack.encode(self._clock.state))
+        if off_s:
+            self._on_downtime(off_s)
