@@ -1,6 +1,7 @@
 """Writes every generated file of the checkout: the table of public names, the reference pages, and
 the types of the blocking client."""
 
+import sys
 from pathlib import Path
 
 from generators import homes
@@ -23,6 +24,8 @@ def main() -> None:
     }
     for path, text in texts.items():
         path.write_text(text, "utf-8")
+    if undecided := sorted(api_reference.apparent_members() - api_reference.listed_members()):
+        sys.exit(f"Left out of the reference: {', '.join(undecided)}. Decide on each in {api_reference.MEMBER_LIST}.")
 
 
 if __name__ == "__main__":

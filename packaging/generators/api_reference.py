@@ -172,11 +172,12 @@ PARTS: Final[Mapping[str, str]] = {
     "Simulation": "agenda make_router mesh_degree mesh_degree_min mesh_sybil_share metrics",
     "Session": "attach close collect detach handle link next_deadline on_deadline over scope trace",
     "Subscription": "has_ample_room has_room hears is_over is_program next_batch put put_all put_local put_logged "
-    "put_missed wants_all",
+    "has_passed_on put_missed wants_all",
     "BlockList": "__init__ load watched",
     "Tracer": "__init__ attach counters is_on log run writer_state",
 }
-"""Public members that the parts of a node use on each other, by class. Apps do not use them."""
+"""Members without an underscore that the parts of a node use on each other, by class. Apps do not use them."""
+MEMBER_LIST: Final = Path(__file__).with_name("public_members.txt")
 
 SEAMS: Final[Mapping[str, type]] = {"MemoryHost": Host, "MemoryConnection": Connection, "MemoryStream": ByteStream}
 """Classes that implement a seam of the node, whose docstrings stand for theirs."""
@@ -327,8 +328,33 @@ def parts_of(cls: type) -> list[str]:
     return [each for base in own_bases(cls) for each in PARTS.get(base.__name__, "").split()]
 
 
+@cache
+def listed_members() -> frozenset[str]:
+    """The members that were made public on purpose, each as ``Class.member``."""
+    lines = [line.partition(":") for line in MEMBER_LIST.read_text("utf-8").splitlines() if not line.startswith("#")]
+    return frozenset(f"{cls}.{member}" for cls, _, members in lines for member in members.split())
+
+
+def apparent_members() -> set[str]:
+    """The members that look public in the source, in the same form."""
+    found: set[str] = set()
+    for cls in public_classes():
+        names = [*_apparent_methods(cls), *(name for name, *_ in _apparent_attributes(cls))]
+        found.update(f"{cls.__name__}.{name}" for name in names)
+    return found
+
+
 def public_members(cls: type) -> dict[str, object]:
-    """The public methods and properties of a class that are for apps."""
+    """The listed methods and properties of a class."""
+    return {name: each for name, each in _apparent_methods(cls).items() if f"{cls.__name__}.{name}" in listed_members()}
+
+
+def attributes(cls: type) -> Iterator[tuple[str, str, str, str]]:
+    """The listed attributes: name, type, default, docstring."""
+    return (each for each in _apparent_attributes(cls) if f"{cls.__name__}.{each[0]}" in listed_members())
+
+
+def _apparent_methods(cls: type) -> dict[str, object]:
     parts = parts_of(cls)
     found: dict[str, object] = {}
     for base in own_bases(cls):
@@ -341,11 +367,11 @@ def public_members(cls: type) -> dict[str, object]:
     return found
 
 
-def attributes(cls: type) -> Iterator[tuple[str, str, str, str]]:
-    """The public attributes: name, type, default, docstring. Those of the class, then those that ``__init__`` sets."""
+def _apparent_attributes(cls: type) -> Iterator[tuple[str, str, str, str]]:
+    """Those of the class, then those that ``__init__`` sets."""
     settings = getattr(sys.modules[cls.__module__], cls.__name__.removesuffix("Options") + "Settings", None)
     if typing.is_typeddict(cls) and settings is not None:  # keyword arguments, whose defaults are in that class
-        yield from (each for each in attributes(settings) if each[0] in cls.__annotations__)
+        yield from (each for each in _apparent_attributes(settings) if each[0] in cls.__annotations__)
         return
     seen: dict[str, None] = dict.fromkeys(parts_of(cls))
     for base in own_bases(cls):

@@ -86,6 +86,18 @@ def test_the_name_and_its_methods_have_docstrings(name: str) -> None:
         assert not [each for each in members if not api_reference.documentation(value, each, members[each])]
 
 
+def test_each_member_is_public_or_internal_by_decision() -> None:
+    apparent, listed = api_reference.apparent_members(), api_reference.listed_members()
+    assert not apparent - listed, f"give it an underscore, or add it to PARTS or to {api_reference.MEMBER_LIST}"
+    assert not listed - apparent, "a listed member is gone"
+
+
+def test_a_new_method_stays_out_of_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dep2p.Subscription, "newcomer", lambda self: None, raising=False)
+    assert "newcomer" not in api_reference.public_members(dep2p.Subscription)
+    assert "Subscription.newcomer" in api_reference.apparent_members()
+
+
 def test_names_of_parts_exist() -> None:
     """A method that is gone must not stay in the table of those that apps do not call."""
     classes = {base.__name__: base for each in api_reference.public_classes() for base in api_reference.own_bases(each)}
