@@ -18,7 +18,6 @@ from dep2p.config.node_record import KEY, PEERS, RECORD, read_record, record_if_
 from dep2p.daemon.backup.archive import unpack_archive
 from dep2p.daemon.backup.parts import STORES, NodeFiles, unpacked_files
 from dep2p.daemon.backup.unfinished import private_folder
-from dep2p.daemon.mqtt.session_file import checked_version
 from dep2p.errors import Dep2pError
 from dep2p.host.connections.peers_file import read_addresses
 from dep2p.identity import Identity
@@ -32,6 +31,7 @@ from dep2p.storage.damage import QUEUED
 from dep2p.storage.delivery_store import RELIABLE, check_outbox
 from dep2p.storage.kinds import DELIVERY_STORE, MQTT_STORE, QUEUE_STORE, STORE_KINDS
 from dep2p.storage.losses import LOSSES_FILE, losses_file
+from dep2p.storage.mqtt_format import checked_version
 from dep2p.storage.sqlite.backup import check_backup, count_messages
 from dep2p.storage.sqlite.integrity import SQLITE_ERRORS, as_one_file, files_of
 from dep2p.storage.sqlite.store import SqliteStore

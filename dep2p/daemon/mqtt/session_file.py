@@ -2,9 +2,6 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
-
-import msgspec
 
 from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.formats import MQTT_SESSIONS
@@ -14,26 +11,9 @@ from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.storage.kinds import MQTT_STORE
 from dep2p.storage.losses import OnLoss
+from dep2p.storage.mqtt_format import FORMAT_KEY, MqttRecordFormat, checked_version
 from dep2p.storage.recorded_stores import record_opened, report_if_missing
 from dep2p.storage.sqlite.store import SqliteStore
-
-_FORMAT_KEY: Final = "format"
-
-
-class _RecordFormat(msgspec.Struct):
-    """The version of the records. The file's own version describes only the tables that hold them."""
-
-    version: int
-    oldest_reader: str | None = None
-
-
-def checked_version(place: object, records: dict[str, bytes]) -> int:
-    """Return the version that the records state, or 0. Raises LaterReleaseError, ``DecodeError``."""
-    if _FORMAT_KEY not in records:
-        return 0
-    stated = msgspec.msgpack.decode(records[_FORMAT_KEY], type=_RecordFormat)
-    MQTT_SESSIONS.check(place, stated.version, stated.oldest_reader)
-    return stated.version
 
 
 class SessionFile(SqliteStore):
@@ -57,8 +37,8 @@ class SessionFile(SqliteStore):
         records = super().load()
         repair = StoreBatch()
         if checked_version(self.location, records) < MQTT_SESSIONS.version:
-            current = _RecordFormat(MQTT_SESSIONS.version, MQTT_SESSIONS.oldest_reader)
-            repair.definitions[_FORMAT_KEY] = encode_record(current)
+            current = MqttRecordFormat(MQTT_SESSIONS.version, MQTT_SESSIONS.oldest_reader)
+            repair.definitions[FORMAT_KEY] = encode_record(current)
         used = set(stored_partitions(records))
         for key in records:
             if key.startswith(PROGRESS_KEY) and SESSION_KEY + key.removeprefix(PROGRESS_KEY) not in records:
