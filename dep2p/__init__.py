@@ -191,6 +191,7 @@ if TYPE_CHECKING:  # the list of public names; run `make generate` after a chang
     from dep2p.protocols.rights.roles import Role as Role
     from dep2p.protocols.rights.sealing import SealedNames as SealedNames
     from dep2p.protocols.services.options import AnyOptions as AnyOptions
+    from dep2p.protocols.services.options import AnyStreamOptions as AnyStreamOptions
     from dep2p.protocols.services.options import ServiceOptions as ServiceOptions
     from dep2p.protocols.sessions.options import SessionOptions as SessionOptions
     from dep2p.protocols.sessions.wire import Push as Push

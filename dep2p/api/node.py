@@ -50,7 +50,8 @@ from dep2p.gossipsub.topic_types import (
 )
 from dep2p.protocols.messaging.answers import GatherOptions
 from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
-from dep2p.protocols.services.options import AnyOptions, ServiceOptions
+from dep2p.protocols.messaging.stream_timeouts import check_timeouts
+from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions, ServiceOptions, StreamOptions
 from dep2p.types import Headers, PeerId
 
 ReceiptT = TypeVar("ReceiptT")
@@ -169,14 +170,29 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         """Node and client each define it in full, since one more call would slow a node's notify by 5 percent."""
 
     def stream(
-        self, peer: str, name: str, body: bytes = b"", *, headers: Headers | None = None, realm: RealmChoice = None
+        self,
+        peer: str,
+        name: str,
+        body: bytes = b"",
+        *,
+        headers: Headers | None = None,
+        realm: RealmChoice = None,
+        open_timeout_s: float | None = None,
+        idle_timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[StreamT]:
         """Open a two-way stream of items to a member; ``body`` is sent when the stream opens.
 
         Leaving the block sends the remaining items and the end of the stream; an exception aborts the stream. Raises
         the same errors as :meth:`request`.
+
+        ``idle_timeout_s`` is how long either side waits for an item while nothing moves; without it, 10 s for the first
+        item and 60 s for later ones. With either timeout, entering waits for a free handler, which is not idle time,
+        and raises OverloadedError after ``open_timeout_s``: by default 30 s, or ``idle_timeout_s`` if that is longer.
+        ``math.inf`` waits as long as the peer is alive.
         """
-        return self._stream(peer, name, body, headers, realm)
+        check_timeouts(open_timeout_s, idle_timeout_s)
+        timeouts = StreamOptions(open_timeout_s=open_timeout_s, idle_timeout_s=idle_timeout_s)
+        return self._stream(peer, name, body, headers, realm, timeouts)
 
     async def broadcast_request(
         self,
@@ -326,6 +342,21 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         drop_unknown_options("request_any", options, AnyOptions)
         decode = bytes if response_type is None else answer_decoder_of(response_type)
         return decode(await self._request_any(name, encode_with_options(body, options), realm, options))
+
+    def stream_any(
+        self, name: str, body: bytes = b"", *, realm: RealmChoice = None, **options: Unpack[AnyStreamOptions]
+    ) -> AbstractAsyncContextManager[StreamT]:
+        """Open a :meth:`stream` to any member that offers the service ``name`` and has a free handler.
+
+        Entering waits for one within ``open_timeout_s``, and ``stream.peer`` then says who it is. An open stream stays
+        with its member: if that is lost, the stream raises StreamClosedError, and the program may open another.
+
+        Raises ServiceNotFoundError (no member offered it in time), ServiceUnavailableError (none had a free handler in
+        time), and the errors of :meth:`stream`.
+        """
+        check_options("stream_any", options, AnyStreamOptions)
+        check_timeouts(options.get("open_timeout_s"), options.get("idle_timeout_s"))
+        return self._stream_any(name, body, realm, options)
 
     # Pub/sub
 
@@ -509,11 +540,20 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
 
     @unchecked
     def on_stream(
-        self, name: str, *, realm: RealmChoice = None, concurrency: int = HANDLER_CONCURRENCY
+        self,
+        name: str,
+        *,
+        realm: RealmChoice = None,
+        concurrency: int = HANDLER_CONCURRENCY,
+        **service: Unpack[ServiceOptions],
     ) -> Callable[[Callable[[StreamT], Awaitable[None]]], Callable[[StreamT], Awaitable[None]]]:
-        """Decorator: serve streams named ``name`` that verified members open. See :meth:`on_request`."""
+        """Decorator: serve streams named ``name`` that verified members open. With ``group`` it is a service, which
+        :meth:`stream_any` may choose. See :meth:`on_request`."""
         check_decorated(name)
-        return self._decorator("stream", name, partial(self._on_stream, Serving(name, realm, concurrency, 0.0)))
+        check_options("on_stream", service, ServiceOptions)
+        return self._decorator(
+            "stream", name, partial(self._on_stream, Serving(name, realm, concurrency, 0.0), service)
+        )
 
     @unchecked
     def on_message(
@@ -593,7 +633,12 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
 
     @abstractmethod
     def _stream(
-        self, peer: str, name: str, body: bytes, headers: Headers | None, realm: RealmChoice
+        self, peer: str, name: str, body: bytes, headers: Headers | None, realm: RealmChoice, timeouts: StreamOptions
+    ) -> AbstractAsyncContextManager[StreamT]: ...
+
+    @abstractmethod
+    def _stream_any(
+        self, name: str, body: bytes, realm: RealmChoice, options: AnyStreamOptions
     ) -> AbstractAsyncContextManager[StreamT]: ...
 
     @abstractmethod
@@ -659,7 +704,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     def _on_notify(self, at: Serving, handler: NotifyHandler) -> None: ...
 
     @abstractmethod
-    def _on_stream(self, at: Serving, handler: Callable[[StreamT], Awaitable[None]]) -> None: ...
+    def _on_stream(
+        self, at: Serving, service: ServiceOptions, handler: Callable[[StreamT], Awaitable[None]]
+    ) -> None: ...
 
     @abstractmethod
     def _on_message(

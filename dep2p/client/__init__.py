@@ -203,6 +203,7 @@ if TYPE_CHECKING:  # the list of public names; run `make generate` after a chang
     from dep2p.protocols.realm.member_update import MemberUpdate as MemberUpdate
     from dep2p.protocols.realm.statement import ServiceOffer as ServiceOffer
     from dep2p.protocols.services.options import AnyOptions as AnyOptions
+    from dep2p.protocols.services.options import AnyStreamOptions as AnyStreamOptions
     from dep2p.protocols.services.options import ServiceOptions as ServiceOptions
     from dep2p.protocols.sessions.wire import Push as Push
     from dep2p.protocols.timing.backoff import Backoff as Backoff

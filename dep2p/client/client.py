@@ -21,6 +21,7 @@ from dep2p.api.control.calls import (
     InviteToRealm,
     JoinRealm,
     MessageMember,
+    OpenAnyStream,
     OpenStreamCall,
     PingPeer,
     RequestMember,
@@ -56,7 +57,6 @@ from dep2p.api.control.replies import (
     ServiceAnswers,
     ServiceList,
     ServiceSummary,
-    StreamOpenedReply,
     TopicList,
     TopicPeers,
     TopicSummary,
@@ -65,11 +65,12 @@ from dep2p.api.control.replies import (
 from dep2p.api.node import BaseNode, Broadcast, NotifyHandler, RequestHandler, Serving, TopicChoice
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.aliases.hooks import has_old_names
-from dep2p.base.arguments import WrongTypeError, checks_every_call
+from dep2p.base.arguments import WrongTypeError, check_options, checks_every_call
 from dep2p.base.encoding.bodies import Payload, T, encode_message
 from dep2p.base.encoding.json_values import received_headers
 from dep2p.base.encoding.responses import with_headers
 from dep2p.base.encoding.typed_handlers import Handler
+from dep2p.base.limits import HANDLER_CONCURRENCY
 from dep2p.client.admin import ClientAdmin
 from dep2p.client.background import DRAIN_TIMEOUT_S, Background, tasks
 from dep2p.client.blocks import hosted
@@ -85,7 +86,7 @@ from dep2p.client.reconnection.feeds import FeedCall, opened_feed
 from dep2p.client.reconnection.outages import ReconnectOptions, reconnect_bounds, repeated_while_peer_restarts
 from dep2p.client.rights import ClientBlockList
 from dep2p.client.sessions.sessions import ClientSessions
-from dep2p.client.streams import ClientStream
+from dep2p.client.streams import ClientStream, json_seconds, opened_stream
 from dep2p.client.topics import ClientSubscription, ClientTopic, TopicPlace, publish, publish_from, publish_reliably
 from dep2p.client.traces import ClientTracer
 from dep2p.client.transport import LOOK_TIMEOUT_S, Transport
@@ -96,7 +97,7 @@ from dep2p.protocols.messaging.answers import GATHER_TIMEOUT_S, GatherOptions
 from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, RequestOptions, SendOptions
 from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
 from dep2p.protocols.realm.member_update import MemberUpdate
-from dep2p.protocols.services.options import AnyOptions, ServiceOptions
+from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions, ServiceOptions, StreamOptions
 from dep2p.types import Headers, PeerId
 
 if TYPE_CHECKING:
@@ -514,15 +515,36 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
             body, headers = encode_message(body, headers)
         await self._transport.perform(NotifyOp(peer, name, body, _headers(headers), realm_text(realm)), _NOTHING)
 
-    @asynccontextmanager
-    async def _stream(
-        self, peer: str, name: str, body: bytes, headers: Headers | None, realm: "RealmChoice"
-    ) -> AsyncGenerator[ClientStream, None]:
-        data, text = base64_text(body), realm_text(realm)
-        call = OpenStreamCall(peer=peer, name=name, data=data, realm=text, headers=_headers(headers))
-        opened = await self._transport.ask("POST", "/v1/streams", StreamOpenedReply, call, timeout_s=120.0)
-        async with tasks() as group, ClientStream(self._transport, group, opened) as stream:
-            yield stream
+    def _stream(
+        self, peer: str, name: str, body: bytes, headers: Headers | None, realm: "RealmChoice", timeouts: StreamOptions
+    ) -> AbstractAsyncContextManager[ClientStream]:
+        call = OpenStreamCall(
+            peer=peer,
+            name=name,
+            data=base64_text(body),
+            realm=realm_text(realm),
+            headers=_headers(headers),
+            open_timeout_s=json_seconds(timeouts.get("open_timeout_s")),
+            idle_timeout_s=json_seconds(timeouts.get("idle_timeout_s")),
+        )
+        return opened_stream(self._transport, "/v1/streams", call)
+
+    def _stream_any(
+        self, name: str, body: bytes, realm: "RealmChoice", options: AnyStreamOptions
+    ) -> AbstractAsyncContextManager[ClientStream]:
+        call = OpenAnyStream(
+            data=base64_text(body),
+            realm=realm_text(realm),
+            headers=_headers(options.get("headers")),
+            open_timeout_s=json_seconds(options.get("open_timeout_s")),
+            idle_timeout_s=json_seconds(options.get("idle_timeout_s")),
+            idempotent=options.get("idempotent", False),
+            group=options.get("group"),
+            version=options.get("version"),
+            schema=options.get("schema"),
+            wait=options.get("wait", True),
+        )
+        return opened_stream(self._transport, f"/v1/services/{_part(name)}/streams", call)
 
     async def _broadcast_request(
         self, to: Broadcast, body: bytes, options: RequestOptions
@@ -724,8 +746,8 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
     def _on_notify(self, at: Serving, handler: NotifyHandler) -> None:
         self._incoming.on_notify(at.name, handler, realm_text(at.realm), at.concurrency, at.rate_per_s)
 
-    def _on_stream(self, at: Serving, handler: ClientStreamHandler) -> None:
-        self._incoming.on_stream(at.name, handler, realm_text(at.realm), at.concurrency)
+    def _on_stream(self, at: Serving, service: ServiceOptions, handler: ClientStreamHandler) -> None:
+        self._incoming.on_stream(at.name, handler, realm_text(at.realm), at.concurrency, service)
 
     def _on_message(self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler) -> None:
         subscription = ClientSubscription(self._transport, _place(at), *reading, catch_up)
@@ -752,13 +774,20 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
         return self._incoming.listen(name, realm_text(realm), rate_per_s)
 
     def accept(
-        self, name: str, *, realm: "RealmChoice" = None
+        self,
+        name: str,
+        *,
+        realm: "RealmChoice" = None,
+        concurrency: int = HANDLER_CONCURRENCY,
+        **service: Unpack[ServiceOptions],
     ) -> AbstractAsyncContextManager[AsyncIterator[ClientStream]]:
         """Yield streams named ``name`` that members open to this node; use each as an async context manager.
+        ``concurrency`` and the options of a service are as for :meth:`on_stream`.
 
         Leaving the block ends those that are still open. Raises ControlError D5012 when the name is taken.
         """
-        return self._incoming.accept(name, realm_text(realm))
+        check_options("accept", service, ServiceOptions)
+        return self._incoming.accept(name, realm_text(realm), concurrency, service)
 
 
 def _longer(timeout_s: float | None) -> float:

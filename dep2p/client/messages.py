@@ -1,8 +1,10 @@
 """Requests, notifies, streams and messages of topics that come to a program through the daemon."""
 
+import json
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 from urllib.parse import quote
@@ -15,7 +17,7 @@ from msgspec.msgpack import Decoder
 from dep2p.api.control.calls import ConfirmNotify, ServeRequests
 from dep2p.api.control.encoding import encode_headers, fields_of
 from dep2p.api.control.errors import DaemonUnreachableError, too_late
-from dep2p.api.control.link import ANSWER_HEADERS, HANDLER_FEEDS, ReplyOp
+from dep2p.api.control.link import ANSWER_HEADERS, HANDLER_FEEDS, STREAM_SERVICES, ReplyOp
 from dep2p.api.control.replies import CancelledLine, NotifyLine, RequestLine, StreamLine, parse_reply
 from dep2p.api.node import NotifyHandler, RequestHandler
 from dep2p.api.topics import handle_messages
@@ -46,6 +48,9 @@ _INBOX_ITEMS: Final = 64
 """The most notifications of one peer that may wait for their handler."""
 _ERROR_TEXT_BYTES_MAX: Final = 1_024
 """The longest error text, in bytes, that the daemon accepts."""
+
+_ABANDONED_S: Final = 5.0
+"""Seconds in which a handler can notice by itself that its stream has failed, as on a node."""
 
 _EXITS: Final = (SystemExit, KeyboardInterrupt)
 _NOTHING: Final = Decoder(None).decode
@@ -98,6 +103,22 @@ class NotifyStream:
             message.received_at_s,
             message.id is not UNSET,
         )
+
+
+@dataclass(slots=True)
+class _StreamWork:
+    """A stream that waits for its handler, or has it."""
+
+    scope: anyio.CancelScope
+    has_own_timeouts: bool
+    has_begun: bool = False
+
+    def abandon(self) -> None:
+        """The opener has given up. Handlers of streams without timeouts of their own may rely on running to the end."""
+        if not self.has_begun:
+            self.scope.cancel()
+        elif self.has_own_timeouts:
+            self.scope.deadline = min(self.scope.deadline, anyio.current_time() + _ABANDONED_S)
 
 
 class Incoming:
@@ -177,23 +198,36 @@ class Incoming:
         headers = answer_headers(answer) if self._transport.has(ANSWER_HEADERS) else None
         return ReplyOp(request_id, bytes(answer), None, encode_headers(headers) if headers else None)
 
+    async def _streams(self, name: str, realm: str | None, concurrency: int, service: ServiceOptions) -> FeedCall:
+        params = _params(
+            accept=name,
+            realm=realm,
+            group=service.get("group"),
+            version=service.get("version"),
+            schema=service.get("schema"),
+        )
+        if "metadata" in service:
+            params["metadata"] = json.dumps(dict(service["metadata"]))
+        with suppress(DaemonUnreachableError):  # the feed reports that, or waits for the daemon
+            await self._transport.offers(STREAM_SERVICES)
+        if not self._transport.lacks(STREAM_SERVICES):
+            params["concurrency"] = str(concurrency)
+        return FeedCall("GET", "/v1/streams", f"streams {name!r}", loses=False, params=params)
+
     @asynccontextmanager
     async def accept(
-        self, name: str, realm: str | None, *, for_handler: bool = False
+        self, name: str, realm: str | None, concurrency: int, service: ServiceOptions
     ) -> AsyncGenerator[AsyncIterator[ClientStream], None]:
         """See `Client.accept`."""
         async with tasks() as group:
             opened: list[ClientStream] = []
 
             def convert(line: dict[str, object]) -> ClientStream:
-                end_if_withdrawn(line)
                 stream = ClientStream(self._transport, group, parse_reply(line, StreamLine))
                 opened[:] = [each for each in opened if not each.is_closed] + [stream]
                 return stream
 
-            params = _params(accept=name, realm=realm)
-            feed = FeedCall("GET", "/v1/streams", f"streams {name!r}", loses=False, params=params)
-            async with self._open(feed, for_handler=for_handler) as lines:
+            async with opened_feed(self._transport, await self._streams(name, realm, concurrency, service)) as lines:
                 try:
                     yield EventStream(lines, convert)
                 finally:
@@ -295,26 +329,34 @@ class Incoming:
         return self._background.start(work, drains=True)
 
     def on_stream(
-        self, name: str, handler: ClientStreamHandler, realm: str | None, concurrency: int
+        self, name: str, handler: ClientStreamHandler, realm: str | None, concurrency: int, service: ServiceOptions
     ) -> Callable[[], None]:
         """Serve streams by a handler, until the returned function is called."""
         slots = anyio.Semaphore(concurrency)
+        in_hand: dict[str, _StreamWork] = {}
 
-        async def one(stream: ClientStream) -> None:
+        async def one(stream: ClientStream, its: _StreamWork) -> None:
             try:
-                async with stream:
-                    await self._serve_stream(handler, stream)
+                with its.scope:
+                    async with stream, slots:
+                        its.has_begun = True
+                        await self._serve_stream(handler, stream)
             except Dep2pError as error:
                 logger.debug("a stream %r of %s ended early: %s", name, stream.peer, error)
             finally:
-                slots.release()
+                del in_hand[stream.id]
 
         async def work(started: Callable[[], None]) -> None:
-            async with self.accept(name, realm, for_handler=True) as streams, _finished() as group:
+            call = await self._streams(name, realm, concurrency, service)
+            async with tasks() as uploads, self._open(call, for_handler=True) as lines, _finished() as group:
                 started()
-                async for stream in streams:
-                    await slots.acquire()
-                    group.start_soon(one, stream)
+                async for line in EventStream(lines, _stream_line):
+                    if isinstance(line, StreamLine):
+                        its = in_hand[line.id] = _StreamWork(anyio.CancelScope(), line.has_own_timeouts is True)
+                        group.start_soon(one, ClientStream(self._transport, uploads, line), its)
+                        await anyio.lowlevel.checkpoint()  # so that streams queue in the order of their arrival
+                    elif line.cancelled in in_hand:
+                        in_hand[line.cancelled].abandon()
 
         return self._background.start(work, drains=True)
 
@@ -404,6 +446,11 @@ def _request_line(line: dict[str, object]) -> RequestLine | CancelledLine:
         return parse_reply(line, RequestLine)
     end_if_withdrawn(line)
     return parse_reply(line, CancelledLine)
+
+
+def _stream_line(line: dict[str, object]) -> StreamLine | CancelledLine:
+    end_if_withdrawn(line)
+    return parse_reply(line, CancelledLine) if "cancelled" in line else parse_reply(line, StreamLine)
 
 
 async def _pass_on_cancellations(lines: FeedLines, running: HandlerTasks) -> None:

@@ -1,22 +1,25 @@
 """A two-way stream through the daemon: one upload and one download, each with its own back-pressure."""
 
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Literal, Self
 
 import anyio
 import anyio.abc
 import anyio.lowlevel
 import msgspec
 
+from dep2p.api.control.calls import OpenAnyStream, StreamCall
 from dep2p.api.control.encoding import ItemSplitter, encode_item
 from dep2p.api.control.errors import DaemonUnreachableError, code_of, error_from_problem
 from dep2p.api.control.replies import StreamClosed, StreamLine, StreamOpenedReply
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import checks_arguments
 from dep2p.base.encoding.json_values import received_headers
+from dep2p.client.background import tasks
 from dep2p.client.transport import Body, Transport
 from dep2p.errors import Dep2pError, StreamClosedError, as_stream_error
 from dep2p.types import Headers, PeerId, RealmId
@@ -25,6 +28,7 @@ _PENDING_BYTES_MAX: Final = 1_048_576
 _PIECE_BYTES: Final = 65_536
 _ITEM_BYTES_MAX: Final = 2**31  # above the daemon's own limit, which is the one that applies
 _ABORT_TIMEOUT_S: Final = 2.0
+_OPEN_TIMEOUT_S: Final = 120.0
 
 
 @has_old_names
@@ -232,6 +236,21 @@ class ClientStream:
             await self._transport.ask("DELETE", f"/v1/streams/{self.id}", StreamClosed)
         except Dep2pError:
             return  # the stream or the daemon is gone already
+
+
+@asynccontextmanager
+async def opened_stream(transport: Transport, path: str, call: StreamCall) -> AsyncGenerator[ClientStream, None]:
+    """Open a stream for the block. A wait for a free handler is limited by the daemon."""
+    has_own_timeouts = call.open_timeout_s is not None or call.idle_timeout_s is not None
+    timeout_s = math.inf if has_own_timeouts or isinstance(call, OpenAnyStream) else _OPEN_TIMEOUT_S
+    opened = await transport.ask("POST", path, StreamOpenedReply, call, timeout_s=timeout_s)
+    async with tasks() as group, ClientStream(transport, group, opened) as stream:
+        yield stream
+
+
+def json_seconds(seconds: float | None) -> float | Literal["inf"] | None:
+    """Return a timeout as the control API takes it, since JSON has no infinity."""
+    return "inf" if seconds == math.inf else seconds
 
 
 def has_ended_with(stream: ClientStream, error: StreamClosedError) -> bool:

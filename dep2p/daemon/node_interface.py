@@ -22,6 +22,7 @@ from dep2p.gossipsub.topic_types import HistoryOptions, Lagged, OnFull, OnNoPeer
 from dep2p.host.interface import Connection, HostEvent
 from dep2p.messaging.context import MessageCall, OnAnswer, Withdraw
 from dep2p.messaging.offered_services import OfferedService
+from dep2p.messaging.stream_handlers import StreamHandler
 from dep2p.node.joined_realm import Joined
 from dep2p.node.outbox import Outbox
 from dep2p.node.services import RealmServices
@@ -150,7 +151,14 @@ class MessagingInterface(Protocol):
         rate_per_s: float,
     ) -> Callable[[], None]: ...
     def on_stream(
-        self, name: str, handler: Callable[[StreamInterface], Awaitable[None]], /, *, concurrency: int
+        self,
+        name: str,
+        handler: StreamHandler,
+        /,
+        *,
+        concurrency: int,
+        service: OfferedService | None,
+        streams_max: int,
     ) -> Callable[[], None]: ...
 
     async def request(
@@ -167,7 +175,14 @@ class MessagingInterface(Protocol):
     def request_once(self, peer: PeerId, call: MessageCall) -> Awaitable[bytes]: ...
     async def notify(self, peer: PeerId, name: str, body: bytes, *, headers: Headers | None) -> None: ...
     def stream(
-        self, peer: PeerId, name: str, body: bytes, *, headers: Headers | None
+        self,
+        peer: PeerId,
+        name: str,
+        body: bytes,
+        *,
+        headers: Headers | None,
+        open_timeout_s: float | None,
+        idle_timeout_s: float | None,
     ) -> AbstractAsyncContextManager[StreamInterface]: ...
     async def broadcast_request(
         self,

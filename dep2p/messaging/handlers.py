@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import trio
 from msgspec import Struct
@@ -23,9 +23,9 @@ from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.errors import ErrorCode, HandlerError, StreamClosedError
 from dep2p.messaging.context import OnAnswer, Withdraw
+from dep2p.messaging.stream_handlers import StreamEntry, StreamHandler, StreamProgram
 from dep2p.messaging.trace_events import TracedCall, trace_request
 from dep2p.messaging.worker_pool import Workers
-from dep2p.protocols.fairness.shares import MemberShares
 from dep2p.protocols.messaging.admission import HandlerQueue
 from dep2p.protocols.messaging.incoming import Notification, Request
 from dep2p.protocols.messaging.request import Job, RequestPolicy
@@ -33,10 +33,6 @@ from dep2p.protocols.wire.headers import app_headers
 from dep2p.protocols.wire.payload import check_name, encode_answer_headers
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import Headers, PeerId, RealmId
-
-if TYPE_CHECKING:
-    from dep2p.messaging.message_stream import MessageStream
-
 
 logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
 
@@ -60,7 +56,6 @@ class AnswerTooLargeError(HandlerError):
 
 RequestHandler = Callable[[Request], Awaitable[bytes]]
 NotifyHandler = Callable[[Notification], Awaitable[None]]
-StreamHandler = Callable[["MessageStream"], Awaitable[None]]
 
 
 class ForwardingHandler(ABC):
@@ -255,17 +250,6 @@ class NotifyEntry:
             self.running -= 1
 
 
-@dataclass(slots=True, eq=False)
-class StreamEntry:
-    """A handler of streams."""
-
-    name: str
-    fn: StreamHandler
-    places: MemberShares[PeerId]
-    """Streams that are open, by their openers."""
-    rate_per_s: float
-
-
 Entry = TypeVar("Entry", RequestEntry, NotifyEntry, StreamEntry)
 
 
@@ -314,10 +298,24 @@ class Registry:
             on_added(name)
         return unregister
 
-    def on_stream(self, name: str, fn: StreamHandler, *, concurrency: int, rate_per_s: float) -> Callable[[], None]:
+    def on_stream(
+        self, name: str, fn: StreamHandler, *, concurrency: int, rate_per_s: float, streams_max: int | None = None
+    ) -> Callable[[], None]:
         """Register a handler; return a function that removes it. Raises ``ValueError``."""
         _check(name, fn, concurrency, rate_per_s)
-        return _add(self.streams, StreamEntry(name, fn, MemberShares(concurrency), rate_per_s))
+        entry, program = StreamEntry(name, rate_per_s, streams_max or concurrency), StreamProgram(fn, concurrency)
+        entry.add(program)
+        remove = self.add_streams(entry)
+
+        def unregister() -> None:
+            remove()
+            entry.remove(program)
+
+        return unregister
+
+    def add_streams(self, entry: StreamEntry) -> Callable[[], None]:
+        """Register the handlers of a name; return a function that removes them. Raises ``ValueError``."""
+        return _add(self.streams, entry)
 
 
 def _check(name: str, fn: Callable[..., Awaitable[object]], concurrency: int, rate_per_s: float) -> None:

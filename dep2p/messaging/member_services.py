@@ -1,9 +1,10 @@
-"""Services of one realm: requests to any member that offers them, and their descriptions."""
+"""Services of one realm: requests and streams to any member that offers them, and their descriptions."""
 
 import logging
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
@@ -18,10 +19,7 @@ from dep2p.errors import (
     Dep2pError,
     HandlerError,
     NoHandlerError,
-    NotMemberError,
     OverloadedError,
-    PeerNotFoundError,
-    ProtocolNotSupportedError,
     RateLimitedError,
     RequestTimeoutError,
     ServiceNotFoundError,
@@ -29,16 +27,22 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.errors.outside_text import one_line
+from dep2p.messaging.any_call import SURELY_NOT_RUN, TRIES_MAX, AnyCall, failure_of
 from dep2p.messaging.context import MessageCall
+from dep2p.messaging.message_stream import MessageStream
 from dep2p.messaging.service import Messaging
+from dep2p.messaging.service_streams import ServiceStreams
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.messaging.retry import RetryPolicy
+from dep2p.protocols.messaging.stream_timeouts import (
+    handler_wait_s,
+)
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.statement import ServiceOffer
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.choice import Failure, MemberChoice, MemberStanding
 from dep2p.protocols.services.info import INFO_NAME, ServiceInfo, ServiceInfos, decode_infos, encode_infos
-from dep2p.protocols.services.options import AnyOptions
+from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.payload import check_name
 from dep2p.realm.membership import Membership
@@ -52,8 +56,6 @@ REACH_OUT_INTERVAL_S: Final = 5.0
 INFO_TIMEOUT_S: Final = 5.0
 INFO_CONCURRENCY: Final = 8
 INFO_RATE_PER_S: Final = 20.0
-TRIES_MAX: Final = 16
-"""The most members that a request tries in one round. This bounds the cost of false offers."""
 _TRIED_SHOWN_MAX: Final = 8
 _TRY_MIN_S: Final = 0.01
 """Another round starts only if this much time is left, and at least twice the last round trip."""
@@ -61,62 +63,6 @@ _OFFER_PAUSES: Final = Backoff(first_s=0.01, max_s=0.25)
 """Pauses of a request that waits for its service. Offers change by records, rights and this node's own handlers."""
 
 _logger = logging.getLogger("dep2p.services")
-
-_SURELY_NOT_RUN: Final[tuple[Failure, ...]] = ("absent", "unreachable", "busy")
-"""Failures that prove no handler ran, so any request can be retried at another member."""
-
-
-def failure_of(error: Dep2pError) -> Failure | None:
-    """Return how a try failed; None for what another member would answer, too.
-
-    A request that was sent may have run when its link ended, also when the link ended with the membership.
-    """
-    match error:
-        case NoHandlerError() | ProtocolNotSupportedError():
-            return "absent"
-        case OverloadedError() | RateLimitedError():
-            return "busy"
-        case NotMemberError():
-            return "absent" if error.is_unsent else "lost"
-        case PeerNotFoundError():
-            return "unreachable"
-        case _ if error.is_unsent:
-            return "unreachable"
-        case RequestTimeoutError():
-            return "silent"
-        case StreamClosedError():
-            return "lost"
-        case _:
-            return None
-
-
-class AnyCall(Struct, frozen=True):
-    """A request to any member."""
-
-    name: str
-    body: bytes
-    timeout_s: float
-    idempotent: bool = False
-    headers: Mapping[str, object] | None = None
-    group: str | None = None
-    version: str | None = None
-    schema: str | None = None
-    wait: bool = True
-    """Whether to wait while no member offers the service."""
-
-    def fits(self, offer: ServiceOffer) -> bool:
-        """Whether a member's offer is what the caller wants."""
-        return (
-            (self.group is None or offer.group == self.group)
-            and (self.version is None or offer.version == self.version)
-            and (self.schema is None or offer.schema == self.schema)
-        )
-
-    def described(self) -> str:
-        """Return the service that is wanted, for errors."""
-        wanted = [("group", self.group), ("version", self.version), ("schema", self.schema)]
-        said = [f"{what} {value!r}" for what, value in wanted if value is not None]
-        return f"{self.name!r}" + (f" with {', '.join(said)}" if said else "")
 
 
 class AnyAnswer(Struct, frozen=True):
@@ -153,6 +99,7 @@ class MemberServices:
         self._limits = limits
         self._own = own
         self._choice = MemberChoice(rng)
+        self._streams = ServiceStreams(messaging, self, self._choice)
         self._retry = RetryPolicy(limits, rng)
         self._rng = rng
         self._counts: Counter[str] = Counter()
@@ -238,17 +185,7 @@ class MemberServices:
         timeout_s = self._limits.request_timeout_s if timeout_s is None else timeout_s
         if not timeout_s >= 0:
             raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
-        call = AnyCall(
-            name,
-            as_bytes(body, "the message"),
-            timeout_s,
-            options.get("idempotent", False),
-            options.get("headers"),
-            options.get("group"),
-            options.get("version"),
-            options.get("schema"),
-            options.get("wait", True),
-        )
+        call = _call_of(name, body, timeout_s, options)
         self._counts["requests"] += 1
         request = _AnyRequest(self, call)
         if self._membership.topology.is_leaf:
@@ -256,9 +193,34 @@ class MemberServices:
                 await self._membership.look_up(MemberQuery("service", name))
         return await request.run()
 
+    @asynccontextmanager
+    async def stream_any(
+        self, name: str, body: bytes, options: AnyStreamOptions
+    ) -> AsyncGenerator[MessageStream, None]:
+        """See `Node.stream_any`."""
+        check_name(name)
+        idle_s = options.get("idle_timeout_s")
+        call = _call_of(name, body, handler_wait_s(options.get("open_timeout_s"), idle_s, self._limits), options)
+        await self._membership.look_up(MemberQuery("service", name))
+        async with self._streams.open(call, idle_s) as stream:
+            yield stream
+
+    def providers(self, call: AnyCall) -> list[PeerId]:
+        """The members that offer what a caller wants: all that are up, or else all."""
+        fitting = self._fitting(call)
+        return list(filter(self._membership.topology.is_reachable, fitting)) or fitting
+
+    def _fitting(self, call: AnyCall) -> list[PeerId]:
+        return [peer for peer, offer in self._offers(call.name).items() if call.fits(offer)]
+
+    def _spare(self, call: AnyCall) -> Iterator[PeerId]:
+        """Yield the members that are worth a new connection when all candidates are busy."""
+        if len(self._membership.offers.offers(call.name)) >= CONNECTED_ENOUGH:
+            yield from (peer for peer in self.providers(call) if not self._is_connected(peer))
+
     def candidates(self, call: AnyCall) -> list[PeerId]:
         """The members that offer what a caller wants: the connected ones and a few that are up, or else all."""
-        fitting = [peer for peer, offer in self._offers(call.name).items() if call.fits(offer)]
+        fitting = self._fitting(call)
         connected = [peer for peer in fitting if self._is_connected(peer)]
         if len(connected) < min(len(fitting), CONNECTED_ENOUGH):
             others = [peer for peer in fitting if peer not in connected]
@@ -289,7 +251,7 @@ class MemberServices:
     async def try_one(self, call: AnyCall, candidates: list[PeerId], timeout_s: float) -> "AnyAnswer | _FailedTry":
         """Choose a member and ask it. Raises what is an answer: HandlerError, and errors of the request itself."""
         choice, name = self._choice, call.name
-        peer = choice.choose(name, candidates, trio.current_time())
+        peer = choice.choose(name, candidates, trio.current_time(), self._spare(call))
         choice.began(name, peer)
         began = trio.current_time()
         try:
@@ -361,6 +323,20 @@ class MemberServices:
         return ServiceNotFoundError(text)
 
 
+def _call_of(name: str, body: bytes, timeout_s: float, options: AnyOptions | AnyStreamOptions) -> AnyCall:
+    return AnyCall(
+        name,
+        as_bytes(body, "the message"),
+        timeout_s,
+        options.get("idempotent", False),
+        options.get("headers"),
+        options.get("group"),
+        options.get("version"),
+        options.get("schema"),
+        options.get("wait", True),
+    )
+
+
 class _FailedTry(Struct, frozen=True):
     peer: PeerId
     failure: Failure
@@ -404,7 +380,7 @@ class _AnyRequest:
                 self._last_round_at = self._deadline - max(_TRY_MIN_S, 2 * (trio.current_time() - began))
             self._failed.append(result)
             self._in_round[result.peer] = None
-            if not call.idempotent and result.failure not in _SURELY_NOT_RUN:
+            if not call.idempotent and result.failure not in SURELY_NOT_RUN:
                 raise self._error()
             if trio.current_time() >= self._deadline:
                 raise self._error()

@@ -26,6 +26,10 @@ from dep2p.protocols.messaging.stream import (
     StreamMachine,
     StreamOpened,
 )
+from dep2p.protocols.messaging.stream_timeouts import (
+    NO_OWN_TIMEOUTS,
+    StreamTimeouts,
+)
 from dep2p.protocols.wire.frame import COMPRESSED, Frame, FrameDecoder
 from dep2p.protocols.wire.headers import app_headers
 from dep2p.protocols.wire.payload import payload_bytes_max
@@ -63,6 +67,7 @@ class MessageStream:
         context: MessagingContext,
         *,
         is_opener: bool,
+        timeouts: StreamTimeouts = NO_OWN_TIMEOUTS,
     ) -> None:
         self.peer: PeerId = stream.connection.peer
         """The transport-authenticated other side, a verified member of the realm."""
@@ -77,7 +82,9 @@ class MessageStream:
         self._limits = limits = context.limits
         self._counters = context.counters
         self._timer = context.timer
-        self._machine = StreamMachine(limits, context.zstd_for(stream.connection), is_opener=is_opener)
+        self._machine = StreamMachine(
+            limits, context.zstd_for(stream.connection), is_opener=is_opener, timeouts=timeouts
+        )
         self._decoder = FrameDecoder(payload_bytes_max(limits))
         self._frames: deque[Frame] = deque()
         self._lost: StreamClosedError | None = None
@@ -91,6 +98,7 @@ class MessageStream:
         self._opened = False
         self._error: Dep2pError | None = None
         self._error_reported = False
+        self._failed = trio.Event()
         self._handler_scope: trio.CancelScope | None = None
         self.bytes_in: int = 0
         """Bytes of the items received, decompressed."""
@@ -189,10 +197,9 @@ class MessageStream:
     async def receive(self) -> bytes | None:
         """The next item; None after the peer's end.
 
-        Raises RequestTimeoutError when none comes and nothing else moves, in either direction, for
-        ``Limits.stream_first_item_timeout_s`` or, after the first one, ``stream_item_timeout_s`` (the stream is
-        aborted then, after 1 to 1.5 times as long); StreamClosedError, NotMemberError, or the error by which
-        the peer aborted the stream, after the items that came before it.
+        Raises RequestTimeoutError when none comes and nothing else moves, in either direction, for the stream's
+        ``idle_timeout_s`` (the stream is aborted then, after 1 to 1.5 times as long); StreamClosedError,
+        NotMemberError, or the error by which the peer aborted the stream, after the items that came before it.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if not self._items:
@@ -327,6 +334,7 @@ class MessageStream:
         if self._error is not None:
             return
         self._error = error
+        self._failed.set()
         self._counters[
             f"streams_aborted_{error.code.name.lower()}" if isinstance(error, WireError) else "streams_lost"
         ] += 1
@@ -344,7 +352,8 @@ class MessageStream:
         if scope is not None and (self._error is not None or (machine.peer_ended and machine.peer_stopped)):
             now = trio.current_time()
             if self._items:
-                scope.deadline = now + self._limits.stream_item_timeout_s  # each item that it takes renews this
+                own_s = machine.timeouts.idle_s if self._error is None else None
+                scope.deadline = now + (own_s or self._limits.stream_item_timeout_s)  # each item taken renews this
             else:
                 scope.deadline = min(scope.deadline, now + self._limits.close_timeout_s)
 
@@ -472,3 +481,16 @@ class MessageStream:
         if not self.is_over:
             self._fail(StreamClosedError("the stream was reset on this side"), b"")
         self._stream.reset()
+
+
+def timeouts_of(stream: MessageStream) -> StreamTimeouts:
+    """Return the timeouts that its opener gave a stream."""
+    return stream._machine.timeouts  # pyright: ignore[reportPrivateUsage]
+
+
+async def wait_abandoned(stream: MessageStream) -> None:
+    """Wait until a stream fails. If the peer had left it in good order, what it sent still counts: wait for ever."""
+    failed, machine = stream._failed, stream._machine  # pyright: ignore[reportPrivateUsage]
+    await failed.wait()
+    if machine.peer_ended and machine.peer_stopped:
+        await trio.sleep_forever()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 from msgspec import Struct
@@ -9,6 +10,8 @@ from msgspec import Struct
 from dep2p.base.arguments import WrongTypeError, check_text
 from dep2p.base.seams.time import time
 from dep2p.messaging.handlers import HandlerGoneError, Registry, RequestHandler
+from dep2p.messaging.message_stream import MessageStream
+from dep2p.messaging.stream_handlers import StreamEntry, StreamHandler, StreamProgram
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.realm.statement import ServiceOffer, check_offer, check_offers
 from dep2p.protocols.services.info import RESERVED_PREFIX, ServiceInfo, ServiceTimes, check_metadata
@@ -65,6 +68,8 @@ class _ServiceGroup:
     def __init__(self, service: OfferedService) -> None:
         self.service = service
         self.turns: ProgramTurns[ServiceHandler] = ProgramTurns()
+        self.streams: StreamEntry | None = None
+        """The handlers of a service of streams, which has none of requests."""
         self.times = ServiceTimes()
         self.since_s = time()
         self.unregister: Callable[[], None] = lambda: None
@@ -91,20 +96,32 @@ class _ServiceGroup:
                 self.turns.done(handler)
         raise HandlerGoneError("the service has no handler any more", has_begun=False)
 
+    async def serve(self, handler: StreamHandler, stream: MessageStream) -> None:
+        """Run a handler of streams, and count the stream as a request."""
+        began = trio.current_time()
+        self.times.requests += 1
+        try:
+            await handler(stream)
+        except Exception:
+            self.times.errors += 1
+            raise
+        self.times.answered(trio.current_time() - began)
+
     def info(self) -> ServiceInfo:
         """Describe the service."""
         offer, times = self.service.offer, self.times
+        turns = self.turns if self.streams is None else self.streams.turns
         return ServiceInfo(
             name=offer.name,
             group=offer.group,
             version=offer.version,
             schema=offer.schema,
             metadata=dict(self.service.metadata),
-            programs=len(self.turns),
+            programs=len(turns),
             since_s=self.since_s,
             requests=times.requests,
             errors=times.errors,
-            in_flight=self.turns.jobs,
+            in_flight=turns.jobs,
             mean_ms=times.mean_ms,
             p99_ms=times.p99_ms,
         )
@@ -148,20 +165,7 @@ class OfferedServices:
         Raises ``ValueError`` when the name has another handler or another group, version, schema or metadata here, or
         when this node offers too much.
         """
-        name = service.offer.name
-        if name.startswith(RESERVED_PREFIX):
-            raise ValueError(f"{name!r}: names that begin with {RESERVED_PREFIX!r} are reserved for dep2p")
-        if handler.concurrency < 1:
-            raise ValueError(f"concurrency of {name!r} is {handler.concurrency}: it must be at least 1")
-        group = self._groups.get(name)
-        if group is None:
-            check_offers(sorted([*self.offers(), service.offer]), ())
-            group = _ServiceGroup(service)
-        elif group.service != service:
-            raise ValueError(
-                f"this node offers {name!r} as {_described(group.service)} already: a second handler must use "
-                "the same values"
-            )
+        name, group = service.offer.name, self._group_for(service, handler.concurrency, of_streams=False)
         group.turns.add(handler, handler.concurrency)
         is_new = name not in self._groups
         try:
@@ -173,6 +177,51 @@ class OfferedServices:
             self._remove(name, group, handler)
             raise
         return lambda: self._remove(name, group, handler)
+
+    def add_streams(
+        self, service: OfferedService, handler: StreamHandler, concurrency: int, rate_per_s: float
+    ) -> Callable[[], None]:
+        """Do as `add`, for a handler of streams."""
+        name, group = service.offer.name, self._group_for(service, concurrency, of_streams=True)
+        if group.streams is None:
+            group.streams = StreamEntry(name, rate_per_s, None)
+            group.unregister = self._registry.add_streams(group.streams)
+        entry, program = group.streams, StreamProgram(partial(group.serve, handler), concurrency)
+
+        def remove() -> None:
+            entry.remove(program)
+            if not len(entry.turns):
+                self._end(name, group)
+
+        entry.add(program)
+        if name not in self._groups:
+            self._groups[name] = group
+            try:
+                self._changed()
+            except BaseException:
+                remove()
+                raise
+        return remove
+
+    def _group_for(self, service: OfferedService, concurrency: int, *, of_streams: bool) -> _ServiceGroup:
+        """Return the group that a new handler joins, or a new one. Raises ``ValueError``."""
+        name = service.offer.name
+        if name.startswith(RESERVED_PREFIX):
+            raise ValueError(f"{name!r}: names that begin with {RESERVED_PREFIX!r} are reserved for dep2p")
+        if concurrency < 1:
+            raise ValueError(f"concurrency of {name!r} is {concurrency}: it must be at least 1")
+        group = self._groups.get(name)
+        if group is None:
+            check_offers(sorted([*self.offers(), service.offer]), ())
+            return _ServiceGroup(service)
+        if of_streams != (group.streams is not None):
+            raise ValueError(f"the service {name!r} cannot take both requests and streams: give each its own name")
+        if group.service != service:
+            raise ValueError(
+                f"this node offers {name!r} as {_described(group.service)} already: a second handler must use "
+                "the same values"
+            )
+        return group
 
     def _register(self, name: str, group: _ServiceGroup, handler: ServiceHandler) -> None:
         """Register the group's handler with the combined concurrency. Requests waiting in the old queue stay there."""
@@ -189,12 +238,14 @@ class OfferedServices:
         group.turns.remove(handler)
         if len(group.turns):
             self._register(name, group, handler)
-        elif self._groups.get(name) is group:
-            del self._groups[name]
-            group.unregister()
-            self._changed()
         else:
-            group.unregister()
+            self._end(name, group)
+
+    def _end(self, name: str, group: _ServiceGroup) -> None:
+        group.unregister()
+        if self._groups.get(name) is group:
+            del self._groups[name]
+            self._changed()
 
     def _changed(self) -> None:
         self._announce(tuple(sorted(self.offers())))

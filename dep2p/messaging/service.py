@@ -27,16 +27,17 @@ from dep2p.messaging.handlers import (
     NotifyHandler,
     Registry,
     RequestHandler,
-    StreamHandler,
 )
 from dep2p.messaging.message_stream import MessageStream
 from dep2p.messaging.offered_services import OfferedService, OfferedServices, ServiceHandler
 from dep2p.messaging.responder import InboundLink
+from dep2p.messaging.stream_handlers import StreamHandler
 from dep2p.messaging.stream_service import StreamService
 from dep2p.messaging.trace_events import TracedCall, outcome_of, trace_notify, trace_request
 from dep2p.messaging.worker_pool import Workers
 from dep2p.protocols.messaging.admission import PeerLoad
 from dep2p.protocols.messaging.incoming import Notification, Request
+from dep2p.protocols.messaging.stream_timeouts import NO_OWN_TIMEOUTS, StreamTimeouts, handler_wait_s
 from dep2p.protocols.wire.payload import check_name
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.fairness import Fairness
@@ -193,7 +194,8 @@ class Messaging:
 
         Waits at most ``Limits.drain_timeout_s``; the rest is counted as ``drain_abandoned``.
         """
-        self._is_draining = self._streams.is_draining = True
+        self._is_draining = True
+        self._streams.drain()
         for inbound in self._inbound:
             inbound.drain()
         try:
@@ -312,7 +314,14 @@ class Messaging:
         return self._registry.on_notify(name, handler, concurrency=concurrency, rate_per_s=rate_per_s)
 
     def on_stream(
-        self, name: str, handler: StreamHandler, *, concurrency: int = HANDLER_CONCURRENCY, rate_per_s: float = 0.0
+        self,
+        name: str,
+        handler: StreamHandler,
+        *,
+        concurrency: int = HANDLER_CONCURRENCY,
+        rate_per_s: float = 0.0,
+        service: OfferedService | None = None,
+        streams_max: int | None = None,
     ) -> Callable[[], None]:
         """Serve streams named ``name`` with ``handler``; returns a function that unregisters it.
 
@@ -321,8 +330,15 @@ class Messaging:
         get OVERLOADED; a peer that opens more than ``rate_per_s`` streams per second gets RATE_LIMITED. A handler that
         does not notice the stream's early end is cancelled after ``Limits.close_timeout_s``. Raises ``ValueError`` as
         the other ``on_`` methods do.
+
+        ``service`` is as for `on_request`. ``streams_max`` is for a handler that queues streams itself: it gets up to
+        that many of those that have no timeouts of their own, and so cannot wait for it here.
         """
-        return self._registry.on_stream(name, handler, concurrency=concurrency, rate_per_s=rate_per_s)
+        if service is not None:
+            return self.offered.add_streams(service, handler, concurrency, rate_per_s)
+        return self._registry.on_stream(
+            name, handler, concurrency=concurrency, rate_per_s=rate_per_s, streams_max=streams_max
+        )
 
     @property
     def notify_entries(self) -> Mapping[str, NotifyEntry]:
@@ -410,16 +426,26 @@ class Messaging:
             trace_notify(self._trace_log, TracedCall(peer, name, "out", len(body)), "ok")
 
     def stream(
-        self, peer: PeerId, name: str, body: bytes = b"", *, headers: Mapping[str, object] | None = None
+        self,
+        peer: PeerId,
+        name: str,
+        body: bytes = b"",
+        *,
+        headers: Mapping[str, object] | None = None,
+        open_timeout_s: float | None = None,
+        idle_timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[MessageStream]:
         """Open a two-way stream of items, with ``body`` as the opening payload: ``async with … as stream``.
 
         Entering waits until the peer's handler accepts it, and raises what `request` raises. Leaving the block closes
         this side, waits briefly for the peer to close its side (see `MessageStream.aclose`), and raises the error with
         which the peer aborted the stream, if no other call has raised it. Leaving the block with an exception resets
-        the stream.
+        the stream. The timeouts are those of `Node.stream`.
         """
-        return self._streams.stream(peer, name, body, headers)
+        timeouts = NO_OWN_TIMEOUTS
+        if open_timeout_s is not None or idle_timeout_s is not None:
+            timeouts = StreamTimeouts(handler_wait_s(open_timeout_s, idle_timeout_s, self._limits), idle_timeout_s)
+        return self._streams.stream(peer, name, body, headers, timeouts)
 
     async def broadcast_request(
         self,

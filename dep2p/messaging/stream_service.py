@@ -24,10 +24,15 @@ from dep2p.errors import (
 )
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.context import MessagingContext
-from dep2p.messaging.handlers import Registry, StreamEntry
-from dep2p.messaging.message_stream import MessageStream
+from dep2p.messaging.handlers import Registry
+from dep2p.messaging.message_stream import MessageStream, timeouts_of, wait_abandoned
+from dep2p.messaging.stream_handlers import StreamEntry, StreamHandler, StreamTurn
 from dep2p.messaging.trace_events import trace_stream
 from dep2p.protocols.messaging.admission import PeerLoad
+from dep2p.protocols.messaging.stream_timeouts import (
+    NO_OWN_TIMEOUTS,
+    StreamTimeouts,
+)
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.timing.stall import LEFT_BYTES_MIN
 from dep2p.protocols.wire.payload import check_body, retry_after_headers
@@ -76,14 +81,22 @@ class StreamService:
         """The streams that have not ended."""
         return list(self._streams)
 
-    def _make(self, stream: ByteStream, *, is_opener: bool) -> MessageStream:
-        made = MessageStream(stream, self._context, is_opener=is_opener)
+    def drain(self) -> None:
+        """Refuse new streams, and those that wait for a handler."""
+        self.is_draining = True
+        for entry in self._registry.streams.values():
+            entry.dismiss_line()
+
+    def _make(
+        self, stream: ByteStream, *, is_opener: bool, timeouts: StreamTimeouts = NO_OWN_TIMEOUTS
+    ) -> MessageStream:
+        made = MessageStream(stream, self._context, is_opener=is_opener, timeouts=timeouts)
         self._streams[made] = None
         return made
 
     @asynccontextmanager
     async def stream(
-        self, peer: PeerId, name: str, body: bytes, headers: Mapping[str, object] | None
+        self, peer: PeerId, name: str, body: bytes, headers: Mapping[str, object] | None, timeouts: StreamTimeouts
     ) -> AsyncGenerator[MessageStream, None]:
         """See `Messaging.stream`."""
         nursery = self._nursery
@@ -92,9 +105,13 @@ class StreamService:
         check_text(peer, "the peer")
         body = as_bytes(body, "the message")
         check_body(body, self._limits.message_bytes_max)
-        head = self._context.encoder.encode(name, app=headers)
-        raw = await open_member_stream(self._gate, peer, self.protocol, self._limits)
-        stream = self._make(raw, is_opener=True)
+        head = self._context.encoder.encode_with(name, timeouts.headers(), headers)
+        try:
+            raw = await open_member_stream(self._gate, peer, self.protocol, self._limits)
+        except Dep2pError as error:
+            error.is_unsent = True
+            raise
+        stream = self._make(raw, is_opener=True, timeouts=timeouts)
         lingers = False
         log, began = self.trace_log, trio.current_time()
         try:
@@ -118,7 +135,7 @@ class StreamService:
         """Wait for the end of a stream that the app has left: its data must still reach the peer."""
         self.lingering += 1
         try:
-            timeout_s = self._limits.stream_item_timeout_s
+            timeout_s = timeouts_of(stream).idle_s or self._limits.stream_item_timeout_s
             await run_while_moving(stream.finish, lambda: stream.progress, timeout_s, least=LEFT_BYTES_MIN)
         finally:
             self.lingering -= 1
@@ -170,38 +187,62 @@ class StreamService:
         except Dep2pError as error:
             logger.debug("a stream of %s was not opened: %s", stream.peer, error)
             return
-        entry = self._registry.streams.get(stream.name)
+        if refusal := self._refusal(stream):
+            self._refuse(stream, refusal)
+            return
+        entry, wait_s = self._registry.streams[stream.name], timeouts_of(stream).open_s
+        waiting = trio.move_on_after(wait_s or 0.0)
+        turn = StreamTurn(stream.peer, waiting.cancel)
+        entry.enter(turn, can_wait=wait_s is not None)
+        unsubscribe = self._gate.rights.subscribe(partial(self._end_if_denied, stream))
+        try:
+            if turn.program is None and wait_s:
+                with waiting:
+                    await wait_abandoned(stream)
+            if stream.error is not None:
+                logger.debug("a stream of %s ended before it had a handler: %s", stream.peer, stream.error)
+            elif turn.program is None:
+                self._turn_away(stream, entry, wait_s)
+            elif refusal := self._rate_refusal(stream, entry):
+                self._refuse(stream, refusal)
+            else:
+                await self._handle(stream, turn.program.fn)
+        finally:
+            unsubscribe()
+            entry.leave(turn)
+
+    def _refusal(self, stream: MessageStream) -> WireError | None:
         if self.is_draining:
-            self._refuse(stream, OverloadedError("this node is about to stop"))
-        elif denial := self._gate.rights.denial(stream.peer, RightKind.STREAM, stream.name):
-            self._refuse(stream, denial)
-        elif entry is None:
-            self._refuse(stream, NoHandlerError(f"no handler for streams {stream.name[:200]!r}"))
-        elif not entry.places.may_take(stream.peer):
-            held = entry.places.held(stream.peer)
+            return OverloadedError("this node is about to stop")
+        if denial := self._gate.rights.denial(stream.peer, RightKind.STREAM, stream.name):
+            return denial
+        if stream.name not in self._registry.streams:
+            return NoHandlerError(f"no handler for streams {stream.name[:200]!r}")
+        return None
+
+    def _rate_refusal(self, stream: MessageStream, entry: StreamEntry) -> RateLimitedError | None:
+        load = self._load_of(stream.peer)
+        wait_s = load.stream_wait_s(stream.name, entry.rate_per_s, trio.current_time())
+        if not wait_s:
+            return None
+        load.refused("stream_rate")
+        retry_ms = int(wait_s * 1000) + 1
+        text = f"this peer opens streams of this name faster than allowed: try again after {retry_ms} ms"
+        return RateLimitedError(text, retry_ms)
+
+    def _turn_away(self, stream: MessageStream, entry: StreamEntry, waited_s: float | None) -> None:
+        """Refuse a stream that got no handler."""
+        busy = (
+            f"{entry.places.taken} streams of this name are open here, {entry.places.held(stream.peer)} of them yours"
+        )
+        if refusal := self._refusal(stream):
+            self._refuse(stream, refusal)
+        elif waited_s is None:
             self._load_of(stream.peer).refused("stream_places")
-            self._refuse(
-                stream,
-                OverloadedError(
-                    f"{entry.places.taken} streams of this name are open here, {held} of them yours: "
-                    "open more when some have ended"
-                ),
-            )
-        else:
-            wait_s = self._load_of(stream.peer).stream_wait_s(stream.name, entry.rate_per_s, trio.current_time())
-            if wait_s:
-                self._load_of(stream.peer).refused("stream_rate")
-                retry_ms = int(wait_s * 1000) + 1
-                text = f"this peer opens streams of this name faster than allowed: try again after {retry_ms} ms"
-                self._refuse(stream, RateLimitedError(text, retry_ms))
-                return
-            entry.places.take(stream.peer)
-            unsubscribe = self._gate.rights.subscribe(partial(self._end_if_denied, stream))
-            try:
-                await self._handle(stream, entry)
-            finally:
-                unsubscribe()
-                entry.places.release(stream.peer)
+            self._refuse(stream, OverloadedError(f"{busy}: open more when some have ended, or give open_timeout_s"))
+        else:  # an ordinary step in the search for a free member, so `dep2p check` does not report it
+            error = OverloadedError(f"no handler became free within {waited_s:g} s (open_timeout_s): {busy}")
+            stream.abort(error, error.code, str(error))
 
     def _end_if_denied(self, stream: MessageStream) -> None:
         rights = self._gate.rights
@@ -210,30 +251,30 @@ class StreamService:
         elif not stream.is_over and (denial := rights.denial(stream.peer, RightKind.STREAM, stream.name)):
             self._refuse(stream, denial)
 
-    async def _handle(self, stream: MessageStream, entry: StreamEntry) -> None:
+    async def _handle(self, stream: MessageStream, handler: StreamHandler) -> None:
         self._counters["streams_accepted"] += 1
         log, began = self.trace_log, trio.current_time()
         if log is not None:
             trace_stream(log, stream.peer, stream.name, "in", None, 0.0)
         try:
-            await self._run_handler(stream, entry)
+            await self._run_handler(stream, handler)
         finally:
             if log is not None:
                 trace_stream(log, stream.peer, stream.name, "in", stream, trio.current_time() - began)
 
-    async def _run_handler(self, stream: MessageStream, entry: StreamEntry) -> None:
+    async def _run_handler(self, stream: MessageStream, handler: StreamHandler) -> None:
         try:
             with trio.CancelScope() as scope:
                 stream.accept(scope)
-                await entry.fn(stream)
+                await handler(stream)
         except HandlerError as error:
             if error is not stream.error:  # the handler raised it itself, and did not pass on the opener's
                 self._counters["handlers_failed"] += 1
                 stream.abort(error, ErrorCode.HANDLER_FAILED, str(error))
         except handler_failures() as error:
             if stream.is_unwanted and isinstance(error, Dep2pError):
-                logger.debug("the handler of streams %r ended by %r", entry.name, error)
+                logger.debug("the handler of streams %r ended by %r", stream.name, error)
                 return
             self._counters["handlers_failed"] += 1
-            logger.exception("the stream handler %r failed", entry.name)
+            logger.exception("the stream handler %r failed", stream.name)
             stream.abort(HandlerError("the handler failed"), ErrorCode.HANDLER_FAILED, "the handler failed")

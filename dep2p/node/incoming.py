@@ -119,7 +119,7 @@ class _PendingAnswer:
 
 @asynccontextmanager
 async def accept(
-    node: HandlesMessages, name: str, realm: RealmChoice, concurrency: int
+    node: HandlesMessages, name: str, realm: RealmChoice, concurrency: int, service: OfferedService | None
 ) -> AsyncGenerator[AsyncIterator[MessageStream], None]:
     """See `Node.accept`."""
     send, receive = trio.open_memory_channel[MessageStream](concurrency)
@@ -140,9 +140,11 @@ async def accept(
             await stream.wait_left()
             nursery.cancel_scope.cancel()
 
-    end = node.handle(realm, lambda m: m.on_stream(name, serve, concurrency=concurrency))
+    end = node.handle(realm, lambda m: m.on_stream(name, serve, concurrency=concurrency, service=service))
     try:
-        async with until_denied(node.roster, realm, send, receive) as streams:
+        async with until_denied(
+            node.roster, realm, send, receive, service=None if service is None else name
+        ) as streams:
             yield streams
     finally:
         end()

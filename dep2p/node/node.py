@@ -16,7 +16,7 @@ from dep2p.api.control.replies import ConnectedPeer, MemberSummary, PeerSummary,
 from dep2p.api.node import BaseNode, Broadcast, NotifyHandler, RequestHandler, Serving, TopicChoice
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.aliases.hooks import OldKeywords, given_body, has_old_names, reads_old_keywords
-from dep2p.base.arguments import WrongTypeError, checks_arguments, unchecked
+from dep2p.base.arguments import WrongTypeError, check_options, checks_arguments, unchecked
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.encoding.bodies import Payload, encode_message
 from dep2p.base.encoding.typed_handlers import Handler
@@ -75,7 +75,7 @@ from dep2p.protocols.netcheck.report import NetworkReport, NetworkSummary
 from dep2p.protocols.realm.member_table import RealmMember
 from dep2p.protocols.realm.member_update import MemberUpdate
 from dep2p.protocols.rights.sealing import SealedNames
-from dep2p.protocols.services.options import AnyOptions, ServiceOptions
+from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions, ServiceOptions, StreamOptions
 from dep2p.pubsub.gathers import Gathering
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
@@ -711,10 +711,10 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         await messaging.notify(to, name, body, headers=headers)
 
     def _stream(
-        self, peer: str, name: str, body: bytes, headers: Headers | None, realm: RealmChoice
+        self, peer: str, name: str, body: bytes, headers: Headers | None, realm: RealmChoice, timeouts: StreamOptions
     ) -> AbstractAsyncContextManager[MessageStream]:
         return self.roster.opening(
-            peer, realm, lambda to: self.messaging(realm).stream(to, name, body, headers=headers)
+            peer, realm, lambda to: self.messaging(realm).stream(to, name, body, headers=headers, **timeouts)
         )
 
     async def _broadcast_request(
@@ -746,6 +746,11 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
 
     async def _request_any(self, name: str, body: bytes, realm: RealmChoice, options: AnyOptions) -> bytes:
         return (await self.services(realm).services.request_any(name, body, options)).data
+
+    def _stream_any(
+        self, name: str, body: bytes, realm: RealmChoice, options: AnyStreamOptions
+    ) -> AbstractAsyncContextManager[MessageStream]:
+        return self.services(realm).services.stream_any(name, body, options)
 
     def offered_services(self, *, realm: RealmChoice = None) -> Mapping[str, Sequence[ServiceMember]]:
         """The services of a realm, by name, and the members that offer each. Raises NotInRealmError."""
@@ -876,8 +881,9 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
             at.realm, lambda m: m.on_notify(at.name, handler, concurrency=at.concurrency, rate_per_s=at.rate_per_s)
         )
 
-    def _on_stream(self, at: Serving, handler: StreamHandler) -> None:
-        self.handle(at.realm, lambda m: m.on_stream(at.name, handler, concurrency=at.concurrency))
+    def _on_stream(self, at: Serving, service: ServiceOptions, handler: StreamHandler) -> None:
+        offered = offered_service(at.name, service)
+        self.handle(at.realm, lambda m: m.on_stream(at.name, handler, concurrency=at.concurrency, service=offered))
 
     def _on_message(self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler) -> None:
         self._topic_handlers.add(at.topic, self._subscribe(at, reading, catch_up), handler)
@@ -910,16 +916,23 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         return incoming.listen(self, name, realm, rate_per_s)
 
     def accept(
-        self, name: str, *, realm: RealmChoice = None
+        self,
+        name: str,
+        *,
+        realm: RealmChoice = None,
+        concurrency: int = HANDLER_CONCURRENCY,
+        **service: Unpack[ServiceOptions],
     ) -> AbstractAsyncContextManager[AsyncIterator[MessageStream]]:
         """Yield streams named ``name`` that members open to this node; use each as an async context manager.
+        ``concurrency`` and the options of a service are as for :meth:`on_stream`.
 
         Leaving the block closes the streams that are still open. Raises ``ValueError`` when the name already has a
         handler. The loop raises AccessDeniedError when this node is removed.
         """
         from dep2p.node import incoming
 
-        return incoming.accept(self, name, realm, HANDLER_CONCURRENCY)
+        check_options("accept", service, ServiceOptions)
+        return incoming.accept(self, name, realm, concurrency, offered_service(name, service))
 
     # Running it
 

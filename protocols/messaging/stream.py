@@ -21,6 +21,7 @@ from dep2p.errors import (
     as_stream_error,
     error_from_wire,
 )
+from dep2p.protocols.messaging.stream_timeouts import NO_OWN_TIMEOUTS, StreamTimeouts, read_timeouts
 from dep2p.protocols.timing.stall import StallTimer
 from dep2p.protocols.wire.compression import Compression, Zstd
 from dep2p.protocols.wire.frame import (
@@ -120,9 +121,12 @@ class StreamMachine:
         "sent_end",
         "sent_stop",
         "state",
+        "timeouts",
     )
 
-    def __init__(self, limits: Limits, zstd: Zstd | None, *, is_opener: bool) -> None:
+    def __init__(
+        self, limits: Limits, zstd: Zstd | None, *, is_opener: bool, timeouts: StreamTimeouts = NO_OWN_TIMEOUTS
+    ) -> None:
         """``zstd`` is None when the peer did not offer compression."""
         self._limits = limits
         self._is_opener = is_opener
@@ -137,6 +141,8 @@ class StreamMachine:
         self._deadline: float | None = None
         self._stall: StallTimer | None = None
         self.state: State = "idle"
+        self.timeouts: StreamTimeouts = timeouts
+        """The acceptor learns them from the REQUEST."""
         self.peer_ended: bool = False
         self.peer_stopped: bool = False
         self.sent_end: bool = False
@@ -156,7 +162,7 @@ class StreamMachine:
                 f"first data of {len(data)} bytes: at most {self._limits.message_bytes_max} are allowed"
             )
         self.state = "opening"
-        self._deadline = now + self._limits.stream_open_timeout_s
+        self._deadline = now + self._limits.stream_open_timeout_s + (self.timeouts.open_s or 0.0)
         flags, body = compressed_body(self._compression, data)
         return encode_frame(_REQUEST, head + body, flags=flags | HEADERS, req_id=REQ_ID)
 
@@ -248,6 +254,7 @@ class StreamMachine:
         if self.state == "idle" and type_ == _REQUEST and not self._is_opener:
             headers, body = self._payloads.read(frame)
             name = required_name(headers)
+            self.timeouts = read_timeouts(headers)
             self.state = "opening"
             self._deadline = None
             return StreamOpened(name, body, headers)
@@ -340,9 +347,22 @@ class StreamMachine:
         It runs while nothing moves: ``progress`` changes with each byte of the stream, in either direction. See
         `StallTimer`.
         """
-        limits = self._limits
-        timeout_s = limits.stream_item_timeout_s if self.items_received else limits.stream_first_item_timeout_s
-        self._stall = StallTimer(timeout_s, now, progress)
+        self._stall = StallTimer(self._idle_timeout_s(), now, progress)
+
+    def _idle_timeout_s(self) -> float:
+        if self.timeouts.idle_s is not None:
+            return self.timeouts.idle_s
+        return self._limits.stream_item_timeout_s if self.items_received else self._limits.stream_first_item_timeout_s
+
+    def _timeout_text(self) -> str:
+        if self.state != "open":
+            late_s = self._limits.stream_open_timeout_s
+            return f"the stream was not opened in time: the peer is {late_s:g} s late (limits.stream_open_timeout_s)"
+        text = f"no item arrived in time: the stream was idle for {self._idle_timeout_s():g} s"
+        if self.timeouts.idle_s is not None:
+            return f"{text} (its idle_timeout_s)"
+        limit = "stream_item_timeout_s" if self.items_received else "stream_first_item_timeout_s"
+        return f"{text} (limits.{limit}); open it with a longer idle_timeout_s"
 
     def expect_nothing(self) -> None:
         """End the time limit: the app waits no more."""
@@ -360,5 +380,5 @@ class StreamMachine:
                 return []
         elif self._deadline is None or now < self._deadline:
             return []
-        what = "the stream was not opened in time" if self.state in ("idle", "opening") else "no item arrived in time"
+        what = self._timeout_text()
         return [Aborted(RequestTimeoutError(what), self.abort(ErrorCode.TIMEOUT, what))]

@@ -5,12 +5,16 @@ cost is the time that its answers take, times the requests of this node that it 
 drawn, by the squares of their costs: equal members share evenly, whatever small differences their measured times have,
 and a member that is ten times slower gets a hundredth of what the other one gets.
 
+A draw may miss an idle member, which costs a long job its whole duration. So a busy member gives way to an idle one
+that is not known to be much worse.
+
 One slow answer says little about a member; the first one may have waited for a link. So it is tried again, with one
 request at a time, when others were chosen in its place often enough. A time that nothing measures any more fades, too.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -37,6 +41,8 @@ PASSED_OVER_MAX: Final = 200
 However slow it is, this gives it at most one in that many requests.
 """
 _COST_MIN: Final = 1e-6
+_IDLE_SLOWER_MAX: Final = 4.0
+"""How much slower an idle member may seem. Fading alone makes equal members differ by up to 1 / _SAMPLE_WEIGHT."""
 
 
 @dataclass(slots=True)
@@ -62,6 +68,15 @@ class _Standing:
         """Whether it was passed over often enough to be retried, by one request at a time."""
         return self.passed_over >= PASSED_OVER_MAX and not self.in_flight
 
+    def can_relieve(self, busy: "_Standing", now: float) -> bool:
+        """Whether this member is idle, and about as good as a busy one."""
+        fails_more = self.errors > busy.errors + _ERROR_WEIGHT
+        if self.in_flight or self.avoid_until > now or fails_more:
+            return False
+        if self.time_s is None or busy.time_s is None:
+            return True
+        return self.time_s <= _IDLE_SLOWER_MAX * busy.time_s
+
 
 class MemberStanding(Struct, frozen=True):
     """The experience of this node with a member as the provider of one service."""
@@ -84,8 +99,30 @@ class MemberChoice:
     def __len__(self) -> int:
         return len(self._standings)
 
-    def choose(self, service: str, candidates: Sequence[PeerId], now: float) -> PeerId:
-        """Choose one of the members that offer a service. Raises ``IndexError`` when there is none."""
+    def choose(self, service: str, candidates: Sequence[PeerId], now: float, spare: Iterable[PeerId] = ()) -> PeerId:
+        """Choose one of the members that offer a service, or a ``spare`` one when none of them is idle. Raises
+        ``IndexError`` when there is none."""
+        drawn = self._draw(service, candidates, now)
+        busy = self._standings.get((service, drawn))
+        if busy is None or not busy.in_flight:
+            return drawn
+        for peer in chain(candidates, spare):
+            other = self._standings.get((service, peer))
+            if other is None or other.can_relieve(busy, now):
+                return peer
+        return drawn
+
+    def least_busy_first(self, service: str, candidates: Sequence[PeerId], now: float) -> list[PeerId]:
+        """Order members by their work in flight, equal ones at random. Avoided ones count only if all are avoided."""
+
+        def load(peer: PeerId) -> float:
+            standing = self._standings.get((service, peer))
+            return (0 if standing is None else standing.in_flight) + self._rng.random()
+
+        good = [peer for peer in candidates if self._avoid_until(service, peer) <= now]
+        return sorted(good or candidates, key=load)
+
+    def _draw(self, service: str, candidates: Sequence[PeerId], now: float) -> PeerId:
         first, second = self._two(service, candidates, now)
         if second is None:
             return first

@@ -5,7 +5,7 @@ from typing import TypedDict
 
 
 class ServiceOptions(TypedDict, total=False):
-    """The options that make a program's request handler a service, as keyword arguments."""
+    """The options that make a program's handler a service, as keyword arguments."""
 
     group: str
     """The programs that share the requests."""
@@ -34,3 +34,30 @@ class AnyOptions(TypedDict, total=False):
     """Ask only members that offer exactly this version."""
     schema: str | None
     """Ask only members that offer exactly this schema."""
+
+
+class StreamOptions(TypedDict, total=False):
+    """The timeouts of one stream, as keyword arguments. With ``math.inf`` it waits as long as the peer is alive."""
+
+    idle_timeout_s: float | None
+    """Seconds that either side waits for an item while nothing moves. None (the default) leaves that to each node's
+    limits: 10 for the first item, and 60 for later ones."""
+    open_timeout_s: float | None
+    """Seconds to wait for a free handler. None (the default) for 30, or for ``idle_timeout_s`` if that is longer."""
+
+
+class AnyStreamOptions(StreamOptions, total=False):
+    """The options of a stream to any member, as keyword arguments."""
+
+    idempotent: bool
+    """Whether to try another member when one is lost during the opening, although its handler may have begun."""
+    headers: Mapping[str, object] | None
+    """The app's headers, for the handler."""
+    wait: bool
+    """Whether to wait for a member to offer the service (the default). False raises ServiceNotFoundError at once."""
+    group: str | None
+    """Use only members that offer the service in this group."""
+    version: str | None
+    """Use only members that offer exactly this version."""
+    schema: str | None
+    """Use only members that offer exactly this schema."""

@@ -27,6 +27,11 @@ class ProgramTurns(Generic[Program]):
         """The jobs in progress."""
         return sum(self._jobs.values())
 
+    @property
+    def has_free(self) -> bool:
+        """Whether a program has fewer jobs than it takes at a time."""
+        return any(self._jobs.get(program, 0) < places for program, places in self._places.items())
+
     def add(self, program: Program, places: int) -> None:
         """Add a program; jobs of it that are still running from an earlier time count."""
         self._places[program] = places

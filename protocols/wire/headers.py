@@ -34,6 +34,8 @@ class HeaderKey(IntEnum):
     """Text, on a reliable message for pub/sub: its topic."""
     SEQNO = 7
     """8 bytes, with TOPIC: the message's sequence number in pub/sub."""
+    IDLE_MS = 8
+    """Unsigned, on the REQUEST of a stream: its idle timeout on both sides."""
 
 
 HeaderMap = dict[int | str, object]

@@ -144,6 +144,11 @@ class HeaderEncoder:
             self._known[key] = encoded
         return encoded
 
+    def encode_with(self, name: str, own: Mapping[int, object], app: Mapping[str, object] | None) -> bytes:
+        """Do as `encode`, with any headers of dep2p's own."""
+        check_name(name)
+        return _within(encode_headers({_NAME: name, **own}, app), self._bytes_max)
+
 
 def encode_answer_headers(headers: Mapping[str, object], bytes_max: int) -> bytes:
     """Encode the header map of a RESPONSE. Raises ``ValueError`` and HeadersTooLargeError."""

@@ -335,7 +335,7 @@ class FakeClient:
     def events(self, types: Any = ()) -> Any:
         return self._subscription("events", list(types))
 
-    def stream(self, peer: str, name: str, data: bytes = b"", *, realm: str | None = None) -> Any:
+    def stream(self, peer: str, name: str, data: bytes = b"", **_options) -> Any:
         self.calls.append(("stream", (peer, name)))
         return self.outgoing_streams.pop(0)
 

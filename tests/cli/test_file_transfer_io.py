@@ -61,7 +61,7 @@ class World:
         mine[0].break_after = break_after
 
         class Client:
-            def stream(self, peer: str, name: str, *, realm: str | None) -> Any:
+            def stream(self, peer: str, name: str, *, realm: str | None, **_options) -> Any:
                 assert (peer, name, realm) == (BOB, "dep2p.file", None)
                 return mine.pop(0)
 

@@ -16,6 +16,7 @@ from msgspec import convert, msgpack, to_builtins
 from dep2p.api.control.link import (
     FEATURES,
     HANDLER_FEEDS,
+    STREAM_SERVICES,
     AnyOp,
     FinishOp,
     NotifyOp,
@@ -34,7 +35,7 @@ from dep2p.protocols.wire.frame import FINAL, FrameDecoder, FrameType, encode_fr
 
 WELCOME = Welcome(
     version="0",
-    features=tuple(each for each in FEATURES if each != HANDLER_FEEDS),
+    features=tuple(each for each in FEATURES if each not in (HANDLER_FEEDS, STREAM_SERVICES)),
     calls_max=64,
     calls_bytes_max=2**24,
     frame_bytes_max=2**21,

@@ -1,5 +1,6 @@
 """Requests, notifications, streams, services, reliable messages and sessions."""
 
+import math
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +20,7 @@ from dep2p import (
     PeerNotFoundError,
     RequestTimeoutError,
     ServiceNotFoundError,
+    ServiceUnavailableError,
     SessionClosedError,
     SessionNotFoundError,
 )
@@ -300,6 +302,27 @@ async def test_a_stream_keeps_its_order_and_loses_nothing_to_a_cancelled_read(pr
     with pytest.raises(NoHandlerError):
         async with program.stream(peer.peer_id, "nobody") as stream:
             await stream.receive()
+
+
+@covers(Node="stream_any")
+async def test_a_stream_goes_to_a_free_member_and_has_its_own_timeouts(program, peer):
+    @peer.on_stream("job", group="farm", concurrency=1)
+    async def job(stream):
+        await stream.send(stream.body)
+        await stream.receive()
+
+    async with program.stream_any("job", b"1", idle_timeout_s=math.inf) as stream:
+        assert await stream.receive() == b"1"
+        with pytest.raises(ServiceUnavailableError, match="open_timeout_s"):
+            async with program.stream_any("job", open_timeout_s=0):
+                pass
+    with pytest.raises(RequestTimeoutError, match=r"0\.05 s .*idle_timeout_s"):
+        async with program.stream(peer.peer_id, "job", idle_timeout_s=0.05) as stream:
+            await stream.receive()
+            await stream.receive()
+    with pytest.raises(ValueError, match="idle_timeout_s"):
+        async with program.stream_any("job", idle_timeout_s=0):
+            pass
 
 
 @covers(Node="request_any offered_services service_info")

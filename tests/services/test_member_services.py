@@ -24,8 +24,9 @@ from dep2p.errors import (
     StreamClosedError,
     error_from_wire,
 )
+from dep2p.messaging.any_call import failure_of
 from dep2p.messaging.handlers import HandlerGoneError
-from dep2p.messaging.member_services import ServiceMemberInfo, failure_of
+from dep2p.messaging.member_services import ServiceMemberInfo
 from dep2p.messaging.offered_services import OfferedService
 from dep2p.messaging.responder import InboundLink
 from dep2p.node.node import Node

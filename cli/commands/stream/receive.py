@@ -62,6 +62,12 @@ def receive(
     keep_free: Annotated[
         str, typer.Option("--keep-free", help="Refuse data when only this much disk space is left.", metavar="SIZE")
     ] = "256M",
+    group: Annotated[
+        str | None,
+        typer.Option(
+            "--group", help="Offer --name as a service of this group, for `dep2p stream send --any`.", metavar="NAME"
+        ),
+    ] = None,
     realm: RealmOption = None,
 ) -> None:
     """Receive the files that members send, each verified by its SHA-256."""
@@ -71,6 +77,8 @@ def receive(
         raise CliError("`dep2p stream receive` does not run on Windows", "D1001", tries=("run it in WSL",))
     if once and count is not None:
         raise CliError("--once and --count cannot be combined", "D1001")
+    if group is not None and (name is None or sender is not None):
+        raise CliError("--group needs --name for the service, and cannot be combined with --from", "D1001")
     wanted = 1 if once else count
     bounds = ReceiveBounds(parse_bytes(max_size, "--max-size"), parse_bytes(keep_free, "--keep-free"))
     _prepare(run, directory)
@@ -80,7 +88,11 @@ def receive(
 
         only = None if sender is None else await resolve_peer(client, sender)
         inbox = Inbox(run, directory, force=force, only=only, wanted=wanted, bounds=bounds)
-        async with client.accept(name or PROTOCOL_NAME, realm=realm) as streams, anyio.create_task_group() as tasks:
+        if name is not None and group is not None:
+            accepting = client.accept(name, realm=realm, group=group, concurrency=TRANSFERS_PER_PEER_MAX)
+        else:
+            accepting = client.accept(name or PROTOCOL_NAME, realm=realm)
+        async with accepting as streams, anyio.create_task_group() as tasks:
             run.say(f"waiting for files to save in {directory}; press Ctrl-C to stop")
 
             async def one(stream: "ClientStream") -> None:

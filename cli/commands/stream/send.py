@@ -2,7 +2,8 @@
 
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar, TypeVarTuple
@@ -18,7 +19,7 @@ from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.render import byte_count, duration
 from dep2p.cli.framework.resolve import resolve_peer
-from dep2p.errors import HandlerError, NoHandlerError, StreamClosedError
+from dep2p.errors import HandlerError, NoHandlerError, ServiceNotFoundError, StreamClosedError
 from dep2p.errors.codes import EXIT_OK, EXIT_REFUSED, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable
 from dep2p.types import PeerId
@@ -40,7 +41,10 @@ _FLIGHT_BYTES_PER_S_MIN: Final = 4_096
 """A slow disk's rate, in bytes per second: it bounds how long the other side reads back its earlier bytes."""
 
 
-@dataclass(frozen=True, slots=True)
+_TIMEOUT_S: Final = 60.0
+
+
+@dataclass(slots=True)
 class FileDestination:
     """The peer that files go to.
 
@@ -53,6 +57,21 @@ class FileDestination:
     name: str
     timeout_s: float
     realm: str | None
+    is_service: bool = False
+    """Whether the first stream chooses ``peer``, which is empty until then."""
+
+    @asynccontextmanager
+    async def opened(self) -> "AsyncGenerator[ClientStream, None]":
+        """Open a stream for one attempt."""
+        if self.is_service and not self.peer:
+            async with self.client.stream_any(self.name, realm=self.realm, idle_timeout_s=self.timeout_s) as stream:
+                self.peer = stream.peer
+                yield stream
+            return
+        # The nodes' own idle timeouts would cut a longer one short.
+        idle_s = self.timeout_s if self.is_service or self.timeout_s > _TIMEOUT_S else None
+        async with self.client.stream(self.peer, self.name, realm=self.realm, idle_timeout_s=idle_s) as stream:
+            yield stream
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +116,19 @@ def send(
     ] = None,
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", help="Give up after this many seconds without progress.", min=0.1)
-    ] = 60.0,
+    ] = _TIMEOUT_S,
+    any_: Annotated[
+        bool,
+        typer.Option("--any", help="PEER is the name of a service: send each file to any free member that offers it."),
+    ] = False,
     realm: RealmOption = None,
 ) -> int:
     """Send files to a peer that runs `dep2p stream receive`."""
     from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME, check_file_name
 
+    if any_ and name is not None:
+        raise CliError("--any and --name cannot be combined: the service's name takes the place of PEER", "D1001")
+    stream_name = peer_text if any_ else name or PROTOCOL_NAME
     for path in files:
         try:
             check_file_name(path.name)
@@ -110,10 +136,10 @@ def send(
             raise CliError(f"{path}: {error}", "D1001", tries=("rename or copy the file first",)) from None
 
     async def body(client: "Client") -> int:
-        peer = await resolve_peer(client, peer_text)
-        destination = FileDestination(client, peer, name or PROTOCOL_NAME, timeout, realm)
+        peer = PeerId("") if any_ else await resolve_peer(client, peer_text)
         worst = EXIT_OK
         for path in files:
+            destination = FileDestination(client, peer, stream_name, timeout, realm, is_service=any_)
             try:
                 sent = await send_file(run, destination, path)
             except Exception as error:
@@ -124,9 +150,9 @@ def send(
                 worst = worst or failure.exit_code
                 continue
             if run.json:
-                run.emit(sent.json(peer))
+                run.emit(sent.json(destination.peer))
             else:
-                run.print(sent.text())
+                run.print(sent.text() + (f", to {member_label(destination.peer)}" if any_ else ""))
         return worst
 
     return run.with_client(body)
@@ -162,8 +188,11 @@ async def _attempt(
     sending = _Sending(source, FileSender(offer), destination.timeout_s, progress)
     name = destination.name
     try:
-        async with destination.client.stream(destination.peer, name, realm=destination.realm) as stream:
+        async with destination.opened() as stream:
             return await sending.run(stream)
+    except ServiceNotFoundError as error:
+        receiving = f"dep2p stream receive DIR --name {shlex.quote(name)} --group GROUP"
+        raise CliError(str(error), "D5017", tries=(f"start this on a member: {receiving}",)) from None
     except NoHandlerError:
         receiving = "dep2p stream receive DIR" + ("" if name == PROTOCOL_NAME else f" --name {shlex.quote(name)}")
         raise CliError(

@@ -22,6 +22,8 @@ RequestId = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 HandleToken = Annotated[str, Meta(min_length=1, max_length=64)]
 """A handle of a topic, by the name that its client has given it."""
 RepliesConcurrency = Annotated[int, Meta(ge=1)]
+OpenTimeout = Annotated[float, Meta(ge=0)] | Literal["inf"] | None
+IdleTimeout = Annotated[float, Meta(gt=0)] | Literal["inf"] | None
 TAKE_ITEMS_MAX: Final = 4_096
 INVITE_ADDRS_MAX: Final = 16
 JOIN_ADDRS_MAX: Final = 64
@@ -184,13 +186,33 @@ class ConfirmMessages(Call, frozen=True, kw_only=True):
     error: str | None = None
 
 
-class OpenStreamCall(OptionalPayloadCall, frozen=True, kw_only=True):
+class StreamCall(OptionalPayloadCall, frozen=True, kw_only=True):
+    """A call that opens a stream."""
+
+    realm: str | None = None
+    headers: Fields | None = None
+    open_timeout_s: OpenTimeout = None
+    """Seconds to wait for a free handler; "inf" for no limit."""
+    idle_timeout_s: IdleTimeout = None
+    """Seconds that the stream may be idle; "inf" for as long as the peer is alive."""
+
+
+class OpenStreamCall(StreamCall, frozen=True, kw_only=True):
     """POST /v1/streams."""
 
     peer: str
     name: str
-    realm: str | None = None
-    headers: Fields | None = None
+
+
+class OpenAnyStream(StreamCall, frozen=True, kw_only=True):
+    """POST /v1/services/{name}/streams: open a stream to any member that offers the service."""
+
+    idempotent: bool = False
+    group: str | None = None
+    version: str | None = None
+    schema: str | None = None
+    wait: bool = True
+    """Whether to wait while no member offers the service."""
 
 
 class PublishCall(PayloadCall, frozen=True, kw_only=True):

@@ -225,6 +225,8 @@ ANSWER_HEADERS: Final = "reply.headers"
 """Stands for ``request.wants_headers`` and ``reply.is_too_large`` too."""
 HANDLER_FEEDS: Final = "route.feed"
 """Feeds take the parameter ``feed`` and can be withdrawn, and streams and topic readers take an ``error``."""
+STREAM_SERVICES: Final = "route.stream_services"
+"""The feed of streams takes ``concurrency`` and the options of a service."""
 FEATURES: Final = (
     *(str(each.__struct_config__.tag) for each in get_args(AnyOp)),
     "request_any.wait",
@@ -232,5 +234,6 @@ FEATURES: Final = (
     OPTIONAL_SEND,
     ANSWER_HEADERS,
     HANDLER_FEEDS,
+    STREAM_SERVICES,
 )
 """The features of this release: its operations, and each field that was added to an operation later."""

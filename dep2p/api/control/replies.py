@@ -486,7 +486,7 @@ class RequestLine(MessageLine, frozen=True, kw_only=True):
 
 
 class CancelledLine(Reply, frozen=True, kw_only=True):
-    """POST /v1/replies with ``feed``: the caller of the request with this id has given up."""
+    """POST /v1/replies or GET /v1/streams, with ``feed``: the caller of the work with this id has given up."""
 
     cancelled: str
 
@@ -501,6 +501,8 @@ class StreamLine(MessageLine, frozen=True, kw_only=True):
     """GET /v1/streams: a stream that a member opened."""
 
     id: str
+    has_own_timeouts: bool | UnsetType = UNSET
+    """True if its opener gave it timeouts, or opened it to any member."""
 
 
 class StreamOpenedReply(Reply, frozen=True, kw_only=True):

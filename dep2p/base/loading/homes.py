@@ -72,7 +72,7 @@ HOMES: Final = {
         "dep2p.protocols.rights.right_set": "RightKind RightSet",
         "dep2p.protocols.rights.roles": "Role",
         "dep2p.protocols.rights.sealing": "SealedNames",
-        "dep2p.protocols.services.options": "AnyOptions ServiceOptions",
+        "dep2p.protocols.services.options": "AnyOptions AnyStreamOptions ServiceOptions",
         "dep2p.protocols.sessions.options": "SessionOptions",
         "dep2p.protocols.sessions.wire": "Push",
         "dep2p.protocols.timing.backoff": "Backoff",
@@ -165,7 +165,7 @@ HOMES: Final = {
         "dep2p.protocols.realm.ledger.terms": "InviteTerms MemberTerms",
         "dep2p.protocols.realm.member_update": "MemberUpdate",
         "dep2p.protocols.realm.statement": "ServiceOffer",
-        "dep2p.protocols.services.options": "AnyOptions ServiceOptions",
+        "dep2p.protocols.services.options": "AnyOptions AnyStreamOptions ServiceOptions",
         "dep2p.protocols.sessions.wire": "Push",
         "dep2p.protocols.timing.backoff": "Backoff",
         "dep2p.protocols.traces.collection": "CollectedMember CollectionLosses CollectOptions MemberTrace "

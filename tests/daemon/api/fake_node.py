@@ -53,6 +53,7 @@ from dep2p.node.sessions import Sessions
 from dep2p.node.summaries import connected_peer, connection_summary, offered
 from dep2p.node.tracer import Tracer, TraceSources
 from dep2p.protocols.fairness.ledger import MemberUsage
+from dep2p.protocols.messaging.stream import StreamMachine
 from dep2p.protocols.netcheck.report import ClockReading, NetworkReport, NetworkSummary
 from dep2p.protocols.realm.statement import ServiceOffer, check_fields
 from dep2p.protocols.rights.member_rights import MemberRights
@@ -135,6 +136,7 @@ class FakeStream:
         self.from_far, self._incoming = trio.open_memory_channel[bytes](4)
         self.was_reset = False
         self.got_eof = trio.Event()
+        self._machine, self._failed = StreamMachine(Limits(), None, is_opener=False), trio.Event()
 
     async def send(self, item: bytes) -> None:
         if self.was_reset:
@@ -201,7 +203,13 @@ class FakeMessaging:
         return lambda: self.notifies.pop(name, None) and None
 
     def on_stream(
-        self, name: str, handler: Callable[[StreamInterface], Awaitable[None]], *, concurrency: int
+        self,
+        name: str,
+        handler: Callable[[StreamInterface], Awaitable[None]],
+        *,
+        concurrency: int,
+        service,
+        streams_max,
     ) -> Callable[[], None]:
         self.streams[name] = handler
         return lambda: self.streams.pop(name, None) and None
@@ -269,7 +277,7 @@ class FakeMessaging:
             nursery.cancel_scope.cancel()
 
     def stream(
-        self, peer: PeerId, name: str, body: bytes, *, headers: Headers | None
+        self, peer: PeerId, name: str, body: bytes, *, headers: Headers | None, open_timeout_s, idle_timeout_s
     ) -> AbstractAsyncContextManager[FakeStream]:
         return self._stream(peer, name, body, headers)
 

@@ -81,6 +81,7 @@ ROUTES = {
     "POST /v1/replies/{id}": "serve?",
     "DELETE /v1/feeds/{id}": "serve?|subscribe?",
     "POST /v1/streams": "stream",
+    "POST /v1/services/{name}/streams": "stream",
     "GET /v1/streams": "serve",
     "POST /v1/streams/{id}/items": "stream?|serve?",
     "GET /v1/streams/{id}/items": "stream?|serve?",

@@ -3,13 +3,14 @@
 import logging
 from collections import Counter
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
-from functools import partial
 
 import trio
+from msgspec import UNSET, Struct
 
 from dep2p.api.control.encoding import encode_headers, encode_line
-from dep2p.api.control.replies import StreamLine
+from dep2p.api.control.replies import CancelledLine, StreamLine
 from dep2p.base.seams import entropy
 from dep2p.daemon.api.resources.exclusive_names import ExclusiveNames
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
@@ -18,7 +19,9 @@ from dep2p.daemon.lifecycle import Lifecycle
 from dep2p.daemon.node_interface import MessagingInterface, NodeInterface, StreamInterface
 from dep2p.daemon.problems import Problem
 from dep2p.errors import Dep2pError, HandlerError, StreamClosedError
-from dep2p.types import Headers, PeerId, RealmId
+from dep2p.messaging.message_stream import MessageStream, timeouts_of, wait_abandoned
+from dep2p.messaging.offered_services import OfferedService
+from dep2p.types import PeerId, RealmId
 
 _REAP_INTERVAL_S = 5.0
 _FIRST_ITEM_BYTES_MAX = 4_096
@@ -39,6 +42,8 @@ class ControlStream:
         self.scopes: dict[str, trio.CancelScope] = {}
         self.ended: dict[str, None] = {}
         self.unattached_since_s: float = trio.current_time()
+        self.idle_timeout_s = 0.0
+        """Of a stream that a program opened with one: it may stay unattached that long."""
         self.carried_bytes: dict[str, int] = {"send": 0, "receive": 0}
         self.first_item: bytes | None = None
         """Kept for the monitor, unless it is large: in the transfer of a file it has the name and the size."""
@@ -94,6 +99,15 @@ class StreamOpening:
     scope: trio.CancelScope = field(default_factory=lambda: trio.CancelScope())
 
 
+class StreamAcceptor(Struct, frozen=True):
+    """A program that accepts the streams of a name."""
+
+    name: str
+    concurrency: int
+    service: OfferedService | None
+    hears_cancellations: bool
+
+
 class StreamTable:
     """All streams of control clients. ``nursery`` runs their owners."""
 
@@ -132,14 +146,11 @@ class StreamTable:
             raise Problem("D6002", f"there is no stream {stream_id[:40]!r}")
         return entry
 
-    async def open(
-        self, peer: PeerId, name: str, data: bytes, headers: Headers | None, realm: str | None
-    ) -> ControlStream:
-        """Open a stream to a member. Raises what messaging does, and :class:`Problem` D3008."""
+    async def open(self, opening: AbstractAsyncContextManager[StreamInterface], realm_id: RealmId) -> ControlStream:
+        """Open a stream. Raises what ``opening`` does, and :class:`Problem` D3008."""
         self._check_room()
-        messaging = self._node.messaging(realm)
         opened: StreamOpening = StreamOpening(trio.Event())
-        self._nursery.start_soon(partial(self._own, opened, messaging, peer, name, data, headers))
+        self._nursery.start_soon(self._own, opened, opening, realm_id)
         try:
             await opened.decided.wait()
         except trio.Cancelled:
@@ -150,18 +161,12 @@ class StreamTable:
         return opened.entry
 
     async def _own(
-        self,
-        opened: "StreamOpening",
-        messaging: MessagingInterface,
-        peer: PeerId,
-        name: str,
-        data: bytes,
-        headers: Headers | None,
+        self, opened: StreamOpening, opening: AbstractAsyncContextManager[StreamInterface], realm_id: RealmId
     ) -> None:
         try:
             with opened.scope, self._lifecycle.work():
-                async with messaging.stream(peer, name, data, headers=headers) as stream:
-                    opened.entry = self._add(stream, messaging.realm_id)
+                async with opening as stream:
+                    opened.entry = self._add(stream, realm_id)
                     opened.decided.set()
                     await self._until_done(opened.entry)
         except Exception as error:  # for the caller of `open`, if it still waits
@@ -172,16 +177,18 @@ class StreamTable:
         finally:
             opened.decided.set()
 
-    async def accept(self, name: str, realm: str | None) -> tuple[LineQueue, Callable[[], None]]:
-        """Return a queue of streams ``name`` that members open, and a function that ends it. Raises :class:`Problem`
+    async def accept(self, acceptor: StreamAcceptor, realm: str | None) -> tuple[LineQueue, Callable[[], None]]:
+        """Return a queue of the streams that members open, and a function that ends it. Raises :class:`Problem`
         D5012."""
-        free = await self._accepting.claim(name)
+        free = await self._accepting.claim(acceptor.name) if acceptor.service is None else lambda: True
         queue = self._subscriptions.open("streams")
         try:
-            unregister = self._node.handle(realm, lambda messaging: self._register(messaging, name, queue))
-        except BaseException:
+            unregister = self._node.handle(realm, lambda messaging: self._register(messaging, acceptor, queue))
+        except BaseException as error:
             free()
             self._subscriptions.forget(queue)
+            if isinstance(error, ValueError):  # the name has a handler of another kind
+                raise Problem("D5012", str(error)) from None
             raise
 
         def detach() -> None:
@@ -195,10 +202,12 @@ class StreamTable:
         queue.detach = detach
         return queue, end
 
-    def _register(self, messaging: MessagingInterface, name: str, queue: LineQueue) -> Callable[[], None]:
+    def _register(
+        self, messaging: MessagingInterface, acceptor: StreamAcceptor, queue: LineQueue
+    ) -> Callable[[], None]:
         realm_id = messaging.realm_id
 
-        async def serve(stream: StreamInterface) -> None:
+        async def serve(stream: MessageStream) -> None:
             peer = PeerId(stream.peer)
             if len(self._entries) >= self._bounds.streams_max or self._accepted[peer] >= self._accepted_per_peer_max:
                 self._counts["streams_refused_streams_max"] += 1
@@ -211,7 +220,8 @@ class StreamTable:
                 if not self._accepted[peer]:
                     del self._accepted[peer]
 
-        async def hand_over(stream: StreamInterface) -> None:
+        async def hand_over(stream: MessageStream) -> None:
+            has_own_timeouts = timeouts_of(stream).open_s is not None
             with self._lifecycle.work():
                 entry = self._add(stream, realm_id)
                 entry.is_accepted = True
@@ -223,6 +233,7 @@ class StreamTable:
                         realm_id=realm_id,
                         data=bytes(stream.body),
                         headers=encode_headers(dict(stream.headers)),
+                        has_own_timeouts=has_own_timeouts or UNSET,
                     )
                 )
                 if queue.has_room(line):
@@ -230,11 +241,33 @@ class StreamTable:
                 else:
                     self._counts["streams_refused_acceptor_slow"] += 1
                     entry.abort(StreamClosedError("the accepting program is too slow"))
-                await self._until_done(entry)
+                try:
+                    async with trio.open_nursery() as nursery:
+                        nursery.start_soon(cancel_when_abandoned, stream, entry)
+                        await self._until_done(entry)
+                        nursery.cancel_scope.cancel()
+                except BaseException:  # cancelled, since the opener has left and the program did not notice
+                    if has_own_timeouts:
+                        cancel(entry)
+                    raise
                 if entry.failure is not None:
                     raise entry.failure
 
-        return messaging.on_stream(name, serve, concurrency=self._bounds.streams_max)
+        async def cancel_when_abandoned(stream: MessageStream, entry: ControlStream) -> None:
+            await wait_abandoned(stream)
+            cancel(entry)
+
+        def cancel(entry: ControlStream) -> None:
+            if acceptor.hears_cancellations:
+                queue.offer(encode_line(CancelledLine(cancelled=entry.id)))
+
+        return messaging.on_stream(
+            acceptor.name,
+            serve,
+            concurrency=acceptor.concurrency,
+            service=acceptor.service,
+            streams_max=self._bounds.streams_max,
+        )
 
     def _check_room(self) -> None:
         if len(self._entries) >= self._bounds.streams_max:
@@ -276,8 +309,10 @@ class StreamTable:
         interval_s = min(_REAP_INTERVAL_S, self._bounds.stream_unattached_timeout_s / 4)
         while True:
             await trio.sleep(interval_s)
-            latest = trio.current_time() - self._bounds.stream_unattached_timeout_s
             for entry in list(self._entries.values()):
+                # Never for ever: nothing else shows that the program of an unattached stream has died.
+                own_s = min(entry.idle_timeout_s, self._bounds.timeout_max_s)
+                latest = trio.current_time() - max(own_s, self._bounds.stream_unattached_timeout_s)
                 if not entry.scopes and entry.unattached_since_s < latest:
                     self._counts["streams_reset_unattached"] += 1
                     entry.leave(StreamClosedError("no client was attached to the stream for too long"))

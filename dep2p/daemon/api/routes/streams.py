@@ -1,25 +1,36 @@
 """Streams: open, accept, send items, receive items, close."""
 
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
 import msgspec
 import trio
 
-from dep2p.api.control.calls import OpenStreamCall
+from dep2p.api.control.calls import OpenAnyStream, OpenStreamCall, StreamCall
 from dep2p.api.control.encoding import ITEM_ABORT, LENGTH_BYTES, ItemSplitter, ItemTooLargeError, encode_item
-from dep2p.api.control.replies import StreamClosed, StreamItems, StreamLine, StreamOpenedReply, WithdrawnLine
+from dep2p.api.control.replies import (
+    CancelledLine,
+    StreamClosed,
+    StreamItems,
+    StreamLine,
+    StreamOpenedReply,
+    WithdrawnLine,
+)
 from dep2p.daemon.api.context import Control
-from dep2p.daemon.api.fields import body_piece, checked_name, headers_of, payload_of, query_fields, read_call
-from dep2p.daemon.api.resources.streams import ControlStream
-from dep2p.daemon.api.route_rights import AnyName, InBody, InQuery
+from dep2p.daemon.api.fields import Fields, body_piece, checked_name, headers_of, payload_of, query_fields, read_call
+from dep2p.daemon.api.resources.streams import ControlStream, StreamAcceptor
+from dep2p.daemon.api.route_rights import AnyName, InBody, InPath, InQuery
 from dep2p.daemon.api.route_types import ITEMS, REALM_QUERY, Flag, RouteTypes, feed_of, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, Message, Receive, Scope, Send
+from dep2p.daemon.node_interface import StreamInterface
 from dep2p.daemon.problems import Problem, json_response, problem_of
 from dep2p.errors import Dep2pError, StreamClosedError
+from dep2p.messaging.offered_services import OfferedService, offered_service
 from dep2p.protocols.rights.right_set import RightKind
+from dep2p.protocols.services.options import AnyStreamOptions, ServiceOptions
+from dep2p.types import PeerId
 
 
 async def open_stream(control: Control, request: HttpRequest) -> ASGIApp:
@@ -31,19 +42,78 @@ async def open_stream(control: Control, request: HttpRequest) -> ASGIApp:
         headers_of(call.headers),
     )
     data = payload_of(call, control.config.limits.message_bytes_max)
-    entry = await control.streams.open(peer, name, data, headers, call.realm)
+    opening = control.node.messaging(call.realm).stream(
+        peer,
+        name,
+        data,
+        headers=headers,
+        open_timeout_s=_seconds(call.open_timeout_s),
+        idle_timeout_s=_seconds(call.idle_timeout_s),
+    )
+    return await _opened(control, opening, name, call)
+
+
+async def open_any_stream(control: Control, request: HttpRequest) -> ASGIApp:
+    """Open a stream to any member that offers the service and has a free handler."""
+    call = await read_call(request, control.bounds, OpenAnyStream)
+    name, data = checked_name(path_text(request, "name")), payload_of(call, control.config.limits.message_bytes_max)
+    options = AnyStreamOptions(
+        open_timeout_s=_seconds(call.open_timeout_s),
+        idle_timeout_s=_seconds(call.idle_timeout_s),
+        idempotent=call.idempotent,
+        headers=headers_of(call.headers),
+        wait=call.wait,
+        group=call.group,
+        version=call.version,
+        schema=call.schema,
+    )
+    opening = control.node.services(call.realm).services.stream_any(name, data, options)
+    return await _opened(control, opening, name, call)
+
+
+async def _opened(
+    control: Control, opening: AbstractAsyncContextManager[StreamInterface], name: str, call: StreamCall
+) -> ASGIApp:
+    entry = await control.streams.open(opening, control.node.messaging(call.realm).realm_id)
+    entry.idle_timeout_s = _seconds(call.idle_timeout_s) or 0.0
+    peer = PeerId(entry.stream.peer)
     return json_response(StreamOpenedReply(id=entry.id, peer=peer, name=name, realm_id=entry.realm_id), 201)
 
 
+def _seconds(given: float | str | None) -> float | None:
+    return None if given is None else float(given)
+
+
+def _service_of(name: str, query: Fields) -> OfferedService | None:
+    options = msgspec.convert(query.given("group", "version", "schema"), ServiceOptions)
+    if (metadata := query.optional_text("metadata")) is not None:
+        try:
+            options["metadata"] = msgspec.json.decode(metadata, type=dict[str, str])
+        except msgspec.DecodeError:
+            raise query.wrong("metadata", "is not a JSON object of texts") from None
+    try:
+        return offered_service(name, options)
+    except ValueError as error:
+        raise query.wrong("group", str(error)) from None
+
+
 async def accept(control: Control, request: HttpRequest) -> ASGIApp:
-    """Report each new stream that a member opens."""
+    """Report each new stream that a member opens. With ``group`` the name is a service. With ``concurrency`` and
+    ``feed``, it also reports the streams that their openers give up."""
     from dep2p.daemon.api.handler_lines import handler_lines
 
     query = query_fields(request)
     name, realm, feed = query.name("accept"), query.optional_text("realm"), query.optional_text("feed")
+    acceptor = StreamAcceptor(
+        name,
+        query.integer_text("concurrency", control.bounds.streams_max, low=1, high=2**63),
+        _service_of(name, query),
+        hears_cancellations=feed is not None and query.has("concurrency"),
+    )
     query.finish()
     control.lifecycle.require_running()
-    return handler_lines(control, realm, *(await control.streams.accept(name, realm)), feed=feed)
+    service = None if acceptor.service is None else name
+    return handler_lines(control, realm, *(await control.streams.accept(acceptor, realm)), service=service, feed=feed)
 
 
 @asynccontextmanager
@@ -148,6 +218,7 @@ async def close(control: Control, request: HttpRequest) -> ASGIApp:
     return json_response(StreamClosed(id=entry.id))
 
 
+_SERVICE_QUERY: Final = {"group": str, "version": str, "schema": str, "metadata": str}
 _STREAM_END: Final = AnyName(RightKind.STREAM, RightKind.SERVE)
 
 ROUTES: list[ApiRoute] = [
@@ -159,11 +230,24 @@ ROUTES: list[ApiRoute] = [
         takes(OpenStreamCall, StreamOpenedReply, 201),
     ),
     ApiRoute(
+        "POST",
+        "/v1/services/{name}/streams",
+        open_any_stream,
+        InPath("name", RightKind.STREAM),
+        takes(OpenAnyStream, StreamOpenedReply, 201),
+        path_names=("name",),
+    ),
+    ApiRoute(
         "GET",
         "/v1/streams",
         accept,
         InQuery("accept", RightKind.SERVE),
-        feed_of({**REALM_QUERY, "accept!": str, "feed": str}, StreamLine, WithdrawnLine),
+        feed_of(
+            {**REALM_QUERY, "accept!": str, "feed": str, "concurrency": int, **_SERVICE_QUERY},
+            StreamLine,
+            CancelledLine,
+            WithdrawnLine,
+        ),
     ),
     ApiRoute(
         "POST",

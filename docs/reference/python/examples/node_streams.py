@@ -1,6 +1,7 @@
 """Send items both ways (node).
 
-Shows: Node.on_stream, Node.stream, Node.accept, MessageStream.send, MessageStream.send_eof, MessageStream
+Shows: Node.on_stream, Node.stream, Node.accept, MessageStream.send, MessageStream.send_eof, MessageStream,
+Node.stream_any
 """
 
 import trio
@@ -12,12 +13,12 @@ from dep2p.testing import open_nodes
 async def main() -> None:
     async with open_nodes(2) as (ann, bob):
 
-        @ann.on_stream("double")
+        @ann.on_stream("double", group="doublers")
         async def double(stream: MessageStream) -> None:
             async for item in stream:
                 await stream.send(item * 2)
 
-        async with bob.stream(ann.peer_id, "double") as stream:
+        async with bob.stream_any("double", idle_timeout_s=600) as stream:
             await stream.send(b"ab")
             await stream.send(b"c")
             await stream.send_eof()
