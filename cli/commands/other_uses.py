@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError, describe
+from dep2p.cli.framework.ids_in_text import with_names
 from dep2p.errors import Dep2pError
 
 if TYPE_CHECKING:
@@ -34,6 +35,9 @@ def pointing_to_other_uses(run: Invocation, sought: _Sought, name: str, realm: s
         if failure.code == _NOT_FOUND[sought] and not is_unreachable:
             with suppress(Dep2pError):  # the first error is the one to report
                 uses = run.with_calls(lambda client: _other_uses(client, sought, name, realm))
+                if sought == "topic" and not uses:  # such as a subscriber that is on hold after this node has slept
+                    for problem in run.with_calls(_realm_problems):
+                        run.advise(with_names(problem))
         if not uses:
             raise
         raise CliError(
@@ -59,3 +63,7 @@ async def _other_uses(client: "Client", sought: _Sought, name: str, realm: str |
         has_looked = realm is None or realm == each.name or each.realm_id.startswith(realm)
         found += [(kind, each.name) for kind in kinds if kind != sought or not has_looked]
     return found
+
+
+async def _realm_problems(client: "Client") -> list[str]:
+    return [f"realm {realm.name}: {problem}" for realm in await client.realms() for problem in realm.problems]

@@ -10,6 +10,7 @@ from dep2p.protocols.relay.duties import is_ipv6
 from dep2p.types import PeerId
 
 HOWTO: Final = "docs/howto/behind-a-router.md"
+_MDNS: Final = "on one local network, start each daemon with --mdns (mdns = true in [node])"
 _NAMED_MAX: Final = 4
 """Members that one advice names."""
 
@@ -121,7 +122,10 @@ def _todo_of_unreached(member: MemberPath) -> str:
             "start it with --listen /ip4/0.0.0.0/tcp/4001"
         )
     if scope is AddressScope.PRIVATE:
-        return f"it announces only addresses of its local network: it needs a relay or a forwarded port, {HOWTO}"
+        return (
+            f"it announces only addresses of its local network, which may have changed: {_MDNS}; "
+            f"otherwise it needs a relay or a forwarded port, {HOWTO}"
+        )
     if all("/p2p-circuit" in addr for addr in member.announces if address_scope(addr) is AddressScope.PUBLIC):
         return "it announces only relay addresses: check that it and its relays are running"
     return "check that it is running, and that its port is open in its router and firewall"
@@ -165,7 +169,10 @@ def _about_reach(report: NetworkReport, realm: RealmPaths) -> Iterator[NetworkAd
             f"no member of {realm.realm} has a public address or acts as a relay: members behind two routers "
             "cannot reach each other"
         )
-        yield _warn("no_relay", text, todo)
+        may_be_near = any(
+            each.path == "none" and widest_scope(each.announces) is AddressScope.PRIVATE for each in realm.members
+        )
+        yield _warn("no_relay", text, f"{_MDNS}; otherwise {todo}" if may_be_near else todo)
 
 
 def _forwarding(report: NetworkReport, realm: RealmPaths) -> str:

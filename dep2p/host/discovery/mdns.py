@@ -9,9 +9,10 @@ import trio
 from cachetools import FIFOCache
 
 from dep2p.base.seams import entropy, threads
+from dep2p.host.interface import HostEvent, NetworkChanged
 
 from zeroconf import DNSText  # type: ignore[attr-defined]  # pyright: ignore[reportPrivateImportUsage]  # isort: skip
-from zeroconf import ServiceBrowser, ServiceInfo, ServiceListener, Zeroconf, current_time_millis
+from zeroconf import ServiceInfo, ServiceListener, Zeroconf, current_time_millis
 
 from dep2p.host.addresses import parse_address
 from dep2p.host.discovery.interface import Emit, HostView
@@ -26,6 +27,8 @@ _ADDRS_MAX = 16
 _FOUND_QUEUE_MAX = 256
 _QUERY_TIMEOUT_MS = 3_000
 _REFRESH_S = 5.0
+_RESTART_S = 1.0
+"""Changes of the network within this many seconds cause one restart."""
 _REPEAT_S = 1_200.0
 """Seconds between two reports of a service that is there: names and addresses that no source repeats expire."""
 _SERVICES_MAX = 1_024
@@ -38,12 +41,29 @@ class MdnsDiscovery:
     name = "mdns"
 
     async def run(self, host: HostView, emit: Emit) -> None:
+        # zeroconf binds a socket to each address that the machine has at its start, and asks ever more rarely. So each
+        # change of the network, and each waking, gets a new one.
+        scope = trio.CancelScope()
+
+        def on_event(event: HostEvent) -> None:
+            if isinstance(event, NetworkChanged):
+                scope.deadline = min(scope.deadline, trio.current_time() + _RESTART_S)
+
+        unsubscribe = host.subscribe(on_event)
+        try:
+            while True:
+                with trio.CancelScope() as scope:
+                    await self._run_on_this_network(host, emit)
+        finally:
+            unsubscribe()
+
+    async def _run_on_this_network(self, host: HostView, emit: Emit) -> None:
         found, incoming = trio.open_memory_channel[tuple[str, list[str]]](_FOUND_QUEUE_MAX)
         token = trio.lowlevel.current_trio_token()
         zeroconf = await threads.run_sync(Zeroconf)
         try:
             listener = _Listener(token, found)
-            await threads.run_sync(partial(ServiceBrowser, zeroconf, SERVICE, listener=listener))
+            await threads.run_sync(zeroconf.add_service_listener, SERVICE, listener)  # `close` ends its thread
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._announce, zeroconf, host)
                 services = MdnsServices(partial(_report, host, emit))

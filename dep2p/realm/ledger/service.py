@@ -137,6 +137,7 @@ class AdmissionService:
         self._is_loaded = self._had_ledger = False
         self._logged_epoch: bytes | None = None
         self._timer = trio.CancelScope()
+        self._has_logged_hold = False
         self._held: deque[tuple[int, SendLedger | LinkJudged]] = deque()
         """Effects in order, each with the version that must be on disk first."""
         self._version = self._signed_version = self._saved_version = 0
@@ -294,7 +295,7 @@ class AdmissionService:
             *([f"{doubt}: correct whichever clock is wrong{stopped}"] if doubt else []),
             *([] if self._save_failure is None else [self._save_failure]),
             *(f"{peer} does not admit this node: {one_line(why)}" for peer, why in self.core.refused_by().items()),
-            *(f"{peer} {_UNWITNESSED}" for peer in self.core.waiting_for_witnesses()),
+            *(self._hold_text(peer) for peer in self.core.waiting_for_witnesses()),
             *(f"{peer} {_CANNOT_READ}" for peer in too_old),
             *(f"{peer} {_DISAGREES}" for peer in self.core.disagreeing(trio.current_time()) if peer not in too_old),
             *(f"{peer} {_OLD_VERSION}" for peer in old if peer in self.core.roster.valid),
@@ -379,7 +380,7 @@ class AdmissionService:
                 await proved.changed.wait()
             return
         if connection.peer in self.core.waiting_for_witnesses():
-            raise RequestTimeoutError(f"{connection.peer} {_UNWITNESSED}")
+            raise RequestTimeoutError(self._hold_text(connection.peer))
         raise RequestTimeoutError(
             f"the comparison of ledgers with {connection.peer} took too long; `dep2p status` there may say why"
         )
@@ -530,6 +531,17 @@ class AdmissionService:
                     self._held.append((self._signed_version, effect))
         self._release()
         self._timer.deadline = min(self._timer.deadline, self.core.next_deadline(self.time()))
+        self._log_hold()
+
+    def _log_hold(self) -> None:
+        """Say once for each return why a connected member is not heard yet."""
+        on_hold = self.core.waiting_for_witnesses()
+        if on_hold and not self._has_logged_hold:
+            _logger.warning("%s", self._hold_text(on_hold[0]))
+        self._has_logged_hold = bool(on_hold)
+
+    def _hold_text(self, peer: PeerId) -> str:
+        return f"{peer} {_UNWITNESSED} ({self._limits.realm_witnesses_timeout_s:g} s)"
 
     def _release(self) -> None:
         held = self._held

@@ -1,11 +1,14 @@
 """The TXT records of mDNS, as the specification, other implementations and 0.2.0 write and read them."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+import trio
 from zeroconf import DNSCache, DNSText
 
 from dep2p.host.discovery import mdns
+from dep2p.host.interface import NetworkChanged
 from dep2p.identity import Identity
 
 PEER = Identity.generate().peer_id
@@ -49,3 +52,18 @@ def test_all_addresses_of_a_service_are_read(records):
     cache = DNSCache()
     cache.async_add_records([DNSText(NAME, 16, 1, ttl, text) for text, ttl in records])
     assert mdns._cached_addrs(SimpleNamespace(cache=cache), NAME) == [TCP, QUIC]
+
+
+async def test_a_change_of_the_network_gets_new_sockets_and_announces_the_new_address(autojump_clock, monkeypatch):
+    made, host = [], Mock(listen_addrs=lambda: [TCP])
+    monkeypatch.setattr(mdns, "Zeroconf", lambda: made.append(Mock()) or made[-1])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(mdns.MdnsDiscovery().run, host, Mock())
+        await trio.sleep(1)
+        host.listen_addrs = lambda: [OTHER]
+        for what in ("an address has gone", "an address has come"):
+            host.subscribe.call_args.args[0](NetworkChanged(what))
+        await trio.sleep(2)
+        assert [each.close.called for each in made] == [True, False]
+        assert OTHER.encode() in made[1].register_service.call_args.args[0].text
+        nursery.cancel_scope.cancel()

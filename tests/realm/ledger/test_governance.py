@@ -93,7 +93,7 @@ async def test_a_removed_member_is_cut_off_everywhere_and_gets_no_new_key(
 
 
 async def test_a_node_that_was_away_admits_no_removed_member_that_reaches_it_first(
-    autojump_clock: MockClock, tmp_path: Path
+    autojump_clock: MockClock, caplog, tmp_path: Path
 ) -> None:
     async with realm_nodes() as nodes:
         ann, eve = await governed_realm(nodes, 2)
@@ -110,6 +110,8 @@ async def test_a_node_that_was_away_admits_no_removed_member_that_reaches_it_fir
         limits = Limits(realm_witnesses_timeout_s=600.0)
         bob = await nodes.add(realm, identity=bob.host.identity, records_path=tmp_path / "bob", limits=limits)
         await until(lambda: bool(bob.counts.get("handshake_ok")))
+        await trio.sleep(4)
+        assert "realm_witnesses_timeout_s (600 s)" in caplog.text
         await trio.sleep(500)
         assert "has heard from another member" in problems(bob)
         nodes.network.heal()
