@@ -77,6 +77,7 @@ _TASKS: Final = {
 }
 """The commands by heading, in the order of the help, each with the module below ``dep2p.cli`` that registers it."""
 _MODULES: Final = {name: module for commands in _TASKS.values() for name, module in commands.items()}
+_ALIASES: Final = {"pub": "publish", "sub": "subscribe", "stop": "shutdown", "version": "--version"}
 _OPTIONS_WITH_VALUE: Final = ("--data-dir", "--socket", "--context")
 _FLAGS: Final = ("--json", "--quiet", "-q", "--no-color", "--no-reconnect")
 
@@ -96,7 +97,8 @@ def _root(
     """Talk to your peers, with no server in between: run a node, join a realm, send messages and files.
 
     To begin, run `dep2p realm new NAME` or `dep2p realm join`, and then `dep2p daemon`. `dep2p help COMMAND` shows a
-    manual page. The options below also work after the command.
+    manual page. The options below also work after the command. `pub`, `sub` and `stop` stand for publish, subscribe and
+    shutdown. A TIME is in seconds, or has units: 500ms, 10m, 1h30m.
     """
     LABELS.set(MemberLabels(lambda: replace(run, call_reconnect_s=0.0).with_calls(member_labels)))
 
@@ -128,6 +130,19 @@ def root_command() -> "Command":
     return typer.main.get_command(_app(*dict.fromkeys(_MODULES.values())))
 
 
+def _without_alias(args: list[str]) -> list[str]:
+    """Replace the command's name, also after ``help``, if it is one that other tools use."""
+    words = enumerate(args)
+    for index, word in words:
+        if word in _ALIASES:
+            return [*args[:index], _ALIASES[word], *args[index + 1 :]]
+        if word in _OPTIONS_WITH_VALUE:
+            next(words, None)
+        elif not word.startswith("-") and word != "help":
+            break
+    return args
+
+
 def _command_for(args: Sequence[str]) -> "Command":
     """Return the tree with only the command that the arguments name: loading the others would double the start time."""
     words = iter(args)
@@ -151,6 +166,7 @@ def run(args: list[str]) -> int:
             reconfigure(errors="backslashreplace")
     if completion.VARIABLE in os.environ:
         completion.prepare()
+    args = _without_alias(args)
     wants_json = "--json" in (args[: args.index("--")] if "--" in args else args)
     try:
         result: object = _command_for(args).main(args, prog_name="dep2p", standalone_mode=False)

@@ -76,7 +76,7 @@ class AnalysisRequest:
     node: Sequence[str] = _option((), "Only events at this node; part of its id is enough.", "ID")
     peer: Sequence[str] = _option((), "Only events that name this peer.", "ID")
     since: str | None = _option(
-        None, "Start at a time (2026-01-31T12:00, UTC), or at seconds from the start (90) or the end (-60).", "TIME"
+        None, "Start at a time (2026-01-31T12:00, UTC), or this long from the start (90) or the end (-5m).", "TIME"
     )
     until: str | None = _option(None, "End at this time, written as for --since.", "TIME")
     fail_on: Sequence[str] = _option(
@@ -95,7 +95,7 @@ class AnalysisRequest:
     remote: str | None = _option(None, "Use a Spark Connect server (sc://…) instead of a master.", "URL")
     memory: str | None = _option(None, "The heap size of the local JVM, such as 4g.", "SIZE")
     settle: float = _option(
-        3.0, "Seconds a node must stay subscribed to count as an expected receiver of a message.", lowest=0
+        3.0, "How long a node must stay subscribed to count as an expected receiver of a message.", "TIME", lowest=0
     )
     message: str | None = _option(None, "The message (base64) whose tree is drawn.", "ID")
     title: str | None = _option(None, "The title of the report.")
@@ -106,7 +106,7 @@ class AnalysisRequest:
         False, "Keep analyzing new files until you press Ctrl-C; a restart resumes where it stopped.", short="-f"
     )
     once: bool = _option(False, "When following: process the new files, then exit.")
-    every: float = _option(30.0, "When following: seconds between reports.", lowest=1)
+    every: float = _option(30.0, "When following: time between reports.", "TIME", lowest=1)
     files_per_batch: int = _option(200, "When following: how many files to commit in one batch.", lowest=1)
     keep_days: int = _option(0, "When following: days of events to keep in the table; 0 keeps all.", "DAYS", lowest=0)
     delta: str | None = _option(

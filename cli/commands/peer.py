@@ -10,6 +10,7 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label, name_or_id
 from dep2p.cli.framework.render import duration, left_of, peer_matches, table
 from dep2p.cli.framework.resolve import refuse_self, resolve_peer
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors import RequestTimeoutError
 from dep2p.errors.codes import EXIT_OK, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable
@@ -77,7 +78,7 @@ def connect(
             help="An address ending in /p2p/PEER, as printed by `dep2p id`, or a known peer.", metavar="ADDR"
         ),
     ],
-    timeout: Annotated[float, typer.Option("--timeout", "-t", help="Seconds to wait.", min=0.1, max=100)] = 10.0,
+    timeout: Annotated[float, time_option("--timeout", "-t", help="Time to wait.", min=0.1, max=100)] = 10.0,
 ) -> None:
     """Connect to a peer."""
 
@@ -106,7 +107,7 @@ def ping(
     peer_text: PeerArgument,
     count: Annotated[int, typer.Option("--count", "-n", help="Number of pings to send.", min=1, max=1000)] = 4,
     timeout: Annotated[
-        float, typer.Option("--timeout", "-t", help="Seconds to wait for each ping.", min=0.1, max=60)
+        float, time_option("--timeout", "-t", help="Time to wait for each ping.", min=0.1, max=60)
     ] = 5.0,
 ) -> int:
     """Measure the round-trip time to a peer. Exit with status 5 if it does not answer."""

@@ -29,6 +29,7 @@ from dep2p.cli.framework.payloads import (
 )
 from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import byte_count, duration
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors.outside_text import printable
 
@@ -51,7 +52,9 @@ def publish(
     topic: TopicArgument,
     data: Annotated[
         str | None,
-        typer.Argument(help="The message as text; - reads standard input as one message.", metavar="[BODY|-]"),
+        typer.Argument(
+            help="The message as text. Without it, or with -, standard input is one message.", metavar="[BODY|-]"
+        ),
     ] = None,
     files: Annotated[
         list[Path] | None,
@@ -68,7 +71,7 @@ def publish(
         ),
     ] = None,
     interval: Annotated[
-        float, typer.Option("--interval", "-i", help="Seconds between messages.", min=0.0, max=86_400.0)
+        float, time_option("--interval", "-i", help="Time between messages.", min=0.0, max=86_400.0)
     ] = 0.0,
     on_no_peers: Annotated[
         str,
@@ -116,12 +119,6 @@ def publish(
         raise CliError("BODY, --file and --lines cannot be combined", "D1001")
     if copies and (any_ or not reliable):
         raise CliError("--copies needs --reliable, and cannot be combined with --any", "D1001")
-    if not any(given) and count is None and data is None:
-        raise CliError(
-            "nothing to publish: give BODY ('' is an empty message), - or --lines for standard input, or --file",
-            "D1001",
-            tries=("dep2p publish TOPIC 'hello'", "… | dep2p publish TOPIC --lines"),
-        )
     if count is not None and (data is None or data == "-"):
         raise CliError(
             "--count needs BODY to repeat", "D1001", tries=("dep2p publish TOPIC 'message {{n}}' --count 5",)
@@ -137,7 +134,10 @@ def publish(
         raise CliError(f"--expiry {expiry!r} must be above 0 and at most 136 years; omit it for no expiry", "D1001")
     is_many = lines or count is not None or len(files or ()) > 1
     source = _PublishSource(data or "", files or (), stdin_lines(run) if lines else None, count, interval)
-    content = b"" if is_many else read_payload(data, files[0] if files else None)
+    if any(given):
+        content = b"" if is_many else read_payload(data, files[0] if files else None)
+    else:
+        content = _piped_body()
     with pointing_to_other_uses(run, "topic", topic, realm):
         if reliable:
             if public:
@@ -153,6 +153,18 @@ def publish(
             send = _retain_many if retain else _many
             return run.with_client(lambda client: send(run, client, topic, source, place))
         return run.with_calls(lambda client: _one(run, client, topic, content, place))
+
+
+def _piped_body() -> bytes:
+    """Read standard input. Empty input is an error: a failed command before the pipe must not remove a value."""
+    content = b"" if sys.stdin.isatty() else read_payload("-", None)
+    if not content:
+        raise CliError(
+            "nothing to publish: give BODY ('' is an empty message) or --file, or pipe the message in",
+            "D1001",
+            tries=("dep2p publish TOPIC 'hello'", "… | dep2p publish TOPIC --lines"),
+        )
+    return content
 
 
 async def _one(run: Invocation, client: "Client", topic: str, content: bytes, place: "_Place") -> int:
@@ -366,6 +378,7 @@ def register(app: typer.Typer) -> None:
         "publish",
         examples=[
             ("dep2p publish chat 'hello everyone'", "one message"),
+            ("uptime | dep2p publish load", "all of the input is one message"),
             ("tail -f app.log | dep2p publish logs --lines", "each line is a message, sent as it arrives"),
             ("dep2p publish photos --file a.jpg --file b.jpg", "one message per file"),
             ("dep2p publish ticks 'tick {{n}} at {{time}}' --count 10 --interval 1", "ten messages, one a second"),

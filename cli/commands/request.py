@@ -19,6 +19,7 @@ from dep2p.cli.framework.payloads import (
 )
 from dep2p.cli.framework.render import headers_json, headers_text, payload, table, text_of
 from dep2p.cli.framework.resolve import resolve_peer
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors import Dep2pError
 from dep2p.errors.codes import EXIT_FAILED, EXIT_NOT_FOUND, EXIT_OK, EXIT_TIMEOUT
 from dep2p.errors.outside_text import one_line, printable
@@ -80,10 +81,10 @@ def request(
     file: FileOption = None,
     timeout: Annotated[
         float | None,
-        typer.Option(
+        time_option(
             "--timeout",
             "-t",
-            help="Seconds to wait for the answer (default 30), or with --topic for all answers (default 2).",
+            help="Time to wait for the answer (default 30), or with --topic for all answers (default 2).",
             min=0.001,
             max=86_400,
         ),

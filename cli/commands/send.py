@@ -14,6 +14,7 @@ from dep2p.cli.framework.payloads import FileOption, HeaderOption, RealmOption, 
 from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import byte_count, duration, short_peer, table
 from dep2p.cli.framework.resolve import resolve_peer
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors.outside_text import printable
 
@@ -25,10 +26,10 @@ ReliableOption = Annotated[
 ]
 WaitOption = Annotated[
     float,
-    typer.Option(
+    time_option(
         "--timeout",
         "-t",
-        help="Seconds to wait for the acknowledgement of a reliable message; the daemon keeps trying afterwards. 0 "
+        help="Time to wait for the acknowledgement of a reliable message; the daemon keeps trying afterwards. 0 "
         "does not wait.",
         min=0.0,
         max=86_400.0,
@@ -165,7 +166,7 @@ def ls(run: Invocation, failed: FailedOption = False, realm: RealmOption = None)
 
 def flush(
     run: Invocation,
-    timeout: Annotated[float, typer.Option("--timeout", "-t", help="Seconds to wait.", min=0.0, max=86_400.0)] = 30.0,
+    timeout: Annotated[float, time_option("--timeout", "-t", help="Time to wait.", min=0.0, max=86_400.0)] = 30.0,
     realm: RealmOption = None,
 ) -> int:
     """Retry every receiver now, and wait until no messages are pending."""

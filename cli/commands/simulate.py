@@ -12,6 +12,7 @@ import typer
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import duration, table
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ def simulate(
     ] = True,
     loss: Annotated[float, typer.Option("--loss", help="Fraction of message and gossip RPCs that are lost.")] = 0.0,
     validation_ms: Annotated[
-        float, typer.Option("--validation-ms", help="Milliseconds to validate a message.", min=0)
+        float, time_option("--validation-ms", help="Milliseconds to validate a message.", min=0, unit_s=0.001)
     ] = 0.0,
     profile: Annotated[
         Profile, typer.Option("--profile", help="Router parameters: seed (dep2p's) or go.")
@@ -126,14 +127,12 @@ def simulate(
     ] = None,
     leaves: Annotated[float, typer.Option("--leaves", help="Nodes that leave per second.", min=0)] = 0.0,
     crashes: Annotated[float, typer.Option("--crashes", help="Nodes that crash per second.", min=0)] = 0.0,
-    down: Annotated[
-        float, typer.Option("--down", help="Seconds until a node that left or crashed returns.", min=1)
-    ] = 5.0,
+    down: Annotated[float, time_option("--down", help="Time until a node that left or crashed returns.", min=1)] = 5.0,
     wire: Annotated[
         WireName, typer.Option("--wire", help="Encode and decode every RPC: none, realm or libp2p.")
     ] = WireName.NONE,
     settle: Annotated[
-        float, typer.Option("--settle", help="Seconds allowed for delivery after the last publish.", min=0)
+        float, time_option("--settle", help="Time allowed for delivery after the last publish.", min=0)
     ] = 5.0,
     require: Annotated[
         float, typer.Option("--require", help="Fail (exit 1) below this delivery ratio.", min=0, max=1)

@@ -9,6 +9,7 @@ from dep2p.cli.commands.netcheck.text import network_lines
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.render import address, byte_count, duration, left_of, short_peer, short_realm, table
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.outside_text import one_line, printable
 
 if TYPE_CHECKING:
@@ -23,11 +24,9 @@ _LOOP_BLOCKED_MS = 100
 def status(
     run: Invocation,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh the status, with rates, until Ctrl-C.")] = False,
-    interval: Annotated[
-        float, typer.Option("--interval", help="With --watch: seconds between updates.", min=0.1)
-    ] = 2.0,
+    interval: Annotated[float, time_option("--interval", help="With --watch: time between updates.", min=0.1)] = 2.0,
     wait: Annotated[
-        float, typer.Option("--wait", help="Wait up to this many seconds for a daemon that is starting.", min=0)
+        float, time_option("--wait", help="Wait up to this long for a daemon that is starting.", min=0)
     ] = 0.0,
     count: Annotated[
         int | None, typer.Option("--count", "-n", help="With --watch: exit after this many updates.", min=1)

@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -16,10 +18,12 @@ from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import RealmOption, show_payload
 from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import byte_count, headers_json, headers_text, payload
+from dep2p.cli.framework.time_options import time_option
+from dep2p.errors.codes import EXIT_TIMEOUT
 from dep2p.errors.outside_text import file_name, printable
 
 if TYPE_CHECKING:
-    from dep2p.client import Client
+    from dep2p.client import Client, ClientSubscription
     from dep2p.gossipsub.topic_types import Lagged, OnFull, TopicMessage
 
 _POLICIES: Final[dict[str, "OnFull"]] = {"drop-oldest": "drop_oldest", "drop-newest": "drop_newest", "pause": "pause"}
@@ -29,9 +33,18 @@ _ID_DIGITS_MAX: Final = 32
 def subscribe(
     run: Invocation,
     topic: Annotated[
-        str, typer.Argument(help="The topic's name, or a pattern: sensors.*.temp, 'sensors.>'.", metavar="TOPIC")
+        list[str], typer.Argument(help="Names of topics, or patterns: sensors.*.temp, 'sensors.>'.", metavar="TOPIC...")
     ],
     count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many messages.", min=1)] = None,
+    timeout: Annotated[
+        float | None,
+        time_option(
+            "--timeout",
+            "-t",
+            help="Exit after this time; it is an error if no message has come, or fewer than --count.",
+            min=0.001,
+        ),
+    ] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Write the messages' bytes and nothing else.")] = False,
     nul: Annotated[bool, typer.Option("-0", "--null", help="End each message with a NUL byte.")] = False,
     dump: Annotated[
@@ -82,14 +95,14 @@ def subscribe(
     realm: RealmOption = None,
     public: PublicOption = False,
 ) -> None:
-    """Print the messages of a topic as they arrive."""
+    """Print the messages of topics as they arrive."""
     if raw + nul + (dump is not None) > 1:
         raise CliError("--raw, -0 and --dump cannot be combined", "D1001")
     policy = _POLICIES.get(on_full.replace("_", "-"))
     if policy is None:
         raise CliError(f"--on-full {on_full!r} is not one of {', '.join(_POLICIES)}", "D1001")
     since_s = None if since is None else parse_seconds(since, "--since")
-    from dep2p.gossipsub.topic_types import HistoryOptions, Lagged, catch_up_of
+    from dep2p.gossipsub.topic_types import HistoryOptions, catch_up_of
 
     history = HistoryOptions(retained=retained or retained_only, last=last, since_s=since_s, durable=durable)
     try:
@@ -98,38 +111,107 @@ def subscribe(
         raise CliError(str(error), "D1001") from None
     if dump is not None:
         dump.mkdir(parents=True, exist_ok=True)
-    if not public and (hint := mqtt_filter_hint(topic)):
-        run.warn(hint)
+    topics = list(dict.fromkeys(topic))
+    named = ", ".join(map(repr, topics))
+    for each in topics:
+        if not public and (hint := mqtt_filter_hint(each)):
+            run.warn(hint)
+    show = partial(_show, run, dump=dump, raw=raw, nul=nul)
 
     async def print_values(client: "Client") -> None:
-        values = await client.retained(topic, realm=realm)
-        for number, value in enumerate(values[:count], 1):
-            _show(run, value, number, dump, raw=raw, nul=nul)
-        if not values:
-            run.say(f"no retained value matches {topic!r}")
+        import anyio
+
+        with anyio.move_on_after(timeout):
+            values = {value.topic: value for each in topics for value in await client.retained(each, realm=realm)}
+            for number, value in enumerate(list(values.values())[:count], 1):
+                show(value, number)
+            if not values:
+                run.say(f"no retained value matches {named}")
+            return
+        raise _timed_out(f"the retained values did not arrive within {timeout:g} s")
 
     async def body(client: "Client") -> None:
-        seen = 0
-        async with client.subscribe(
-            topic,
-            on_full=policy,
-            group=group,
-            realm=realm,
-            public=public,
-            buffer_items=buffer,
-            **history,
-        ) as messages:
-            run.say(f"waiting for messages on {topic!r}; press Ctrl-C to stop")
-            async for message in messages:
-                if isinstance(message, Lagged):
-                    _report(run, message)
-                    continue
-                seen += 1
-                _show(run, message, seen, dump, raw=raw, nul=nul)
-                if seen == count:
-                    return
+        printer = _Printer(run, show, count, timeout, f"waiting for messages on {named}; press Ctrl-C to stop")
+        await printer.read_all(
+            [
+                client.subscribe(
+                    each, on_full=policy, group=group, realm=realm, public=public, buffer_items=buffer, **history
+                )
+                for each in topics
+            ]
+        )
+        if timeout is not None and printer.seen < (count or 1):
+            came = f"only {printer.seen} of {count} messages" if printer.seen else "no message"
+            raise _timed_out(f"{came} arrived on {named} within {timeout:g} s")
 
     run.with_client(print_values if retained_only else body)
+
+
+def _timed_out(text: str) -> CliError:
+    return CliError(text, "D5001", exit_code=EXIT_TIMEOUT, cause="--timeout has passed", tries=("dep2p status",))
+
+
+class _SurplusError(Exception):
+    """Another topic had the last message. Leaving a subscription by an error does not confirm the one in hand."""
+
+
+class _Printer:
+    """Prints the messages of several subscriptions. A message counts as handled only if it was printed."""
+
+    def __init__(
+        self,
+        run: Invocation,
+        show: "Callable[[TopicMessage, int], None]",
+        count: int | None,
+        timeout_s: float | None,
+        greeting: str,
+    ) -> None:
+        self.seen = 0
+        self._run = run
+        self._show = show
+        self._count = count
+        self._timeout_s = timeout_s
+        self._greeting = greeting
+        self._unopened = 0
+
+    async def read_all(
+        self, subscriptions: "Sequence[contextlib.AbstractAsyncContextManager[ClientSubscription]]"
+    ) -> None:
+        """Read until the count is reached, the time is over, or all subscriptions have ended."""
+        import anyio
+
+        self._unopened = len(subscriptions)
+        async with anyio.create_task_group() as tasks:
+            for each in subscriptions:
+                tasks.start_soon(self._read, each, tasks.cancel_scope.cancel)
+
+    async def _read(
+        self, subscription: "contextlib.AbstractAsyncContextManager[ClientSubscription]", stop_all: Callable[[], None]
+    ) -> None:
+        import anyio
+
+        from dep2p.gossipsub.topic_types import Lagged
+
+        has_last = False
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(contextlib.suppress(_SurplusError))
+            messages = await stack.enter_async_context(subscription)
+            self._unopened -= 1
+            if not self._unopened:
+                self._run.say(self._greeting)
+            with anyio.move_on_after(self._timeout_s):
+                async for message in messages:
+                    if self.seen == self._count:
+                        raise _SurplusError
+                    if isinstance(message, Lagged):
+                        _report(self._run, message)
+                        continue
+                    self.seen += 1
+                    self._show(message, self.seen)
+                    if has_last := self.seen == self._count:
+                        break
+        if has_last:
+            stop_all()
 
 
 def _report(run: Invocation, notice: "Lagged") -> None:
@@ -248,9 +330,11 @@ def register(app: typer.Typer) -> None:
             ("dep2p subscribe jobs -0 | xargs -0 -n1 ./run-job", "messages that contain newlines"),
             ("dep2p subscribe photos --dump inbox", "one new file per message; prints its name"),
             ("dep2p subscribe done --count 1 --raw", "waits for one"),
+            ("dep2p subscribe done failed --count 1 --timeout 5m", "waits five minutes for one on either topic"),
         ],
         notes="Quote a pattern, or the shell will interpret * and >. A pattern matches any number of topics, "
-        "including new ones. Without --retained, --last, --since or --durable, only new messages are printed. "
+        "including new ones. Each TOPIC is a subscription of its own, so a message that matches two is printed twice. "
+        "Without --retained, --last, --since or --durable, only new messages are printed. "
         "If the command reads too slowly, the daemon buffers up to --buffer messages or 32 MiB; beyond that --on-full "
         "applies, and the command reports how many were dropped. The daemon leaves a topic after a minute without "
         "readers.",

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import typer
 
+from dep2p.cli.framework.time_options import TimeParser
+
 _PLAIN_NUMBERS: Final = {int: r"[0-9]{1,15}", float: r"[0-9]{1,15}(\.[0-9]{1,15})?"}
 
 
@@ -29,6 +31,8 @@ class _PlainValues:
         parser = param.type_descriptor.parameter_info.parser
         if parser is Path:  # a path that the command checks itself
             return Path(value)
+        if isinstance(parser, TimeParser):
+            return parser(value)
         if parser is None:
             if isinstance(value, Enum):  # a default
                 return value

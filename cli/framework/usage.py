@@ -2,10 +2,11 @@
 
 from collections.abc import Iterable, Mapping
 from difflib import SequenceMatcher, get_close_matches
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import typer.core
 
+from dep2p.cli.framework.negative_numbers import pass_negative_numbers
 from dep2p.cli.framework.plain_values import pass_plain_values
 
 if TYPE_CHECKING:
@@ -16,9 +17,6 @@ _VALUES: Final = {
     "concurrency": "N",
     "megabytes": "N",
     "size": "BYTES",
-    "timeout": "SECONDS",
-    "interval": "SECONDS",
-    "wait": "SECONDS",
     "program": "COMMAND",
 }
 """The name of an option's value when its declaration gives none."""
@@ -73,7 +71,7 @@ def argument_name(parameter: "Parameter") -> str:
 
 
 def option_name(parameter: "Parameter") -> str:
-    """``-t, --timeout SECONDS``."""
+    """``-t, --timeout TIME``."""
     names = ", ".join([*sorted(parameter.opts, key=len), *parameter.secondary_opts])
     if getattr(parameter, "is_flag", False) or parameter.name == "help":
         return names
@@ -113,6 +111,12 @@ class PlainCommand(typer.core.TyperCommand):
         """Read the arguments; return those that are left."""
         pass_plain_values(self.get_params(ctx))
         return super().parse_args(ctx, args)
+
+    def make_parser(self, ctx: "Context") -> Any:
+        """Return a parser that takes a negative number as an argument."""
+        parser = super().make_parser(ctx)
+        pass_negative_numbers(parser, [name for each in self.get_params(ctx) for name in each.opts])
+        return parser
 
     def collect_usage_pieces(self, ctx: "Context") -> list[str]:
         """The part of the usage line behind the command's name."""

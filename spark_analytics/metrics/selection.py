@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
+from dep2p.base.text.quantities import seconds_of
+
 ROWS_MAX: Final = 2_000_000
 """Groups of one result. Peers choose their ids and the names of topics, so an attacker can make any number of them."""
 
@@ -67,11 +69,13 @@ class TraceSelection:
 
 
 def parse_time(text: str) -> datetime | float:
-    """Read seconds, or a time of ISO 8601. Raises `SelectionError`."""
+    """Read seconds, which may have units, or a time of ISO 8601. Raises `SelectionError`."""
     try:
         seconds = float(text)
     except ValueError:
-        seconds = math.nan
+        length_s = seconds_of(text.removeprefix("-"))
+        sign = -1 if text.startswith("-") else 1
+        seconds = math.nan if length_s is None else sign * length_s
     try:
         return seconds if abs(seconds) < 1e12 else datetime.fromisoformat(text)
     except ValueError:

@@ -10,6 +10,7 @@ import typer
 
 from dep2p.cli.commands.top.command import view_with_rates
 from dep2p.cli.framework.command import Invocation, command
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 
@@ -30,7 +31,7 @@ def check(
     prometheus: Annotated[
         bool, typer.Option("--prometheus", help="Print metrics for node_exporter's textfile collector.")
     ] = False,
-    timeout: Annotated[float, typer.Option("--timeout", help="Seconds to wait for the daemon's answer.", min=2)] = 9.0,
+    timeout: Annotated[float, time_option("--timeout", help="Time to wait for the daemon's answer.", min=2)] = 9.0,
 ) -> int:
     """Report whether the node needs attention. Exit status: 0 ok, 1 warning, 2 critical, 3 unknown."""
     import anyio

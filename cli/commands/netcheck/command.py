@@ -8,6 +8,7 @@ import typer
 from dep2p.api.control.defaults import NETCHECK_TIMEOUT_S
 from dep2p.cli.commands.netcheck.text import report_text
 from dep2p.cli.framework.command import Invocation, command
+from dep2p.cli.framework.time_options import time_option
 
 
 def netcheck(
@@ -15,7 +16,7 @@ def netcheck(
     realm: Annotated[str | None, typer.Option("--realm", help="Check only this realm, by name or id.")] = None,
     timeout: Annotated[
         float,
-        typer.Option("--timeout", "-t", help="Timeout in seconds for each step with each member.", min=0.1, max=60),
+        time_option("--timeout", "-t", help="Timeout for each step with each member.", min=0.1, max=60),
     ] = NETCHECK_TIMEOUT_S,
 ) -> None:
     """Check the network: how this node is reached, and how it reaches each member of its realms."""

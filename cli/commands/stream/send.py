@@ -19,6 +19,7 @@ from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.render import byte_count, duration
 from dep2p.cli.framework.resolve import resolve_peer
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors import HandlerError, NoHandlerError, ServiceNotFoundError, StreamClosedError
 from dep2p.errors.codes import EXIT_OK, EXIT_REFUSED, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable
@@ -115,7 +116,7 @@ def send(
         str | None, typer.Option("--name", help="Stream name, if the receiver does not use the default.")
     ] = None,
     timeout: Annotated[
-        float, typer.Option("--timeout", "-t", help="Give up after this many seconds without progress.", min=0.1)
+        float, time_option("--timeout", "-t", help="Give up after this long without progress.", min=0.1)
     ] = _TIMEOUT_S,
     any_: Annotated[
         bool,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dep2p.cli.framework.command import Invocation, command
+from dep2p.cli.framework.time_options import time_option
 
 if TYPE_CHECKING:
     from dep2p.client import Client, MonitorQuery, MonitorView
@@ -30,7 +31,7 @@ def top(
         ),
     ] = "",
     limit: Annotated[int, typer.Option("--limit", help="Rows per page.", min=1, max=200)] = 50,
-    interval: Annotated[float, typer.Option("--interval", help="Seconds between updates.", min=0.1)] = 2.0,
+    interval: Annotated[float, time_option("--interval", help="Time between updates.", min=0.1)] = 2.0,
     once: Annotated[
         bool, typer.Option("--once", help="Print one view and exit; the default without a terminal.")
     ] = False,

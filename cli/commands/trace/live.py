@@ -11,6 +11,7 @@ from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.render import byte_count, duration
+from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
@@ -41,11 +42,9 @@ def start(
     ] = None,
     roll: Annotated[
         float | None,
-        typer.Option("--roll", help="Seconds after which a new file is started.", min=1, metavar="SECONDS"),
+        time_option("--roll", help="Time after which a new file is started.", min=1),
     ] = None,
-    snapshot: Annotated[
-        float | None, typer.Option("--snapshot", help="Seconds between snapshots; 0: none.", min=0, metavar="SECONDS")
-    ] = None,
+    snapshot: Annotated[float | None, time_option("--snapshot", help="Time between snapshots; 0: none.", min=0)] = None,
     everywhere: _AllOption = False,
     realm: RealmOption = None,
 ) -> None:

@@ -8,6 +8,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
+from dep2p.cli.framework.time_options import time_option
 from dep2p.spark_analytics.request import AnalysisRequest, RequestOption
 
 _Command = TypeVar("_Command", bound=Callable[..., object])
@@ -27,11 +28,17 @@ def request_options(*names: str, **defaults: object) -> Callable[[_Command], _Co
                 continue
             kind, default = (list[str] | None, None) if field.default == () else (field.type, field.default)
             default = defaults.get(field.name, default)
-            info = typer.Option(*option.flags(field.name), help=option.text, metavar=option.metavar, min=option.lowest)
-            info.parser = Path if kind is Path else None  # spares the import of pydantic
-            command.__annotations__[field.name] = Annotated[kind, info]
+            command.__annotations__[field.name] = Annotated[kind, _declared(field.name, kind, option)]
             parameters.append(inspect.Parameter(field.name, inspect.Parameter.KEYWORD_ONLY, default=default))
         command.__dict__["__signature__"] = inspect.Signature(parameters)
         return command
 
     return decorate
+
+
+def _declared(name: str, kind: object, option: RequestOption) -> object:
+    if kind is float and option.metavar == "TIME":
+        return time_option(*option.flags(name), help=option.text, min=option.lowest or 0.0)
+    info = typer.Option(*option.flags(name), help=option.text, metavar=option.metavar, min=option.lowest)
+    info.parser = Path if kind is Path else None  # spares the import of pydantic
+    return info

@@ -6,6 +6,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from dep2p.base.text.quantities import seconds_of
 from dep2p.testing.simulator.world import World
 
 CRASH_NOTICED_S: Final = 3.0
@@ -31,9 +32,9 @@ class Partition:
 
     @classmethod
     def parse(cls, text: str) -> "Partition":
-        """Parse ``2:8`` or ``2:8:0.3``. Raises ``ValueError`` with a message for the user."""
+        """Parse ``2:8``, ``30s:2m`` or ``2:8:0.3``. Raises ``ValueError`` with a message for the user."""
         try:
-            numbers = [float(part) for part in text.split(":")]
+            numbers = [float(part if (seconds := seconds_of(part)) is None else seconds) for part in text.split(":")]
             if len(numbers) not in (2, 3):
                 raise ValueError("two or three numbers are expected")
             return cls(*numbers)
