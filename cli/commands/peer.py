@@ -8,9 +8,9 @@ import typer
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label, name_or_id
+from dep2p.cli.framework.quantities import time_option
 from dep2p.cli.framework.render import duration, left_of, peer_matches, table
 from dep2p.cli.framework.resolve import refuse_self, resolve_peer
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors import RequestTimeoutError
 from dep2p.errors.codes import EXIT_OK, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable

@@ -27,9 +27,8 @@ from dep2p.cli.framework.payloads import (
     read_headers,
     read_payload,
 )
-from dep2p.cli.framework.quantities import parse_seconds
+from dep2p.cli.framework.quantities import parse_seconds, time_option
 from dep2p.cli.framework.render import byte_count, duration
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors.outside_text import printable
 

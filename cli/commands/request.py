@@ -17,9 +17,9 @@ from dep2p.cli.framework.payloads import (
     read_payload,
     show_payload,
 )
+from dep2p.cli.framework.quantities import time_option
 from dep2p.cli.framework.render import headers_json, headers_text, payload, table, text_of
 from dep2p.cli.framework.resolve import resolve_peer
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors import Dep2pError
 from dep2p.errors.codes import EXIT_FAILED, EXIT_NOT_FOUND, EXIT_OK, EXIT_TIMEOUT
 from dep2p.errors.outside_text import one_line, printable

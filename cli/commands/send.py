@@ -11,10 +11,9 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.ids_in_text import with_names
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import FileOption, HeaderOption, RealmOption, check_name, read_headers, read_payload
-from dep2p.cli.framework.quantities import parse_seconds
+from dep2p.cli.framework.quantities import parse_seconds, time_option
 from dep2p.cli.framework.render import byte_count, duration, short_peer, table
 from dep2p.cli.framework.resolve import resolve_peer
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors.outside_text import printable
 

@@ -11,8 +11,8 @@ import typer
 
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
+from dep2p.cli.framework.quantities import time_option
 from dep2p.cli.framework.render import duration, table
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ import typer
 from dep2p.cli.commands.netcheck.text import network_lines
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.names import member_label
+from dep2p.cli.framework.quantities import time_option
 from dep2p.cli.framework.render import address, byte_count, duration, left_of, short_peer, short_realm, table
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.outside_text import one_line, printable
 
 if TYPE_CHECKING:

@@ -16,9 +16,8 @@ from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import RealmOption, show_payload
-from dep2p.cli.framework.quantities import parse_seconds
+from dep2p.cli.framework.quantities import parse_seconds, time_option
 from dep2p.cli.framework.render import byte_count, headers_json, headers_text, payload
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.codes import EXIT_TIMEOUT
 from dep2p.errors.outside_text import file_name, printable
 

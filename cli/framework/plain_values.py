@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import typer
 
-from dep2p.cli.framework.time_options import TimeParser
+from dep2p.cli.framework.quantities import TimeParser
 
 _PLAIN_NUMBERS: Final = {int: r"[0-9]{1,15}", float: r"[0-9]{1,15}(\.[0-9]{1,15})?"}
 

@@ -1,5 +1,9 @@
 """Times and sizes as people write them on a command line."""
 
+import math
+
+import typer
+
 from dep2p.base.text.quantities import bytes_of, seconds_of
 from dep2p.cli.framework.errors import CliError
 
@@ -18,3 +22,32 @@ def parse_bytes(text: str, option: str) -> int:
     if size is None:
         raise CliError(f"{option} {text!r} is not a size: write it like 65536, 64k, 10M or 2G", "D1001")
     return size
+
+
+class TimeParser:
+    """Reads ``90``, ``500ms`` or ``1h30m`` as a number of units of ``unit_s`` seconds, within a range."""
+
+    __name__ = "time"  # Typer names a parser like a function
+
+    def __init__(self, low: float, high: float, unit_s: float) -> None:
+        self._low, self._high, self._unit_s = low, high, unit_s
+
+    def __call__(self, given: str | float) -> float:
+        """Raises Typer's usage error."""
+        try:
+            value = float(given)
+        except ValueError:
+            seconds = seconds_of(str(given))
+            if seconds is None:
+                raise typer.BadParameter(f"{given!r} is not a time: write it like 30, 500ms, 10m or 2h") from None
+            value = seconds / self._unit_s
+        if not self._low <= value <= self._high:
+            low_s, high_s = self._low * self._unit_s, self._high * self._unit_s
+            allowed = f"of {low_s:g} s or more" if high_s == math.inf else f"from {low_s:g} to {high_s:g} s"
+            raise typer.BadParameter(f"{given!r} is not a time {allowed}")
+        return value
+
+
+def time_option(*names: str, help: str, min: float = 0.0, max: float = math.inf, unit_s: float = 1.0) -> object:
+    """Declare a ``float`` option that also takes units. ``unit_s`` is the unit of its value and of a plain number."""
+    return typer.Option(*names, help=help, metavar="TIME", parser=TimeParser(min, max, unit_s))

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import typer.core
 
-from dep2p.cli.framework.negative_numbers import pass_negative_numbers
 from dep2p.cli.framework.plain_values import pass_plain_values
 
 if TYPE_CHECKING:
@@ -114,6 +113,8 @@ class PlainCommand(typer.core.TyperCommand):
 
     def make_parser(self, ctx: "Context") -> Any:
         """Return a parser that takes a negative number as an argument."""
+        from dep2p.cli.framework.negative_numbers import pass_negative_numbers
+
         parser = super().make_parser(ctx)
         pass_negative_numbers(parser, [name for each in self.get_params(ctx) for name in each.opts])
         return parser

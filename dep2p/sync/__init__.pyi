@@ -49,7 +49,7 @@ from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.realm.member_update import MemberUpdate
 from dep2p.protocols.realm.statement import ServiceOffer
-from dep2p.protocols.services.options import AnyOptions, ServiceOptions
+from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions, ServiceOptions
 from dep2p.protocols.sessions.wire import Push
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.traces.collection import CollectOptions, CollectedMember, CollectionLosses, MemberTrace, RemoteTraceOptions
@@ -61,41 +61,42 @@ from types import TracebackType
 from typing import Any, Generic, Literal, Protocol, Self, Unpack, overload
 from typing_extensions import TypeVar
 
-__all__ = ['AccessDeniedError', 'AcknowledgementOptions', 'AlreadyRespondedError', 'AnyOptions', 'AuthoritySummary',
-    'Backoff', 'BackupSummary', 'BlockedPeer', 'CaughtUp', 'CertifiedMember', 'ChannelConsumers', 'ChannelLatency',
-    'ChannelLimits', 'ChannelLocks', 'ChannelNotFoundError', 'ChannelStats', 'Client', 'ClientAdmin', 'ClientBlockList',
-    'ClientGathering', 'ClientGovernance', 'ClientMessages', 'ClientOpenSession', 'ClientOutbox', 'ClientOutboxRelay',
-    'ClientPendingSend', 'ClientProducer', 'ClientPushConsumer', 'ClientPushedMessage', 'ClientQueueHandle',
-    'ClientQueueMessage', 'ClientQueues', 'ClientReceipt', 'ClientServedSession', 'ClientSessionRequest',
-    'ClientSessions', 'ClientSimpleConsumer', 'ClientStream', 'ClientSubscription', 'ClientTopic', 'ClientTopicPublish',
-    'ClientTracer', 'CollectOptions', 'CollectedMember', 'CollectionLosses', 'CollectorTakenError', 'ConfigError',
-    'Configuration', 'ConnectedPeer', 'ConnectionSummary', 'ConsumeOptions', 'ConsumerOptions', 'ControlError',
-    'CreatedToken', 'DaemonStatus', 'DaemonUnreachableError', 'DashboardLink', 'DeadLetterInfo', 'DeliveryExpiredError',
-    'DeliveryFailedError', 'DeliveryQueueFullError', 'DeliveryState', 'DeliveryStatus', 'DeliveryUnknownError',
-    'Dep2pError', 'DurableInfo', 'Event', 'FeedEndedError', 'FeedInterrupted', 'FeedResumed', 'GatherOptions',
-    'GatherResult', 'GovernanceError', 'HandlerCall', 'HandlerError', 'HeadersTooLargeError', 'HistoryGap',
-    'HistoryOptions', 'HostedQueue', 'IdentityError', 'IncomingRequest', 'InvalidBodyError', 'InvalidMessage',
-    'InviteSummary', 'InviteTerms', 'Lagged', 'LedgerReport', 'LimitsSummary', 'ListenError', 'LockLostError',
-    'MatchedTopicsFull', 'MemberOffer', 'MemberSummary', 'MemberTerms', 'MemberTrace', 'MemberUpdate', 'MessageInfo',
-    'MessageOptions', 'MessageTooLargeError', 'MonitorQuery', 'MonitorView', 'MqttClientList', 'NetworkReport',
-    'NetworkSummary', 'NoHandlerError', 'NoPeersSubscribedError', 'NotCapturedError', 'NotInFlightError',
-    'NotInRealmError', 'NotMemberError', 'NotOwnerError', 'Notification', 'OnFull', 'OnNoPeers', 'OutboxList',
-    'OutboxMessage', 'OverloadedError', 'PartitionMovedError', 'Payload', 'PeerNotFoundError', 'PeerSummary',
-    'PendingDeletion', 'ProducerOptions', 'ProtocolError', 'ProtocolNotSupportedError', 'PublishRefusedError',
-    'PublishResult', 'PublishedMany', 'PublishedMessage', 'Push', 'QueueAccessError', 'QueueConsumerClosedError',
-    'QueueExistsError', 'QueueExpanded', 'QueueFullError', 'QueueInfo', 'QueueIsDistributedError', 'QueueLimits',
-    'QueueMessageNotFoundError', 'QueueNotFoundError', 'QueueOptions', 'QueuePartlyPublishedError', 'QueueRoute',
-    'QueueSummary', 'QueuedMany', 'RateLimitedError', 'RealmFileError', 'RealmSecretError', 'RealmSummary',
-    'ReceivedMessage', 'ReconnectOptions', 'RejectMessage', 'RemoteError', 'RemoteTraceOptions', 'RemovedMember',
-    'Request', 'RequestOptions', 'RequestTimeoutError', 'Response', 'RetainOptions', 'RetryMessage', 'ScheduleInfo',
-    'SealedContentError', 'SendOptions', 'ServiceAnswer', 'ServiceDetails', 'ServiceNotFoundError', 'ServiceOffer',
-    'ServiceOptions', 'ServiceSummary', 'ServiceUnavailableError', 'SessionClosedError', 'SessionFailedError',
-    'SessionFullError', 'SessionGapError', 'SessionNotFoundError', 'SessionResetError', 'SessionTokenError',
-    'StoreBehindError', 'StoreError', 'StoreFullError', 'StoreLockedError', 'StoreUnknownError', 'StreamClosedError',
-    'SubscriptionTakenError', 'Timing', 'TokenSummary', 'TooManyTopicsError', 'TopicAnswer', 'TopicMessage',
-    'TopicNotFoundError', 'TopicPeers', 'TopicSummary', 'TraceError', 'TraceOptions', 'TraceRunningError', 'TraceState',
-    'WireError', 'add_handler_hook', 'code_of', 'create_outbox', 'create_outbox_async', 'decode_body', 'encode_body',
-    'publish_in', 'publish_in_async', 'timeout']
+__all__ = ['AccessDeniedError', 'AcknowledgementOptions', 'AlreadyRespondedError', 'AnyOptions', 'AnyStreamOptions',
+    'AuthoritySummary', 'Backoff', 'BackupSummary', 'BlockedPeer', 'CaughtUp', 'CertifiedMember', 'ChannelConsumers',
+    'ChannelLatency', 'ChannelLimits', 'ChannelLocks', 'ChannelNotFoundError', 'ChannelStats', 'Client', 'ClientAdmin',
+    'ClientBlockList', 'ClientGathering', 'ClientGovernance', 'ClientMessages', 'ClientOpenSession', 'ClientOutbox',
+    'ClientOutboxRelay', 'ClientPendingSend', 'ClientProducer', 'ClientPushConsumer', 'ClientPushedMessage',
+    'ClientQueueHandle', 'ClientQueueMessage', 'ClientQueues', 'ClientReceipt', 'ClientServedSession',
+    'ClientSessionRequest', 'ClientSessions', 'ClientSimpleConsumer', 'ClientStream', 'ClientSubscription',
+    'ClientTopic', 'ClientTopicPublish', 'ClientTracer', 'CollectOptions', 'CollectedMember', 'CollectionLosses',
+    'CollectorTakenError', 'ConfigError', 'Configuration', 'ConnectedPeer', 'ConnectionSummary', 'ConsumeOptions',
+    'ConsumerOptions', 'ControlError', 'CreatedToken', 'DaemonStatus', 'DaemonUnreachableError', 'DashboardLink',
+    'DeadLetterInfo', 'DeliveryExpiredError', 'DeliveryFailedError', 'DeliveryQueueFullError', 'DeliveryState',
+    'DeliveryStatus', 'DeliveryUnknownError', 'Dep2pError', 'DurableInfo', 'Event', 'FeedEndedError', 'FeedInterrupted',
+    'FeedResumed', 'GatherOptions', 'GatherResult', 'GovernanceError', 'HandlerCall', 'HandlerError',
+    'HeadersTooLargeError', 'HistoryGap', 'HistoryOptions', 'HostedQueue', 'IdentityError', 'IncomingRequest',
+    'InvalidBodyError', 'InvalidMessage', 'InviteSummary', 'InviteTerms', 'Lagged', 'LedgerReport', 'LimitsSummary',
+    'ListenError', 'LockLostError', 'MatchedTopicsFull', 'MemberOffer', 'MemberSummary', 'MemberTerms', 'MemberTrace',
+    'MemberUpdate', 'MessageInfo', 'MessageOptions', 'MessageTooLargeError', 'MonitorQuery', 'MonitorView',
+    'MqttClientList', 'NetworkReport', 'NetworkSummary', 'NoHandlerError', 'NoPeersSubscribedError', 'NotCapturedError',
+    'NotInFlightError', 'NotInRealmError', 'NotMemberError', 'NotOwnerError', 'Notification', 'OnFull', 'OnNoPeers',
+    'OutboxList', 'OutboxMessage', 'OverloadedError', 'PartitionMovedError', 'Payload', 'PeerNotFoundError',
+    'PeerSummary', 'PendingDeletion', 'ProducerOptions', 'ProtocolError', 'ProtocolNotSupportedError',
+    'PublishRefusedError', 'PublishResult', 'PublishedMany', 'PublishedMessage', 'Push', 'QueueAccessError',
+    'QueueConsumerClosedError', 'QueueExistsError', 'QueueExpanded', 'QueueFullError', 'QueueInfo',
+    'QueueIsDistributedError', 'QueueLimits', 'QueueMessageNotFoundError', 'QueueNotFoundError', 'QueueOptions',
+    'QueuePartlyPublishedError', 'QueueRoute', 'QueueSummary', 'QueuedMany', 'RateLimitedError', 'RealmFileError',
+    'RealmSecretError', 'RealmSummary', 'ReceivedMessage', 'ReconnectOptions', 'RejectMessage', 'RemoteError',
+    'RemoteTraceOptions', 'RemovedMember', 'Request', 'RequestOptions', 'RequestTimeoutError', 'Response',
+    'RetainOptions', 'RetryMessage', 'ScheduleInfo', 'SealedContentError', 'SendOptions', 'ServiceAnswer',
+    'ServiceDetails', 'ServiceNotFoundError', 'ServiceOffer', 'ServiceOptions', 'ServiceSummary',
+    'ServiceUnavailableError', 'SessionClosedError', 'SessionFailedError', 'SessionFullError', 'SessionGapError',
+    'SessionNotFoundError', 'SessionResetError', 'SessionTokenError', 'StoreBehindError', 'StoreError',
+    'StoreFullError', 'StoreLockedError', 'StoreUnknownError', 'StreamClosedError', 'SubscriptionTakenError', 'Timing',
+    'TokenSummary', 'TooManyTopicsError', 'TopicAnswer', 'TopicMessage', 'TopicNotFoundError', 'TopicPeers',
+    'TopicSummary', 'TraceError', 'TraceOptions', 'TraceRunningError', 'TraceState', 'WireError', 'add_handler_hook',
+    'code_of', 'create_outbox', 'create_outbox_async', 'decode_body', 'encode_body', 'publish_in', 'publish_in_async',
+    'timeout']
 
 class AnyReceipt(Protocol):
     @property
@@ -169,7 +170,7 @@ class BaseNode(Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicPublis
     @overload
     def request(self, peer: str, name: str, body: Payload, *, response_type: object, realm: RealmChoice=None, **options: Unpack[RequestOptions]) -> Any: ...
     def notify(self, peer: str, name: str, body: Payload, *, headers: Headers | None=None, realm: RealmChoice=None) -> None: ...
-    def stream(self, peer: str, name: str, body: bytes=b'', *, headers: Headers | None=None, realm: RealmChoice=None) -> AbstractContextManager[StreamT]: ...
+    def stream(self, peer: str, name: str, body: bytes=b'', *, headers: Headers | None=None, realm: RealmChoice=None, open_timeout_s: float | None=None, idle_timeout_s: float | None=None) -> AbstractContextManager[StreamT]: ...
     def broadcast_request(self, name: str, body: Payload, *, peers: Sequence[str] | None=None, concurrency: int=16, realm: RealmChoice=None, **options: Unpack[RequestOptions]) -> Mapping[PeerId, bytes | Dep2pError]: ...
     def broadcast_notify(self, name: str, body: Payload, *, peers: Sequence[str] | None=None, concurrency: int=16, headers: Headers | None=None, realm: RealmChoice=None) -> Mapping[PeerId, Dep2pError | None]: ...
     @overload
@@ -182,6 +183,7 @@ class BaseNode(Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicPublis
     def request_any(self, name: str, body: Payload, *, response_type: type[T], realm: RealmChoice=None, **options: Unpack[AnyOptions]) -> T: ...
     @overload
     def request_any(self, name: str, body: Payload, *, response_type: object, realm: RealmChoice=None, **options: Unpack[AnyOptions]) -> Any: ...
+    def stream_any(self, name: str, body: bytes=b'', *, realm: RealmChoice=None, **options: Unpack[AnyStreamOptions]) -> AbstractContextManager[StreamT]: ...
     def publish(self, topic: str, body: Payload, *, wait: bool=True, on_no_peers: OnNoPeers='error', headers: Headers | None=None, realm: RealmChoice=None, public: bool=False, **value: Unpack[RetainOptions]) -> PublishResult: ...
     def retained(self, topic: str, *, realm: RealmChoice=None) -> list[TopicMessage]: ...
     def publish_from(self, topic: str, messages: Iterable[bytes], *, on_no_peers: OnNoPeers='error', headers: Headers | None=None, realm: RealmChoice=None, public: bool=False) -> PublishedMany: ...
@@ -190,7 +192,7 @@ class BaseNode(Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicPublis
     def gather(self, topic: str, body: Payload, *, realm: RealmChoice=None, **options: Unpack[GatherOptions]) -> AbstractContextManager[GatheringT]: ...
     def on_request(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., rate_per_s: float=0.0, **service: Unpack[ServiceOptions]) -> Callable[[AnsweringHandler], AnsweringHandler]: ...
     def on_notify(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., rate_per_s: float=0.0) -> Callable[[TakingHandler], TakingHandler]: ...
-    def on_stream(self, name: str, *, realm: RealmChoice=None, concurrency: int=...) -> Callable[[Callable[[StreamT], None]], Callable[[StreamT], None]]: ...
+    def on_stream(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., **service: Unpack[ServiceOptions]) -> Callable[[Callable[[StreamT], None]], Callable[[StreamT], None]]: ...
     def on_message(self, topic: str, *, buffer_items: int=..., buffer_bytes: int=..., on_full: OnFull='drop_oldest', group: str | None=None, realm: RealmChoice=None, public: bool=False, **history: Unpack[HistoryOptions]) -> Callable[[TakingHandler], TakingHandler]: ...
     def reply(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., rate_per_s: float=0.0, **service: Unpack[ServiceOptions]) -> AbstractContextManager[Iterator[IncomingRequest]]: ...
 
@@ -640,7 +642,7 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
     def topic_peers(self, topic: str, *, realm: RealmChoice=None, public: bool=False) -> TopicPeers: ...
     def handlers_ready(self) -> None: ...
     def listen(self, name: str, *, realm: RealmChoice=None, rate_per_s: float=0.0) -> AbstractContextManager[Iterator[Notification | Lagged]]: ...
-    def accept(self, name: str, *, realm: RealmChoice=None) -> AbstractContextManager[Iterator[ClientStream]]: ...
+    def accept(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., **service: Unpack[ServiceOptions]) -> AbstractContextManager[Iterator[ClientStream]]: ...
     def close(self) -> None: ...
     def wait_closed(self) -> None: ...
     def __enter__(self) -> Self: ...

@@ -9,6 +9,7 @@ import pytest
 
 from dep2p.cli.commands.publish import fill
 from dep2p.cli.commands.subscribe import write_new
+from dep2p.cli.tree import root_command
 from dep2p.client import Lagged, MatchedTopicsFull, PublishedMany, PublishResult, TopicMessage
 from dep2p.errors import NoPeersSubscribedError
 from dep2p.gossipsub.headers import message_headers
@@ -98,10 +99,37 @@ def test_files_are_one_message_each(cli: Cli, fake: Any, tmp_path: Path) -> None
     assert "cannot read" in missing.err and missing.code in (1, 4)
 
 
-def test_a_pipe_without_lines_is_not_an_empty_message(cli: Cli, fake: Any) -> None:
-    done = cli("publish", "chat", stdin=b"one\ntwo\n")
-    assert done.code == 2 and "nothing to publish" in done.err and "--lines" in done.err
-    assert cli("publish", "chat", "").code == 0
+def test_a_pipe_is_one_message_unless_it_is_empty(cli: Cli, fake: Any) -> None:
+    empty = cli("publish", "chat", "--retain", stdin=b"")
+    assert empty.code == 2 and "nothing to publish" in empty.err
+    assert cli("publish", "chat", stdin=b"one\ntwo\n").code == 0
+    assert [call[1][1] for call in fake.calls] == [b"one\ntwo\n"]
+
+
+@pytest.mark.parametrize("body", ["-5.2", "-.5", "-0", "-3 degrees", "stop"])
+def test_a_body_may_look_like_an_option_or_a_command(cli: Cli, fake: Any, body: str) -> None:
+    assert cli("-q", "pub", "sub", body, "--realm", "-1").code == 0
+    assert cli("pub", "sub", "-x").code == 2
+    assert [call[1] for call in fake.calls] == [("sub", body.encode(), DEFAULTS | {"realm": "-1"})]
+
+
+def test_the_names_of_other_tools_lead_to_ours(cli: Cli) -> None:
+    assert cli("version").out == cli("--version").out
+    assert cli("stop", "--help").out == cli("shutdown", "--help").out
+    assert cli("help", "sub").out == cli("help", "subscribe").out
+
+
+def test_durations_take_units(cli: Cli) -> None:
+    assert cli("publish", "t", "x", "--count", "2", "--interval", "1ms").code == 0
+    for wrong in ("2d", "-1", "nan", "soon"):
+        refused = cli("publish", "t", "x", "--interval", wrong)
+        assert refused.code == 2 and "--interval" in refused.err and "is not a time" in refused.err
+    commands = [root_command()]
+    for command in commands:
+        commands += getattr(command, "commands", {}).values()
+        for option in command.params:
+            if option.name in ("timeout", "interval", "every", "settle"):
+                assert option.metavar == "TIME", (command.name, option.name)
 
 
 def test_a_template_is_filled_for_each_message(cli: Cli, fake: Any) -> None:

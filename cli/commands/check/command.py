@@ -10,7 +10,7 @@ import typer
 
 from dep2p.cli.commands.top.command import view_with_rates
 from dep2p.cli.framework.command import Invocation, command
-from dep2p.cli.framework.time_options import time_option
+from dep2p.cli.framework.quantities import time_option
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 

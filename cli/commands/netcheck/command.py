@@ -8,7 +8,7 @@ import typer
 from dep2p.api.control.defaults import NETCHECK_TIMEOUT_S
 from dep2p.cli.commands.netcheck.text import report_text
 from dep2p.cli.framework.command import Invocation, command
-from dep2p.cli.framework.time_options import time_option
+from dep2p.cli.framework.quantities import time_option
 
 
 def netcheck(

@@ -17,9 +17,9 @@ from dep2p.cli.framework.errors import CliError, describe, show
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.progress import Progress
+from dep2p.cli.framework.quantities import time_option
 from dep2p.cli.framework.render import byte_count, duration
 from dep2p.cli.framework.resolve import resolve_peer
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors import HandlerError, NoHandlerError, ServiceNotFoundError, StreamClosedError
 from dep2p.errors.codes import EXIT_OK, EXIT_REFUSED, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dep2p.cli.framework.command import Invocation, command
-from dep2p.cli.framework.time_options import time_option
+from dep2p.cli.framework.quantities import time_option
 
 if TYPE_CHECKING:
     from dep2p.client import Client, MonitorQuery, MonitorView

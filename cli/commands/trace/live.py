@@ -10,8 +10,8 @@ from dep2p.cli.commands.trace.members import register_collect, show_members
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import RealmOption
+from dep2p.cli.framework.quantities import time_option
 from dep2p.cli.framework.render import byte_count, duration
-from dep2p.cli.framework.time_options import time_option
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:

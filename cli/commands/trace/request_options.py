@@ -8,7 +8,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from dep2p.cli.framework.time_options import time_option
+from dep2p.cli.framework.quantities import time_option
 from dep2p.spark_analytics.request import AnalysisRequest, RequestOption
 
 _Command = TypeVar("_Command", bound=Callable[..., object])

@@ -136,6 +136,7 @@ async def test_messages_are_delivered_reliably(ann, bob):
 async def test_a_service_is_offered_and_called(ann, bob):
     page = await run("services", "request_any", client=ann, photo=b"photo", shrink=lambda body: body[:2])
     assert page.small == await bob.request_any("resize", b"photo") == b"ph"
+    assert (await run("services", "stream_any", client=ann)).frames == [b"a frame of scene 1"]
 
 
 @with_clients

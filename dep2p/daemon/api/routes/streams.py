@@ -89,7 +89,7 @@ def _service_of(name: str, query: Fields) -> OfferedService | None:
     if (metadata := query.optional_text("metadata")) is not None:
         try:
             options["metadata"] = msgspec.json.decode(metadata, type=dict[str, str])
-        except msgspec.DecodeError:
+        except (msgspec.DecodeError, RecursionError):
             raise query.wrong("metadata", "is not a JSON object of texts") from None
     try:
         return offered_service(name, options)

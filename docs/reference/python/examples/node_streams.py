@@ -1,7 +1,7 @@
 """Send items both ways (node).
 
 Shows: Node.on_stream, Node.stream, Node.accept, MessageStream.send, MessageStream.send_eof, MessageStream,
-Node.stream_any
+Node.stream_any, AnyStreamOptions
 """
 
 import trio
