@@ -34,7 +34,7 @@ TWISTS = ("only-leaves", "hub-listeners", "sleeper", "roaming", "late", "unplug"
 """The features that `plan_of` adds to a basic plan."""
 
 
-class Actor(Struct, frozen=True):
+class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A program or an MQTT client that sends or reads on one channel."""
 
     name: str
@@ -84,7 +84,7 @@ class Actor(Struct, frozen=True):
         return f"{self.name}: {self.kind} on machine {self.machine}, for {self.channel}{details}{ttl}"
 
 
-class Step(Struct, frozen=True):
+class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A fault, or with the kind ``send`` some messages."""
 
     at_s: float
@@ -103,7 +103,7 @@ class Step(Struct, frozen=True):
         return f"{self.at_s:7.3f} s: {self.kind}{amount} of {self.actor or f'machine {self.machine}'}, {self.lasts_s} s"
 
 
-class Plan(Struct, frozen=True):
+class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """One run. Machine 0 founds the realm, and the first ``hubs`` machines can be dialed by all."""
 
     seed: int

@@ -1,4 +1,4 @@
-"""`python -m tests.simulation --seed N` shrinks and shows a seed that fails here."""
+"""`python -m tests.simulation --plan FILE` shrinks and shows a pinned plan that fails here."""
 
 import os
 import subprocess
@@ -25,54 +25,19 @@ from tests.simulation.plan import (
     Actor,
     Plan,
     Step,
-    basic_plan_of,
     plan_of,
 )
+from tests.simulation.plan_files import PINNED, read_plan
 from tests.simulation.real import run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
 
-SEEDS = (
-    *range(16),
-    19,
-    28,
-    47,
-    88,
-    17,
-    22,
-    30,
-    128,
-    67,
-    10_045,
-    10_130,
-    10_190,
-    10_200,
-    10_465,
-    10_582,
-    10_908,
-    10_979,
-    20_040,
-    20_225,
-    20_291,
-    20_582,
-    30_053,
-    43_765,
-    44_034,
-    44_102,
-    44_119,
-    50_043,
-    60_311,
-    60_615,
-    80_299,
-    82_076,
-    285_539,
-    285_737,
-)
+PINNED_FILES = sorted(PINNED.glob("*.json"))
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_seed_keeps_the_contract(seed):
-    history = simulate(plan_of(seed))
+@pytest.mark.parametrize("path", PINNED_FILES, ids=lambda path: path.stem)
+def test_a_pinned_plan_keeps_the_contract(path):
+    history = simulate(read_plan(path))
     assert breaches_of(history) == []
     assert any(each.what == "got" for each in history.events)
 
@@ -190,18 +155,10 @@ def test_a_busy_client_appends_whole_windows():
     assert store.call_count < 100
 
 
-def test_gossip_does_not_overtake_the_log_while_a_tunnel_is_down():
-    assert breaches_of(simulate(basic_plan_of(6, topologies=["chain"]))) == []
-
-
-def test_concurrent_calls_keep_their_order_while_they_wait_for_their_link():
-    assert breaches_of(simulate(basic_plan_of(121))) == []
-
-
-def test_the_fixed_seeds_have_every_topology_fault_sender_and_reader():
+def test_the_pinned_plans_have_every_topology_fault_sender_and_reader():
     kinds = {kind for sides in CHANNELS.values() for side in sides for kind in side}
     assert {*TOPOLOGIES, *FAULTS, *TWISTS, *kinds} - {
-        each for seed in SEEDS for each in plan_of(seed).features
+        each for path in PINNED_FILES for each in read_plan(path).features
     } == set()
 
 
