@@ -16,7 +16,8 @@ import trio
 from dep2p.base.seams import time as node_time
 from dep2p.testing.virtual_time import machine
 from tests.simulation.contract import Breach, breaches_of
-from tests.simulation.plan import plans_having
+from tests.simulation.features import FEATURES, NAMES, NOT_PASSED, PASSED, RULES, plans_having
+from tests.simulation.plan_files import read_plan, write_plan
 from tests.simulation.real import real_plan_of, run_on_daemons
 from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
@@ -29,17 +30,46 @@ def main(arguments):
     parser.add_argument(
         "--having", nargs="+", default=(), metavar="WORD", help="skip seeds that lack these, such as: nat kill,stop"
     )
+    names = {"nargs": "+", "default": (), "choices": NAMES, "metavar": "NAME"}
+    parser.add_argument("--with", dest="wanted", help="give every seed these features and rules", **names)
+    parser.add_argument("--all", action="store_true", help="also draw the features and rules that do not pass yet")
+    parser.add_argument("--list", action="store_true", help="print the features and rules")
+    parser.add_argument("--plan", type=Path, metavar="FILE", help="run a saved plan instead of a seed")
+    parser.add_argument("--save", type=Path, metavar="FILE", help="save the plan after shrinking, to edit or pin it")
     parser.add_argument("--kind", default="", metavar="TEXT", help="report only the breaches whose kind has this text")
     parser.add_argument("--shrink", type=int, default=60, metavar="RUNS", help="the runs to spend on shrinking (60)")
     parser.add_argument("--verbose", action="store_true", help="print the events and logs, after shrinking")
     parser.add_argument("--real", action="store_true", help="run one seed on real daemons, with fewer kinds of faults")
     options = parser.parse_args(arguments)
-    if options.seeds is not None and (options.seeds < 1 or options.real or options.verbose):
-        parser.error("--seeds must be at least 1, and cannot be combined with --real or --verbose")
-    plans = list(plans_having(range(options.seed, options.seed + (options.seeds or 1)), options.having))
+    if options.list:
+        return _list_features()
+    is_single = options.real or options.verbose or options.plan or options.save
+    if options.seeds is not None and (options.seeds < 1 or is_single):
+        parser.error("--seeds must be at least 1, and cannot be combined with --real, --verbose, --plan or --save")
+    if sum(map(bool, (options.real, options.plan, options.wanted or options.all))) > 1:
+        parser.error("--real and --plan cannot be combined with each other, --with or --all")
+    try:
+        plans = _plans(options)
+    except (OSError, ValueError) as error:
+        parser.error(str(error))
     if not plans:
         parser.error("no seed has these features: see their names in tests/simulation/plan.py, or raise --seeds")
     return _run_many(plans, options) if options.seeds else _run_one(plans[0], options)
+
+
+def _plans(options):
+    if options.plan:
+        return [read_plan(options.plan)]
+    seeds = range(options.seed, options.seed + (options.seeds or 1))
+    return list(plans_having(seeds, options.having, options.wanted, NAMES if options.all else PASSED))
+
+
+def _list_features():
+    for name, text in ({name: each.add_to.__doc__ for name, each in FEATURES.items()} | RULES).items():
+        print(f"{name:20} {text}")
+        if name in NOT_PASSED:
+            print(f"{'':20} NOT PASSED: {NOT_PASSED[name]}")
+    return 0
 
 
 def _judged(history, options):
@@ -64,6 +94,8 @@ def _run_one(plan, options):
         plan = shrink(plan, lambda each: kinds[0] in dict(breaches_of(simulate(each))), options.shrink)
         print("\nShrunk to:")
         _report(simulate(plan), options)
+    if options.save:
+        write_plan(plan, options.save)
     if options.verbose and not options.real:
         logging.basicConfig(level=logging.INFO, format="%(where)s log: %(message)s", stream=sys.stdout, force=True)
         logging.root.handlers[0].addFilter(_with_place)
@@ -88,7 +120,7 @@ def _run_many(plans, options):
             digest, judged = "crashed", [Breach("crash of the simulation", repr(error))]
         total.update(digest.encode())
         failed += bool(judged)
-        print(f"seed {plan.seed}: {digest}", flush=True)
+        print(f"seed {plan.seed}: {digest}", *(each for each in plan.options if each in FEATURES), flush=True)
         for breach in judged:
             seeds_of[breach.kind].append(plan.seed)
             print(f"  {breach.kind}: {breach.text}", flush=True)

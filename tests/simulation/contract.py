@@ -14,19 +14,24 @@ A message is accepted when a reliable call returns, or an MQTT client has its PU
 
 A realm also behaves as one broker. Every site knows whether a device is online, a client that moves between two sites
 gets nothing twice, and the workers of a shared subscription take jobs as they have room.
+A report of a loss that nobody has suffered is a breach too. costs.py has the rules on disk space and traffic.
 """
 
 import math
 from collections import Counter, defaultdict
-from itertools import pairwise, product
+from itertools import pairwise, product, starmap
 from typing import NamedTuple
 
+from tests.simulation.costs import large_stores, wasted_traffic
 from tests.simulation.excuses import Excuses
-from tests.simulation.loss_reports import LossReports, cause_in
+from tests.simulation.features import rules_of
+from tests.simulation.loss_reports import REJECTION, RETENTION, LossReports, cause_in
 from tests.simulation.paths import HEALING_S
-from tests.simulation.plan import COMPETING
+from tests.simulation.plan import ACTOR_FAULTS, COMPETING, ROLLBACKS
 
 PROMPT_S = 10.0
+_IN_TRANSIT_BYTES = 4_000_000
+"""How much of another client's backlog may be ahead of a message in the windows of its links."""
 _WORKER_JOBS, _SITE_JOBS = 32, 500
 """What a worker of a shared subscription may hold, and what its site may hold for it."""
 
@@ -64,13 +69,14 @@ class _Judge:
         self._promised = {each.message: each.detail for each in self._events["receipts"]}
         self._acknowledged = dict(self._acknowledgements())
         self._receipts = {(each.message, each.detail[0]): each.detail[1:] for each in self._events["receipt"]}
-        self._reports = LossReports(self._events["losses"])
+        self._rules = rules_of(history.plan)
+        self._reports = LossReports(self._events["losses"], self._rules)
         self._deadline_s = min((each.at_s for each in self._events["deadline"]), default=math.inf)
         self._excuses = Excuses(history, self._events, self._tried, self._accepted)
         groups = defaultdict(list)
         for each in self._plan.readers:
-            if not each.is_retained and not each.kind.endswith("spy"):
-                groups[each.channel if each.kind in COMPETING else each.name].append(each)
+            if not each.is_retained and not each.kind.endswith("spy") and not each.retention_s:
+                groups[(each.channel, each.kind) if each.kind in COMPETING else each.name].append(each)
         self.groups = sorted(map(tuple, groups.values()), key=lambda group: group[0].kind == "shared")
         """Readers that compete for messages count as one. Shared ones come last, since most reports fit them."""
 
@@ -78,8 +84,10 @@ class _Judge:
         for each in self._events["failed"]:
             yield Breach(f"error: {each.detail.partition('(')[0]}", str(each))
         yield from self._rights()
+        rules = [self._losses, self._rejections, self._order, self._repeats, self._early_receipts]
+        rules += [self._delays, self._overtaking, self._hoards]
         for group in self.groups:
-            for rule in (self._losses, self._order, self._repeats, self._early_receipts, self._delays, self._hoards):
+            for rule in rules:
                 for name, message, text in rule(group):
                     kind = f"{name}: {self._actors[message[0]].kind} to {group[0].kind}"
                     sent = "{}#{}, sent at {:.3f} s".format(*message, self._tried[message].at_s)
@@ -88,6 +96,16 @@ class _Judge:
         yield from self._status_order()
         yield from self._last_values()
         yield from self._recovery()
+        named = {
+            "no-false-gap": self._false_gaps,
+            "no-false-loss": self._false_losses,
+            "prompt-acceptance": self._waits,
+        }
+        for name, rule in named.items():
+            if name in self._rules:
+                yield from rule()
+        yield from starmap(Breach, large_stores(self._plan, self._events["stored"]))
+        yield from starmap(Breach, wasted_traffic(self._plan, self._events["traffic"]))
 
     def _acknowledgements(self):
         """A leaf's own machine may have two receipts: one for its readers, and one for those that it could not ask."""
@@ -131,27 +149,124 @@ class _Judge:
             ends = [self._receipts.get((message, n)) for n in self._promised.get(message, ()) if n in receivers]
             told = [cause_in(*each) for each in ends if each and each[0] in ("failed", "expired")]
             causes = [each for each in lost[message] if each in told or not told]
-            if self._reports_success(message, reader):
+            if self._reports_success(message, reader) and RETENTION not in causes:
                 yield "false receipt", message, f"it never arrived; permitted causes: {lost[message]}"
             elif not causes:
                 yield "needless loss", message, f"its receipt says {told}; permitted causes: {lost[message]}"
             elif not self._reports.take(self._actors[message[0]], group, receivers, causes):
                 yield "silent loss", message, f"`check` keeps no report that fits; permitted causes: {causes}"
-        if reader.kind in ("program", "durable"):
+        if reader.kind in ("program", "durable") and self._sees_gaps(reader):
             gaps = self._events[reader.name, "gap"]
-            for count, message in enumerate(sorted(lost, key=lambda each: -self._tried[each].at_s), 1):
+            is_exact = reader.kind == "program" or "exact-gaps" in self._rules
+            followed = [each for each in lost if not self._excuses.is_disowned(each)]  # a later message brings the gap
+            for count, message in enumerate(sorted(followed, key=lambda each: -self._tried[each].at_s), 1):
                 told = sum(each.detail.count for each in gaps if each.at_s >= self._tried[message].at_s)
-                if told < (count if reader.kind == "program" else 1):  # a `HistoryGap` gives a lower bound
+                if told < (count if is_exact else 1):
                     yield "loss without a gap", message, f"{count} were lost from then on, and gaps count {told}"
 
+    def _sees_gaps(self, reader):
+        """A handler's gaps go to its log."""
+        return reader in self._plan.lasting_readers and not reader.is_raising
+
+    def _rejections(self, group):
+        reader = group[0]
+        for message in dict.fromkeys(each.message for each in self._events[reader.name, "rejected"]):
+            causes = [REJECTION, *self._excuses.causes_of_loss(message, group)]
+            if not self._is_owed(message, group):
+                continue
+            if self._reports_success(message, reader):
+                yield "false receipt", message, "its handler raised"
+            elif not self._reports.take(self._actors[message[0]], group, [reader.machine], causes):
+                yield "silent rejection", message, "`check` keeps no report that fits"
+
+    def _false_gaps(self):
+        """The gaps of one subscription never count more than it lacked at the time."""
+        for group in self.groups:
+            reader, arrivals = group[0], self._arrivals(group)
+            sent = [each for each in self._tried.values() if self._actors[each.who].channel == reader.channel]
+            sent += [each for each in self._events["resent"] if self._actors[each.who].channel == reader.channel]
+            told, lacked, before_s = 0, set(), -math.inf
+            for gap in self._events[reader.name, "gap"]:
+                if any(before_s <= each.at_s <= gap.at_s for each in self._events[reader.name, "interrupted"]):
+                    told = 0  # like a message, a gap may repeat
+                told, before_s = told + gap.detail.count, gap.at_s
+                lacked.update(each for each in sent if self._may_lack(each, gap.at_s, arrivals, group))
+                if told > len(lacked) and not self._excuses.paths.during(0, gap.at_s, ROLLBACKS):
+                    yield Breach(f"false gap: {reader.kind}", f"{gap}, but it lacked {len(lacked)} and was told {told}")
+
+    def _may_lack(self, sending, at_s, arrivals, group):
+        """What arrives after its gap must have been repaired or replayed."""
+        message, excuses = sending.message, self._excuses
+        if sending.at_s > at_s:
+            return False
+        if message not in arrivals or sending.what == "resent":
+            return True
+        return arrivals[message] >= at_s and excuses.may_be_mended(message, group)
+
+    def _false_losses(self):
+        for sender in self._plan.senders:
+            groups = [each for each in self.groups if each[0].channel == sender.channel]
+            if not groups or sender.channel.startswith("queue"):  # all queues share one name in the outbox
+                continue
+            for receiver, count in self._reports.listed(sender).items():
+                there = [each for each in groups if receiver in self._excuses.receivers(each)]
+                if receiver == sender.machine or not there:  # it stands for readers that are not known, or beyond it
+                    there = groups
+                if count > (lacked := sum(self._count_lacked(sender, each) for each in there)):
+                    text = f"{count} of {sender.name} are listed for machine {receiver}, whose readers lack {lacked}"
+                    yield Breach(f"false loss: {sender.kind} to {there[0][0].kind}", text)
+
+    def _count_lacked(self, sender, group):
+        arrivals, excuses = self._arrivals(group), self._excuses
+        count = len(self._events[group[0].name, "rejected"]) + len(self._events[sender.name, "resent"])
+        for message, event in self._tried.items():
+            author = self._actors[message[0]]
+            if (author.machine, author.address) != (sender.machine, sender.address):
+                continue
+            if not excuses.has_ended(message, group[0]):
+                is_unknown = excuses.is_void(message, group) or excuses.was_restored_since(event)
+                count += message not in arrivals or is_unknown or excuses.may_be_repaired(message, group)
+        return count
+
+    def _waits(self):
+        """A call may queue behind the sender's earlier ones, so only a pause in which none returns counts."""
+        for sender in self._plan.senders:
+            if not sender.channel.startswith("topic"):
+                continue
+            before_s = -math.inf
+            for event in sorted([*self._events[sender.name, "accepted"], *self._events[sender.name, "refused"]]):
+                waited_s, before_s = event.at_s - max(before_s, self._tried[event.message].at_s), event.at_s
+                is_refused = sender.is_mqtt and event.what == "refused"
+                if (is_refused or waited_s > PROMPT_S) and not self._excuses.may_hold_up(event.message, event.at_s):
+                    kind = "needless refusal" if is_refused else "publisher held up"
+                    yield Breach(f"{kind}: {sender.kind}", f"{event}, after {waited_s:.1f} s")
+
+    def _overtaking(self, group):
+        """A client with nothing else under way does not wait for the backlog of another client of its site."""
+        reader, before_s = group[0], -math.inf
+        if reader.kind not in ("program", "mqtt1", "mqtt2") or reader.name in self._plan.targets_of(*ACTOR_FAULTS):
+            return
+        for message, at_s in self._arrivals(group).items():
+            sender, since_s = self._actors[message[0]], max(before_s, self._accepted.get(message, math.inf))
+            before_s = at_s
+            if not sender.is_mqtt or at_s - since_s < PROMPT_S:
+                continue
+            neighbours = [
+                each for each in self._plan.readers if (each.machine, each.kind) == (reader.machine, reader.kind)
+            ]
+            passed = {each.message for each in self._got(neighbours) if since_s < each.at_s < at_s - PROMPT_S}
+            size = sum(self._tried[each].detail for each in passed if self._actors[each[0]].machine == sender.machine)
+            if size > _IN_TRANSIT_BYTES:
+                yield "behind a backlog", message, f"{size:,} bytes of other clients came first, until {at_s:.1f} s"
+
     def _order(self, group):
-        if group[0].kind == "shared":  # MQTT gives a shared subscription no order
+        if group[0].kind in ("shared", "group"):  # they compete, so they have no order
             return
         latest = defaultdict(int)
         for message in self._arrivals(group):
             sender, number = message
             is_ordered = self._actors[sender].kind == "mqtt0" or self._is_owed(message, group)
-            if number < latest[sender] and is_ordered and not self._excuses.may_be_repaired(message, group):
+            if number < latest[sender] and is_ordered and not self._excuses.may_be_mended(message, group):
                 overtaker_s = self._tried[sender, latest[sender]].at_s
                 overlaps = self._actors[sender].is_concurrent and overtaker_s <= self._accepted[message]
                 yield "concurrent " * overlaps + "disorder", message, f"it arrived after #{latest[sender]}"
@@ -165,7 +280,10 @@ class _Judge:
             before[event.message] = event
 
     def _early_receipts(self, group):
-        if group[0].kind in ("listener", "program"):
+        """Of several subscriptions on one node, the first that is done decides the receipt."""
+        place = group[0].kind, group[0].machine, group[0].channel
+        is_alone = sum((each.kind, each.machine, each.channel) == place for each in self._plan.readers) == 1
+        if group[0].kind in ("listener", "program") and is_alone:
             for message, at_s in self._arrivals(group).items():
                 if self._acknowledged.get((message, group[0].machine), math.inf) < at_s:
                     if self._is_owed(message, group):
@@ -179,12 +297,14 @@ class _Judge:
             if self._tried[message].at_s < self._deadline_s < at_s and self._is_owed(message, group):
                 yield "late", message, f"it arrived at {at_s:.1f} s, over a minute after healing"
             elif at_s - since_s > PROMPT_S and group[0].kind != "capture":
+                if self._excuses.may_be_replayed(message, group):
+                    continue
                 if at_s > (due_s := self._excuses.due_s(message, group, since_s, PROMPT_S)):
                     yield "delay", message, f"it took until {at_s:.1f} s; the faults on its path allow {due_s:.1f} s"
 
     def _hoards(self, group):
         """At the end of each fault, count the jobs that are still waiting although a worker is idle."""
-        if group[0].kind != "shared":
+        if group[0].kind not in ("shared", "group"):
             return
         excuses, arrivals = self._excuses, self._arrivals(group)
         for fault, idle in product(excuses.paths.during(0), group):
@@ -195,10 +315,13 @@ class _Judge:
                 sender, since_s = self._actors[message[0]], self._accepted.get(message, math.inf)
                 if got_s >= at_s and excuses.due_s(message, (idle,), since_s, PROMPT_S) < at_s:
                     if not excuses.paths.is_broken(excuses.machines(sender, group), since_s, at_s) or (
-                        sender.kind == "mqtt1" and excuses.due_s(message, (idle,), since_s, 2 * HEALING_S) < at_s
+                        (sender.kind == "mqtt1" or idle.kind == "group")
+                        and excuses.due_s(message, (idle,), since_s, 2 * HEALING_S) < at_s
                     ):
                         waiting.append(message)
             room = sum(_WORKER_JOBS if each.machine == idle.machine else _SITE_JOBS for each in group if each != idle)
+            if idle.kind == "group" and fault.step.kind in ("stop", "kill", "power-cut", "partition"):
+                room = 0 if fault.ended_s - fault.began_s > 2 * HEALING_S else room  # a dead worker's jobs move
             if len(waiting) > room:
                 yield "hoarding", waiting[-1], f"{len(waiting)} jobs waited at {at_s:.1f} s while {idle.name} was idle"
 
@@ -214,9 +337,9 @@ class _Judge:
 
     def _last_values(self):
         for event in self._events["last values"]:
-            stored = dict(
-                sorted(each.message for each in self._got([self._actors[event.who]]) if each.at_s <= event.at_s)
-            )
+            created_s = self._events[event.who, "subscribed"][-1].at_s
+            got = self._got([self._actors[event.who]])
+            stored = dict(sorted(each.message for each in got if created_s <= each.at_s <= event.at_s))
             if any(
                 event.detail.get(each[0], 0) < each[1] for each in stored.items() if not self._excuses.is_disowned(each)
             ):
@@ -234,6 +357,8 @@ class _Judge:
                 yield Breach(f"wrong message: {reader.kind}", str(event))
             elif message[1] and self._excuses.knew_of_removal(message, reader):
                 yield Breach(f"forbidden: removed {reader.kind}", str(event))
+            elif message[1] and self._excuses.was_denied(event):
+                yield Breach(f"forbidden: {sender.kind} to {reader.kind} without the right", str(event))
 
     def agreement(self, at_s):
         def latest(what):
@@ -243,8 +368,8 @@ class _Judge:
             if absent:
                 yield Breach("disagreement: members", f"machine {number} does not see {absent} up")
         copies = defaultdict(dict)
-        for each in self._plan.readers:
-            if each.kind == "capture" and each.machine not in self._excuses.removed:
+        for each in self._plan.lasting_readers:
+            if each.kind == "capture":
                 got = [message for message, got_s in self._arrivals([each]).items() if got_s <= at_s]
                 copies[each.channel][each.name] = frozenset(m for m in got if not self._excuses.is_disowned(m))
         for same in copies.values():
@@ -258,7 +383,7 @@ class _Judge:
                 yield from self._value(channel, values[0], at_s)
 
     def _value(self, channel, value, at_s):
-        if not self._excuses.may_be_current(channel, value):
+        if not self._excuses.may_be_current(channel, value, at_s):
             yield Breach(f"outdated {channel.rstrip('0123456789')}", f"{channel} is {value}")
         for reader in self._plan.readers:
             if reader.channel == channel and "watcher" in reader.kind and reader.machine not in self._excuses.removed:

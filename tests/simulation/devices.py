@@ -1,4 +1,4 @@
-"""Senders and readers that speak MQTT 5, without the server's codec. Their packet ids survive a crash."""
+"""Senders and readers that speak MQTT, without the server's codec. Their packet ids survive a crash."""
 
 import math
 from contextlib import asynccontextmanager
@@ -9,7 +9,8 @@ from tests.daemon.mqtt.world import RawClient, connect_packet, packet, string
 from tests.simulation.history import body_of
 from tests.simulation.programs import WINDOW, User
 
-CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(2, 10)
+CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
+PINGREQ, PINGRESP = 12, 13
 _NEVER_EXPIRES = b"\x11\xff\xff\xff\xff"
 _RECEIVE_MAXIMUM = b"\x21" + WINDOW.to_bytes(2)
 _RETAINED_QOS_1_WILL = 0x28
@@ -28,25 +29,48 @@ class MqttUser(User):
     def _qos(self):
         return {"mqtt0": 0, "mqtt2": 2}.get(self.actor.kind, 1)
 
-    async def _connect(self):
+    @property
+    def _no_properties(self):
+        return b"\0" if self.actor.mqtt_version == 5 else b""
+
+    async def _greet(self):
+        """Connect as a client, and return whether the broker has its session."""
         actor = self.actor
-        options = {"password": self.password}
+        options = {"password": self.password, "version": actor.mqtt_version}
         if actor.kind != "shared":  # a worker's session ends with its connection, so that others get its jobs
             options |= {"clean": False, "properties": _NEVER_EXPIRES + _RECEIVE_MAXIMUM}
         if actor.kind == "mqtt-device":
-            options["will"] = self._topic.replace(".", "/"), body_of((actor.name, 0), 0)
+            options["will"] = actor.address.replace(".", "/"), body_of((actor.name, 0), 0)
             options["will_flags"] = _RETAINED_QOS_1_WILL
+        await self._raw.send(connect_packet(actor.name, **options))
+        if (answer := await self._raw.read(CONNACK, wait_s=30)) is None or answer[1][1]:
+            raise ConnectionRefusedError(f"CONNACK: {answer}")
+        return answer[1][0]
+
+    async def _welcome(self):
+        """Accept a bridge as its broker, and return whether it has been here before."""
+        if await self._raw.read(CONNECT, wait_s=30) is None:
+            raise ConnectionResetError("the bridge sent no CONNECT")
+        has_session = self.is_ready.is_set()
+        await self._raw.send(packet(CONNACK << 4, bytes([has_session, 0]) + self._no_properties))
+        return has_session
+
+    async def _connect(self):
         async with self._connection() as stream, trio.open_nursery() as nursery:
-            self._raw = raw = RawClient(stream, 5)
+            self._raw = RawClient(stream, self.actor.mqtt_version)
             packets, unsent = trio.open_memory_channel(math.inf)
             self._write = packets.send_nowait
-            await raw.send(connect_packet(actor.name, **options))
-            if (answer := await raw.read(CONNACK, wait_s=30)) is None or answer[1][1]:
-                raise ConnectionRefusedError(f"CONNACK: {answer}")
+            has_session = await (self._welcome() if self.actor.is_bridged else self._greet())
             nursery.start_soon(self._write_all, unsent)
-            self._begin(nursery, has_session=answer[1][0])
-            while got := await raw.read(wait_s=math.inf):
-                await self._take(*got)
+            self._begin(nursery, has_session=has_session)
+            while got := await self._raw.read(wait_s=math.inf):
+                first, body = got
+                if first >> 4 == PINGREQ:
+                    self._write(packet(PINGRESP << 4, b""))
+                elif first >> 4 == SUBSCRIBE:
+                    self._write(packet(SUBACK << 4, body[:2] + self._no_properties + b"\1"))
+                else:
+                    await self._take(first, body)
             nursery.cancel_scope.cancel()
 
     @asynccontextmanager
@@ -54,7 +78,8 @@ class MqttUser(User):
         """The broker does not notice a short crash, as after a drop of Wi-Fi, so the next connection takes over."""
         site = self.actor.machines[self._connections % len(self.actor.machines)]
         self._connections += 1
-        self._streams = [*self._streams, await self._world.mqtt_stream(site)]
+        opening = self._world.bridge_stream if self.actor.is_bridged else self._world.mqtt_stream
+        self._streams = [*self._streams, await opening(site)]
         try:
             yield self._streams[-1]
         finally:
@@ -107,7 +132,7 @@ class MqttSender(MqttUser):
 
     def _publish(self, size, qos):
         message, body = self._next(size)
-        topic = self._topic.replace(".", "/")
+        topic = self.actor.topic_of(message[1]).replace(".", "/")
         data = self._raw.publish_packet(topic, body, qos, retain=self.actor.is_retained, packet_id=message[1])
         if qos:
             self._in_flight[message[1].to_bytes(2)] = message, data
@@ -142,11 +167,15 @@ class MqttReader(MqttUser):
         if has_session and self._is_subscribed:
             self.note("resumed")
             return
+        if self.actor.is_bridged:  # the site's settings subscribe for it
+            self._is_subscribed = True
+            self._subscribed()
+            return
         self._is_subscribed = False
         self._unreleased.clear()
         own = f"data/{self.actor.channel}/+"
         text = {"shared": f"$share/{self.actor.channel}/{own}", "mqtt-spy": "#"}.get(self.actor.kind, own)
-        self._write(packet(SUBSCRIBE << 4 | 2, b"\0\1\0" + string(text) + bytes([self._qos])))
+        self._write(packet(SUBSCRIBE << 4 | 2, b"\0\1" + self._no_properties + string(text) + bytes([self._qos])))
 
     async def _take(self, first, body):
         kind = first >> 4

@@ -7,16 +7,28 @@ from itertools import accumulate
 
 from dep2p.base.limits import Limits
 from dep2p.config.mqtt import MqttConfig
-from tests.simulation.history import Event
-from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, SESSION_BOUND
-from tests.simulation.paths import NEWS_S, Paths
-from tests.simulation.plan import DAY_S, DEFAULT_TTL_S, PROCESS_FAULTS, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
+from tests.simulation.features import rules_of
+from tests.simulation.history import EXITED, Event
+from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, RETENTION, RIGHTS, SESSION_BOUND
+from tests.simulation.paths import HEALING_S, NEWS_S, Paths
+from tests.simulation.plan import (
+    DAEMON_STEPS,
+    DAY_S,
+    DEFAULT_TTL_S,
+    DEPARTURES,
+    ROLLBACKS,
+    SMALL_BACKLOG_BYTES,
+    SMALL_OUTBOX_ITEMS,
+)
 
 _MQTT_TTL_S = 30 * DAY_S
 _MISSED_VALUE_S = 2.0
 _ENTRY_BYTES = 400
 """What a waiting MQTT message costs beside its payload."""
 _LIMITS = Limits()
+_REBOOT_S = 15.0
+"""A program that exits at most this long before its node remains a reader."""
+_SUBSCRIBERS = ("program", "group")
 
 
 def _ttl_s(sender):
@@ -31,7 +43,11 @@ class Excuses:
         self._events, self._tried, self._accepted = events, tried, accepted
         self.paths = Paths(history)
         self._during = self.paths.during
-        self.removed = {each.step.machine for each in history.faults if each.step.kind == "removal"}
+        self.removed = {
+            each.step.machine: each.began_s for each in history.faults[::-1] if each.step.kind in DEPARTURES
+        }
+        """When the removal of each machine began."""
+        self._rules = rules_of(history.plan)
         self._resent = {each.message for each in events["resent"]}
         self._refused = {each.message: each.at_s for each in events["refused"]}
         for method in (self.receivers, self.absences, self._waits, self.is_void):
@@ -42,7 +58,7 @@ class Excuses:
     def _captures(self, reader):
         """Return the machines whose copies a capture or a durable name depends on."""
         same = [each for each in self._plan.readers if (each.kind, each.channel) == ("capture", reader.channel)]
-        return [each.machine for each in same] if reader.kind in ("capture", "durable") else []
+        return [number for each in same for number in each.machines] if reader.kind in ("capture", "durable") else []
 
     def _stores(self, group):
         """Return the machines that keep a message for these readers after its sender has let go."""
@@ -53,7 +69,7 @@ class Excuses:
 
     def receivers(self, group):
         """Return the machines to which a message for these readers is sent."""
-        return self._stores(group) or [group[0].machine]
+        return self._stores(group) or [each.machine for each in group]
 
     def machines(self, sender, group):
         return {sender.machine, *self.receivers(group), *(each.machine for each in group)}
@@ -78,7 +94,7 @@ class Excuses:
 
     def _spread_s(self, at_s):
         """Return when all members know of something that happened at ``at_s``."""
-        return self.paths.due_s(set(range(self._plan.machines)) - self.removed, at_s)
+        return self.paths.due_s(set(range(self._plan.machines)) - set(self.removed), at_s)
 
     def _sent_s(self, message):
         """Return when its call began, and when it ended."""
@@ -101,12 +117,12 @@ class Excuses:
     def is_void(self, message, group):
         """Whether nothing is owed: a member was removed, the reader had left, or the disk that held it is gone."""
         sender, (tried_s, accepted_s) = self._actors[message[0]], self._sent_s(message)
-        if self.removed & self.machines(sender, group):
+        if self._meets_removal(message, group) or self._meets_change(message, group):
             return True
         stores = self._stores(group)
-        if sender.is_mqtt and group[0].kind == "program":  # its node confirms the message once that is on its disk
-            stores = [group[0].machine]
-        for fault in self._during(tried_s, kinds=["snapshot"]):
+        if sender.is_mqtt and group[0].kind in _SUBSCRIBERS:  # its node confirms the message once that is on its disk
+            stores = [each.machine for each in group]
+        for fault in self._during(tried_s, kinds=ROLLBACKS):
             if fault.step.machine == sender.machine and accepted_s >= fault.began_s:
                 return True
             if fault.step.machine in stores and self._handled_s(message, group) >= fault.began_s:
@@ -115,9 +131,65 @@ class Excuses:
                     return True
         return self._has_left(message, group) or all(self._stays_away(each, sender, tried_s) for each in group)
 
+    def _meets_removal(self, message, group):
+        """Whether its sender, its reader or a machine that held it was removed while it may have been on its way."""
+        sender, reader = self._actors[message[0]], group[0]
+        removed = self.machines(sender, group) & set(self.removed)
+        if not removed or "exact-removal" not in self._rules:
+            return bool(removed)
+        if sender.machine not in removed and reader.kind != "worker" and not reader.is_roaming:
+            has_reader = any(each.machine not in removed for each in group)
+            if has_reader and set(self.receivers(group)) - removed:
+                if len(group) == 1:  # it has another copy
+                    return False
+                last_s = max(each.ended_s for each in self._during(0, kinds=DEPARTURES))
+                if self._tried[message].at_s > self._spread_s(last_s) + HEALING_S:
+                    return False
+        return self._handled_s(message, group) >= min(self.removed[each] for each in removed)
+
+    def _meets_change(self, message, group):
+        """Whether the operator has destroyed the only disk that held it, or its reader did not exist at the time."""
+        sender, reader, (tried_s, accepted_s) = self._actors[message[0]], group[0], self._sent_s(message)
+        for fault in self._during(
+            -math.inf, kinds=["replace", "rights", "add-capture", "move-capture", "delete-capture"]
+        ):
+            step = fault.step
+            if step.kind == "replace" and step.machine == sender.machine:
+                if tried_s <= fault.ended_s and self._handled_s(message, group) >= fault.began_s:
+                    return True
+            if (step.actor or step.machine) not in (reader.name, reader.machine):
+                continue
+            if step.kind == "add-capture":
+                return tried_s <= self._spread_s(fault.ended_s)
+            if self._handled_s(message, group) < fault.began_s:
+                continue
+            if step.kind == "delete-capture":
+                return True
+            is_inherited = reader.kind == "capture" and self._has_waited(sender, tried_s, accepted_s, fault)
+            if tried_s <= self._spread_s(fault.ended_s) and not is_inherited:
+                return True
+        return False
+
+    def _has_waited(self, sender, tried_s, accepted_s, change):
+        """Whether a message was due at a capture, and cannot have reached it before the operator destroyed that."""
+        target = change.step.actor or change.step.machine
+        destroyed_s = self._events[target, "destroyed"][0].at_s
+        if any(destroyed_s < tried_s and accepted_s < each.at_s for each in self._events[target, "replacing"]):
+            return True
+        cuts = self._during(max(accepted_s, destroyed_s), min(tried_s, change.began_s), ["partition"])
+        return any(each.step.machine == sender.machine for each in cuts)
+
+    def has_ended(self, message, reader):
+        """Whether the sender's machine must have known that a subscriber had ended for good."""
+        if not any(each.step.actor == reader.name for each in self._during(0, kinds=["unsubscribe"])):
+            return False
+        ended_s = self._events[reader.name, "interrupted"][-1].at_s
+        machines = self.machines(self._actors[message[0]], (reader,))
+        return self._tried[message].at_s > self.paths.due_s(machines, ended_s, _REBOOT_S + NEWS_S)
+
     def _stays_away(self, reader, sender, tried_s):
         """Whether a subscriber had been out of reach for longer than both an hour and the message's time to live."""
-        if reader.kind != "program" and not reader.is_mqtt:
+        if reader.kind not in _SUBSCRIBERS and not reader.is_mqtt:
             return False
         longest_s = max(_LIMITS.pubsub_absent_subscriber_s, _MQTT_TTL_S if sender.is_mqtt else sender.ttl_s or 0)
         absences = self._during(-math.inf, tried_s - longest_s, ["absence"])
@@ -128,7 +200,7 @@ class Excuses:
         found, machines = [], self.machines(sender, (reader,))
         if self._plan.is_leaf(sender.machine) or not self._plan.are_adjacent(sender.machine, reader.machine):
             machines |= set(range(self._plan.hubs)) if len(machines) > 1 else set()
-        is_brief = reader.kind in ("program", "shared") or reader.is_roaming
+        is_brief = reader.kind in (*_SUBSCRIBERS, "shared") or reader.is_roaming
         events = [each for what in ("subscribed", "resumed", "interrupted") for each in self._events[reader.name, what]]
         if reader.kind == "shared":  # its session ends with the stop, which it notices only after what it has buffered
             stops = (each for each in self._during(-math.inf, kinds=["stop"]) if each.step.machine == reader.machine)
@@ -144,6 +216,8 @@ class Excuses:
                 is_set_up = any(event.at_s < each.at_s for each in self._events["began"])
                 found.append((left_s, event.at_s if is_set_up else self.paths.due_s(machines, event.at_s)))
             left_s = math.inf
+        if reader.name in self._plan.targets_of("unsubscribe"):
+            found.append((left_s, math.inf))
         return found
 
     def _has_left(self, message, group):
@@ -151,7 +225,7 @@ class Excuses:
         if reader.kind == "session":  # it lives in its server's memory, and a reset reports its end
             resets = [each for each in self._events[reader.name, "reset"] if each.at_s >= tried_s - NEWS_S]
             return bool(resets) and self.paths.is_broken(self._path(sender, group), tried_s, resets[0].at_s)
-        if reader.kind != "program" and not reader.is_mqtt:
+        if reader.kind not in _SUBSCRIBERS and not reader.is_mqtt:
             return False
         absences = [self.absences(each, sender) for each in group]
         until_s = self._handled_s(message, group)
@@ -190,11 +264,11 @@ class Excuses:
     def _readers_at(self, receiver):
         return tuple(each for each in self._plan.readers if receiver in self.receivers((each,)))
 
-    def _is_outbox_full(self, message, receiver):
+    def _is_outbox_full(self, message, readers):
         sender, is_small = self._actors[message[0]], "small-limits" in self._plan.options
         if not is_small and _ttl_s(sender) > DEFAULT_TTL_S:
             return False
-        waiting = self._backlog(self._readers_at(receiver), sender.machine, *self._sent_s(message))
+        waiting = self._backlog(readers, sender.machine, *self._sent_s(message))
         return waiting > (SMALL_OUTBOX_ITEMS if is_small else _LIMITS.delivery_queue_items_max)
 
     def _is_session_full(self, message, group):
@@ -213,20 +287,38 @@ class Excuses:
         if sender.kind in ("put", "push"):
             return []
         path, handled_s = self._path(sender, group), self._handled_s(message, group)
-        steps = (each.step for each in self._during(tried_s, handled_s, ["clock"]))
-        age_s = handled_s - tried_s + sum(abs(each.amount) for each in steps if each.machine in path)
+        age_s = handled_s - tried_s
+        if "true-age" not in self._rules:
+            steps = (each.step for each in self._during(tried_s, handled_s, ["clock"]))
+            age_s += sum(abs(each.amount) for each in steps if each.machine in path)
+        sharers = [group] if "independent-readers" in self._rules else map(self._readers_at, self.receivers(group))
+        retentions_s = [each.retention_s for each in self._plan.readers if each.channel == sender.channel]
+        denials = self._during(-math.inf, handled_s, ["rights"])
         is_skipped = sender.channel.startswith("topic") and self.paths.is_broken(path, tried_s, accepted_s)
         holds = {
-            OUTBOX_BOUND: is_skipped and any(self._is_outbox_full(message, each) for each in self.receivers(group)),
+            OUTBOX_BOUND: is_skipped and any(self._is_outbox_full(message, each) for each in sharers),
             SESSION_BOUND: self._is_session_full(message, group),
             EXPIRY: age_s >= _ttl_s(sender),
+            RETENTION: any(each and age_s >= each for each in retentions_s),
+            RIGHTS: any(each.step.machine in path and tried_s <= self._spread_s(each.ended_s) for each in denials),
         }
         return [cause for cause, is_true in holds.items() if is_true]
+
+    def may_be_mended(self, message, group):
+        return self.may_be_repaired(message, group) or self.may_be_replayed(message, group)
+
+    def may_be_replayed(self, message, group):
+        """Whether it may have been listed as lost when the operator replayed that list. A replay is a new message."""
+        replays = self._events[self._actors[message[0]].machine, "replayed"]
+        if not any(self._tried[message].at_s < each.at_s for each in replays):
+            return False
+        is_rejected = any(each.message == message for each in self._events["rejected"])
+        return is_rejected or self.is_void(message, group) or bool(self.causes_of_loss(message, group))
 
     def may_be_repaired(self, message, group):
         """Whether one copy may have lost the message, and fetched it from another later."""
         is_plain = self._actors[message[0]].kind == "mqtt0"
-        restored = self._during(self._tried[message].at_s, kinds=["snapshot"])
+        restored = self._during(self._tried[message].at_s, kinds=ROLLBACKS)
         is_restored = any(each.step.machine in self._captures(group[0]) for each in restored)
         return len(self._captures(group[0])) > 1 and bool(
             is_plain or self.causes_of_loss(message, group) or is_restored
@@ -246,8 +338,16 @@ class Excuses:
         sender, reader = self._actors[first.message[0]], self._actors[first.who]
         if sender.kind == "mqtt1" and first.message in self._resent:
             return True
-        restored = self._during(self._tried[first.message].at_s, second.at_s, ["snapshot"])
+        restored = self._during(self._tried[first.message].at_s, second.at_s, ROLLBACKS)
         if {each.step.machine for each in restored} & {sender.machine, reader.machine, *self._stores([reader])}:
+            return True
+        if self.may_be_replayed(first.message, (reader,)):
+            return True
+        if any(
+            first.at_s <= each.at_s <= second.at_s
+            for who in (reader.name, reader.machine)
+            for each in self._events[who, "destroyed"]
+        ):
             return True
         if reader.is_mqtt and self._crashed_while_full(reader.machines, first, second):
             return True
@@ -268,51 +368,116 @@ class Excuses:
         if reader.kind in ("worker", "shared"):  # to its broker, a worker that is cut off has crashed
             path = self._path(sender, (reader, self._actors[second.who]))
             return self.paths.is_broken(path, self._tried[first.message].at_s, until_s)
-        return any(first.at_s <= each.at_s <= until_s for each in self._events[reader.name, "interrupted"])
+        if reader.kind == "group":  # a job moves from a worker that is out of reach, perhaps with a copy under way
+            return any(self._may_have_held(first.message, self._actors[each.who]) for each in (first, second))
+        breaks = [each for each in self._events[reader.name, "interrupted"] if first.at_s <= each.at_s <= until_s]
+        return any(not self._is_clean(each, first, machines) for each in breaks)
 
-    def _is_with_hub(self, message, group):
-        """Whether a leaf has had the time to give a publish to its hub, so that its readers no longer need the leaf."""
+    def _may_have_held(self, message, worker):
+        """Whether a worker may have had a job unconfirmed when a fault cut it off."""
+        tried_s, sender = self._tried[message].at_s, self._actors[message[0]]
+        outages = self._during(tried_s + NEWS_S, tried_s - 1, ["stop", "kill"])
+        if any(each.step.machine == worker.machine for each in outages):  # its sender knew that it was down
+            return False
+        return self.paths.is_broken(self._path(sender, (worker,)), tried_s, self._handled_s(message, (worker,)))
+
+    def _is_clean(self, interruption, got, machines):
+        """Whether a reader or its daemon has stopped in good order, with nothing in the way of its confirmation."""
+        reader = self._actors[got.who]
+        faults = self._during(got.at_s - HEALING_S, interruption.at_s + NEWS_S)
+        if interruption.detail == EXITED:
+            return not self.paths.is_broken(machines, got.at_s, interruption.at_s + NEWS_S)
+        if "clean-restart" not in self._rules or reader.kind == "session" or len(faults) != 1:
+            return False
+        return faults[0].step.kind == "stop" and got.at_s < faults[0].began_s
+
+    def _holders(self, sender, group):
+        """Return the machines to which a sender may give a message for an absent reader."""
+        if self._plan.is_leaf(sender.machine) or ("any-holder" in self._rules and self._plan.is_hidden(sender.machine)):
+            return set(range(self._plan.hubs))
+        if "any-holder" in self._rules and self._plan.topology == "equals":
+            return set(range(self._plan.machines)) - {self._plan.outsider} - self.machines(sender, group)
+        return set()
+
+    def _is_handed_on(self, message, group):
+        """Whether an author has had the time to give a publish to a holder, so that its readers no longer need it."""
         sender, (tried_s, accepted_s) = self._actors[message[0]], self._sent_s(message)
-        is_forwarded = sender.kind in ("publish", "mqtt1", "mqtt2") and group[0].kind != "shared"
+        is_forwarded = sender.kind in ("publish", "mqtt1", "mqtt2") and group[0].kind not in ("shared", "group")
         is_remote = sender.machine not in (*self.receivers(group), group[0].machine)
-        if not (self._plan.is_leaf(sender.machine) and is_forwarded and is_remote):
+        hubs = self._holders(sender, group)
+        if not (hubs and is_forwarded and is_remote) or hubs & set(self.removed):
             return False
-        hubs = set(range(self._plan.hubs))
-        if any(each.step.machine in hubs for each in self._during(tried_s, kinds=["snapshot", "clock"])):
+        if any(each.step.machine in hubs for each in self._during(tried_s, kinds=[*ROLLBACKS, "replace", "clock"])):
             return False
-        return not self.paths.is_broken({sender.machine, sender.name, *hubs}, tried_s, accepted_s + NEWS_S)
+        # A full member must first notice that its reader is away.
+        handed_s = accepted_s + (NEWS_S if self._plan.is_leaf(sender.machine) else HEALING_S / 2)
+        return not self.paths.is_broken({sender.machine, sender.name, *hubs}, tried_s, handed_s)
 
     def due_s(self, message, group, since_s, within_s):
         """Return by when a message must arrive. Only a fault on its own path, or a bound, gives it more time."""
         sender = self._actors[message[0]]
         path = self._path(sender, group)
-        if self._is_with_hub(message, group):
-            path = path - {sender.machine, sender.name} | set(range(self._plan.hubs))
-        for other in self._plan.readers:
-            if other.channel == sender.channel:
-                for receiver in self.receivers((other,)):
-                    readers = self._readers_at(receiver)
-                    if self._is_outbox_full(message, receiver) or any(
-                        self._is_session_full(message, (each,)) for each in readers
-                    ):
-                        path |= {sender.machine, receiver, *(each.name for each in readers)}
+        if self._is_handed_on(message, group):
+            path = path - {sender.machine, sender.name} | self._holders(sender, group)
+        if "independent-readers" in self._rules:
+            since_s = max(since_s, self._accepted.get(message, self._refused.get(message, since_s)))
+        else:
+            path |= self._at_bounds(message)
         first_fault_s = min((each.began_s for each in self._during(-math.inf)), default=math.inf)
         early = (each.message for each in self._events[group[0].name, "got"] if each.at_s < first_fault_s)
         have_met = len(group) == 1 and any(each in self._accepted and each[0] == sender.name for each in early)
         return self.paths.due_s(path, since_s, within_s + self._turns_s(message), have_met=have_met)
+
+    def _at_bounds(self, message):
+        """Return the receivers of a message that may have been at a bound, with all their readers."""
+        sender, found = self._actors[message[0]], set()
+        for other in self._plan.readers:
+            for receiver in self.receivers((other,)) if other.channel == sender.channel else ():
+                readers = self._readers_at(receiver)
+                is_session_full = any(self._is_session_full(message, (each,)) for each in readers)
+                if is_session_full or self._is_outbox_full(message, readers):
+                    found |= {sender.machine, receiver, *(each.name for each in readers)}
+        return found
+
+    def may_hold_up(self, message, until_s):
+        """Whether a publisher may have had to wait: for its own machine, or at a bound of a reader that it awaits."""
+        sender, tried_s = self._actors[message[0]], self._tried[message].at_s
+        if sender.machine in self.removed or self.paths.is_broken({sender.machine, sender.name}, tried_s, until_s):
+            return True
+        readers = [each for each in self._plan.readers if each.channel == sender.channel]
+        captures = tuple(each for each in readers if each.kind == "capture")
+        if captures and (sender.wait_for != "all" or sender.machine in self._plan.targets_of("small-disk")):
+            return self.paths.is_broken(self._path(sender, captures), tried_s, until_s)
+        # A site's sessions are one reader.
+        sites = {number for each in readers if each.is_mqtt for number in each.machines}
+        sessions = tuple(each for each in self._plan.readers if each.is_mqtt and sites & set(each.machines))
+        if sessions and self._is_outbox_full(message, sessions):
+            return True
+        return any(
+            self._is_outbox_full(message, (each,)) or self._is_session_full(message, (each,)) for each in readers
+        )
 
     # Rights, values and findings
 
     def knew_of_removal(self, message, reader):
         """Whether another machine sent the message after it must have learnt that the reader's machine was removed."""
         removals = self._events[reader.machine, "removed"]
-        if not removals or self.is_disowned(message) or self._during(removals[0].at_s, kinds=["snapshot"]):
+        if not removals or self.is_disowned(message) or self._during(removals[0].at_s, kinds=ROLLBACKS):
             return False
         return self._tried[message].at_s > self._spread_s(removals[0].at_s)
 
+    def was_denied(self, got):
+        """Whether a message was sent and got while all knew that its sender's or its reader's member had no rights."""
+        for number in (self._actors[got.who].machine, self._actors[got.message[0]].machine):
+            for denied, allowing in zip(self._events[number, "denied"], self._events[number, "allowing"], strict=False):
+                known_s = self.paths.due_s(set(self._plan.members) - {number}, denied.at_s)
+                if known_s < self._tried[got.message].at_s and got.at_s < allowing.at_s:
+                    return True
+        return False
+
     def was_restored_since(self, event):
         at_s = self._tried[event.message].at_s if event.message in self._tried else event.at_s
-        return bool(self._during(at_s, kinds=["snapshot"]))
+        return bool(self._during(at_s, kinds=ROLLBACKS))
 
     def was_resent(self, event):
         """Whether its own client has sent a message again by then, which a broker must take for a new one."""
@@ -339,16 +504,19 @@ class Excuses:
 
     def _cuts(self, reader, from_s):
         """Return the faults that end an MQTT client's connection at about a time, or later."""
-        faults = self._during(from_s - NEWS_S, kinds=["crash", *PROCESS_FAULTS])
+        faults = self._during(from_s - NEWS_S, kinds=["crash", *DAEMON_STEPS])
         own = (each for each in faults if each.step.machine == reader.machine and each.step.actor in ("", reader.name))
         return [each for each in own if each.began_s >= from_s - NEWS_S]
 
-    def may_be_current(self, channel, value):
+    def may_be_current(self, channel, value, at_s):
         """Whether no accepted write of the same sender has replaced a retained value. Number 0 is a will."""
         writes = [each for message, each in self._tried.items() if self._actors[message[0]].channel == channel]
+        writes = [each for each in writes if each.at_s <= at_s]
+        is_will = value is not None and value[1] == 0
+        if any(self._actors[each.who].machine in self._plan.targets_of("retire") for each in writes):
+            return is_will
         if any(self.is_disowned(each.message) for each in writes):
             return True
-        is_will = value is not None and value[1] == 0
         if any(each.step.actor == write.who for each in self._during(0, kinds=["unplug"]) for write in writes):
             return is_will or self.was_restored_since(writes[-1])
         if is_will:  # its device is connected
@@ -363,7 +531,11 @@ class Excuses:
         """Whether a sender's calls must succeed after healing."""
         readers = [each for each in self._plan.readers if each.channel == sender.channel and "spy" not in each.kind]
         machines = {sender.machine, *[sender.peer] * sender.has_peer, *(each.machine for each in readers)}
-        return bool(readers) and not machines & self.removed
+        is_read = any(each in self._plan.lasting_readers for each in readers)
+        if sender.channel.startswith("topic") and "exact-removal" in self._rules:
+            is_read = any(each in self._plan.lasting_readers and each.kind != "durable" for each in readers)
+            machines = {sender.machine}
+        return is_read and not machines & set(self.removed)
 
     def is_true_finding(self, kind, text):
         """Whether `check` is right to keep a finding after healing."""

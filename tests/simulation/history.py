@@ -9,10 +9,13 @@ from msgspec import Struct
 
 from tests.simulation.plan import Step
 
+EXITED = "it has exited cleanly"
+"""A reason of ``interrupted``."""
+
 
 class Event(NamedTuple):
     """Senders note ``tried``, ``accepted``, ``refused``, ``resent``, ``receipts`` and ``receipt``. Readers note
-    ``subscribed``, ``got``, ``gap``, ``reset`` and ``interrupted``. The operator notes the rest."""
+    ``subscribed``, ``got``, ``rejected``, ``gap``, ``reset`` and ``interrupted``. The operator notes the rest."""
 
     at_s: float
     who: str | int

@@ -4,6 +4,7 @@ from collections import Counter
 from typing import NamedTuple
 
 EXPIRY, OUTBOX_BOUND, SESSION_BOUND = "expiry", "the outbox's bound", "the session's bound"
+RIGHTS, RETENTION, REJECTION = "a lost right", "retention", "the handler rejects it"
 
 
 class Report(NamedTuple):
@@ -22,11 +23,18 @@ def cause_in(state, reason):
     """Return the cause that a receipt or a report gives."""
     if "backlog_bytes_max" in reason:
         return SESSION_BOUND
+    if REJECTION in reason:
+        return REJECTION
+    if "retention" in reason:
+        return RETENTION
+    if state != "expired" and any(each in reason for each in ("right", "may not", "not allowed")):
+        return RIGHTS
     return EXPIRY if state == "expired" else OUTBOX_BOUND if "share of the outbox" in reason else reason
 
 
 class LossReports:
-    def __init__(self, events):
+    def __init__(self, events, rules):
+        self._must_count = "counted-losses" in rules
         self._counts = {each.who: each.detail for each in events}
         self._used = Counter()
 
@@ -39,11 +47,26 @@ class LossReports:
             if cause == SESSION_BOUND:
                 sites = [*receivers, *[sender.machine] * (group[0].kind == "shared")]
                 fitting = [(each, Report(cause), None) for each in sites]
+            elif cause == RETENTION:
+                fitting = [(group[0].machine, Report(cause), None)]
             else:  # it is lost for all readers on the receiver
                 fitting = [(one, Report(cause, other, sender.address), group[0]) for one, other in ways]
+                for machine in dict.fromkeys(one for one, _ in ways):
+                    if OVERFLOW in (counts := self._counts.get(machine, {})):
+                        if not self._must_count:
+                            return True
+                        sums = (each for each in counts if each.receiver is None and each != OVERFLOW)
+                        fitting += [(machine, each, group[0]) for each in sums]
             for key in fitting:
-                counts = self._counts.get(key[0], {})
-                if self._used[key] < counts.get(key[1], 0) or (cause != SESSION_BOUND and OVERFLOW in counts):
+                if self._used[key] < self._counts.get(key[0], {}).get(key[1], 0):
                     self._used[key] += 1
                     return True
         return False
+
+    def listed(self, sender):
+        """Return how many of a sender's messages its machine lists as lost, for each receiver."""
+        found = Counter()
+        for report, count in self._counts.get(sender.machine, {}).items():
+            if report.name == sender.address:
+                found[report.receiver] += count
+        return found

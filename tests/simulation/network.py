@@ -3,8 +3,9 @@
 It stands in for dep2p/host, so transports, Noise, yamux and hole punching are not simulated.
 """
 
+import contextlib
 import math
-from collections import deque
+from collections import Counter, deque
 
 import trio
 
@@ -27,6 +28,7 @@ class PlannedNetwork(OfficeNetwork):
         """Each is a list of the (sender, receiver) pairs whose packets are lost."""
         self.thin = []
         """Machines with their bytes per second."""
+        self.sent_bytes, self.received_bytes = Counter(), Counter()
         self._frozen = frozen
         self._lanes = {}
         self._changed = trio.Event()
@@ -38,6 +40,18 @@ class PlannedNetwork(OfficeNetwork):
         for host in self.hosts.values():
             for peer in self.hosts:
                 host.wake_dial(peer)
+
+    @contextlib.contextmanager
+    def cut(self, side, *, is_one_way=False):
+        """Lose the packets between some machines and all others."""
+        pairs = [(one, other) for one in side for other in range(self.plan.machines) if other not in side]
+        if not is_one_way:
+            pairs += [pair[::-1] for pair in pairs]
+        self.cuts.append(pairs)
+        self.changed()
+        yield
+        self.cuts.remove(pairs)
+        self.changed()
 
     def _hop_passes(self, sender, receiver):
         return receiver not in self._frozen and not any((sender, receiver) in cut for cut in self.cuts)
@@ -55,6 +69,8 @@ class PlannedNetwork(OfficeNetwork):
 
     def post(self, sender, receiver, deliver, size_bytes=0):
         ends = self.hosts[sender].number, self.hosts[receiver].number
+        self.sent_bytes[ends[0]] += size_bytes
+        self.received_bytes[ends[1]] += size_bytes
         if ends not in self._lanes:
             self._lanes[ends] = deque()
             with on_machine(ends[1]):

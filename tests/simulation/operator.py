@@ -1,26 +1,21 @@
 """Sets up the realm of a plan, plays its steps, and inspects the machines after healing, all through `Client`."""
 
 import contextlib
-import json
 from collections import Counter
-from random import Random
 
 import trio
 
-from dep2p import Dep2pError, Identity, InviteTerms, MemberTerms, Realm, TopicMessage
+from dep2p import Dep2pError, TopicMessage
 from dep2p.api.control.losses import DataLosses
-from dep2p.base.limits import Limits
-from dep2p.protocols.rights.right_set import RightSet
-from dep2p.protocols.rights.roles import Role
-from dep2p.testing.virtual_time import on_machine
 from tests.simulation.contract import is_settled
-from tests.simulation.devices import MqttReader, MqttSender
+from tests.simulation.costs import IDLE_STORE_BYTES, METERED_BYTES
 from tests.simulation.faults import Faults
+from tests.simulation.fleet import Fleet
 from tests.simulation.history import message_in
 from tests.simulation.loss_reports import OVERFLOW, Report, cause_in
 from tests.simulation.paths import HEALING_S, NEWS_S
-from tests.simulation.plan import DAY_S, SMALL_BACKLOG_BYTES, SMALL_OUTBOX_ITEMS
-from tests.simulation.programs import REALM, ReadingProgram, SendingProgram
+from tests.simulation.plan import DAY_S
+from tests.simulation.programs import REALM
 
 RECENT_MINUTES = 3
 """For how long `check` shows the rise of a counter in virtual time. Ten idle minutes would double the cost of a run."""
@@ -32,10 +27,9 @@ class Operator:
     def __init__(self, world, history):
         self._world, self._history, self._plan = world, history, history.plan
         history.folder = world.root
-        self._keys = [Identity(Random(f"key {self._plan.seed} {n}").randbytes(32)) for n in range(self._plan.machines)]
-        self._peers, self._users, self._exported = [each.peer_id for each in self._keys], {}, {}
-        removed = [each.machine for each in self._plan.steps if each.kind == "removal"]
-        self._members = [each for each in range(self._plan.machines) if each not in (*removed, self._plan.outsider)]
+        self._fleet = Fleet(world, history)
+        self._client, self._export, self._users = self._fleet.client, self._fleet.export, self._fleet.users
+        self._machine_of, self._members = self._fleet.peers.machine_of, self._plan.members
 
     async def run(self):
         async with trio.open_nursery() as nursery:
@@ -54,61 +48,18 @@ class Operator:
                 user.crash(DAY_S)
             nursery.cancel_scope.cancel()
 
-    @contextlib.asynccontextmanager
-    async def _client(self, number):
-        with on_machine(number):
-            async with self._world.client(number) as client:
-                yield client
-
-    def _settings(self, number):
-        plan = self._plan
-        lines = [f"node.leaf = {str(plan.is_leaf(number)).lower()}", "dashboard.enabled = false"]
-        lines += ["node.mdns = false", 'node.port_mapping = "off"']
-        if plan.is_site(number):
-            lines.append(f'mqtt.listen = "127.0.0.1:{self._world.mqtt_port(number)}"')
-        for client in plan.actors.values():
-            if client.is_roaming and number in client.machines:
-                lines.append(f"mqtt.failover_sites = {json.dumps([self._peers[each] for each in client.machines])}")
-        if "sealed" in plan.options:
-            lines += [f'sealed.{kind} = [">=member"]' for kind in ("messages", "queues")]
-            lines.append('sealed.topics = ["data.>=member"]')
-        if "small-limits" in plan.options:
-            lines.append(f"limits.delivery_queue_items_max = {SMALL_OUTBOX_ITEMS}")
-            lines.append(f"mqtt.backlog_bytes_max = {SMALL_BACKLOG_BYTES}")
-        return "\n".join(lines)
-
     async def _found_realm(self):
-        plan = self._plan
-        for number in range(plan.machines):
-            (directory := self._world.root / str(number)).mkdir(mode=0o700)
-            (directory / "config.toml").write_text(self._settings(number))
-            self._keys[number].save(directory / "node.key")
-            await self._world.start_node(number)
+        fleet = self._fleet
+        for number in range(self._plan.machines):
+            if number in self._plan.targets_of("install"):
+                fleet.invites[number] = await fleet.invite(number)
+                continue
+            await fleet.install(number)
             async with self._client(number) as client:
-                await client.join_realm(*await self._realm_for(number))
+                await client.join_realm(*await fleet.invite(number))
                 while number and not any(each.state == "up" for each in await client.members()):  # noqa: ASYNC110
                     await trio.sleep(0.5)
         await trio.sleep(self._world.settling_s / 2)
-
-    async def _realm_for(self, number):
-        plan = self._plan
-        if number == 0 and "governed" in plan.options:
-            return Realm.governed(REALM, admin=self._peers[0], authority=Identity.generate()), ()
-        if number == 0:
-            return Realm.generate(REALM), ()
-        terms = MemberTerms()
-        if number == plan.outsider:
-            rights = None if "sealed" in plan.options else RightSet.parse(["subscribe:other.>"])
-            terms = MemberTerms(role=Role.READER, rights=rights)
-        async with self._client(0) as admin:
-            if "governed" in plan.options:
-                invite = await admin.governance().invite(InviteTerms(member=terms, is_leaf=plan.is_leaf(number)))
-            else:
-                invite = await admin.invite()
-        invite = Realm.from_invite(invite)
-        first = number - 1 if plan.topology == "line" else number % plan.hubs if plan.is_hidden(number) else 0
-        async with self._client(first) as hub:
-            return invite.realm, await hub.listen_addrs()
 
     async def _create_queues(self):
         hosts = {each.channel: each.peer for each in self._plan.actors.values() if each.channel.startswith("queue")}
@@ -117,25 +68,16 @@ class Operator:
                 await client.queues.of(REALM).create(name, {"order": "strict", "max_attempts": 100})
                 await client.queues.of(REALM).create_channel(name, "workers", exclusive=True)
         for reader in self._plan.readers:
-            if reader.kind == "capture":
-                self._exported[reader] = 0
+            if reader.kind == "capture" and reader.name not in self._plan.targets_of("add-capture"):
                 async with self._client(reader.machine) as client:
-                    options = {"capture": f"data.{reader.channel}.*", "retention_s": 365 * DAY_S}
-                    await client.queues.of(REALM).create(reader.channel, options)
-                self._history.note(reader.name, "subscribed")
+                    await self._fleet.create_capture(client, reader.machine, reader)
 
     async def _start_users(self, nursery):
         for actor in self._plan.actors.values():
             if actor.kind == "capture":
                 continue
-            kinds = (SendingProgram, MqttSender) if actor in self._plan.senders else (ReadingProgram, MqttReader)
-            user = self._users[actor.name] = kinds[actor.is_mqtt](actor, self._world, self._history, self._peers)
-            if actor.name == "guest":
-                async with self._client(actor.machine) as client:
-                    user.password = (await client.admin.create_token("guest", ["subscribe:other.>"])).secret
-            with on_machine(None if actor.is_mqtt else actor.machine):
-                nursery.start_soon(user.run)
-            if any((each.kind, each.actor) == ("late", actor.name) for each in self._plan.steps):
+            user = await self._fleet.add_user(actor, nursery)
+            if {actor.name, actor.machine} & self._plan.targets_of("late", "install"):
                 continue
             user.may_start.set()
             if not actor.kind.endswith("spy"):
@@ -143,7 +85,7 @@ class Operator:
         await trio.sleep(self._world.settling_s)
 
     async def _play(self):
-        faults, before_s = Faults(self._world, self._history, self._users, self._peers), 0.0
+        faults, before_s = Faults(self._world, self._history, self._fleet), 0.0
         self._history.note("operator", "began")
         async with trio.open_nursery() as nursery:
             for step in self._plan.steps:
@@ -157,16 +99,26 @@ class Operator:
     async def _inspect(self):
         history = self._history
         history.note("operator", "all healed")
+        for number in sorted(self._plan.targets_of("removal")):
+            async with self._client(number) as client:
+                await self._export(client, number)
         await self._settle()
         history.note("operator", "deadline")
         for sender in self._plan.senders:  # each must work again, and a later message brings the gaps
             if not sender.is_retained and sender.machine in self._members:
                 self._users[sender.name].send(1, 0)
         await self._settle()
+        for sender in self._plan.senders:
+            if sender.is_metered:
+                await self._meter(sender)
+        if self._world.is_virtual:
+            await self._on_members(self._weigh)
         await self._on_members(self._read_last_values)
         await self._on_members(self._check, "check")
         kinds = {kind for each in history.events if each.what == "check" for kind, _ in each.detail}
-        if kinds or not is_settled(history):
+        await self._on_members(self._read_outbox)
+        is_waiting = any(each.what == "waiting" for each in history.events)
+        if kinds or is_waiting or not is_settled(history):
             if self._world.is_virtual:
                 await trio.sleep((RECENT_MINUTES + 2) * 60)
                 await self._on_members(self._export)
@@ -200,8 +152,7 @@ class Operator:
         changes = (each for each in self._history.events if each.what in ("subscribed", "resumed", "interrupted"))
         last, known_s = {each.who: each for each in changes}, trio.current_time() - NEWS_S
         back = {name for name, each in last.items() if each.what != "interrupted" and each.at_s <= known_s}
-        readers = (each for each in self._plan.readers if each.channel.startswith("topic") and "spy" not in each.kind)
-        return all(each.name in back for each in readers if each.machine in self._members)
+        return all(each.name in back for each in self._plan.lasting_readers if each.channel.startswith("topic"))
 
     async def _on_members(self, action, *arguments):
         for number in self._members:
@@ -211,29 +162,42 @@ class Operator:
             except Dep2pError as error:
                 self._history.note(number, "failed", detail=f"{action.__name__.strip('_')}: {error!r}")
 
-    async def _export(self, client, number):
-        for reader, count in self._exported.items():
-            if reader.machine == number:
-                async with client.queues.of(REALM).export(reader.channel) as messages:
-                    bodies = [each.body async for each in messages]
-                for body in bodies[count:]:
-                    self._history.note(reader.name, "got", message_in(body))
-                self._exported[reader] = len(bodies)
+    async def _meter(self, sender):
+        """Make a topic busy, and note the traffic that one more message causes."""
+        network, user = self._world.network, self._users[sender.name]
+        for _ in range(9):
+            user.send(1, 0)
+            await trio.sleep(2)
+        network.sent_bytes.clear()
+        network.received_bytes.clear()
+        user.send(1, METERED_BYTES)
+        await trio.sleep(NEWS_S)
+        traffic = {each: (network.sent_bytes[each], network.received_bytes[each]) for each in self._members}
+        self._history.note(sender.name, "traffic", detail=traffic)
+        await self._settle()
+
+    async def _weigh(self, client, number):
+        """Note the size of a large data directory, a minute after its outbox was found empty."""
+        if self._world.disks.used_bytes(number) > IDLE_STORE_BYTES:
+            outbox = await client.outbox.listing()
+            if not outbox.items and not outbox.lost:
+                await trio.sleep(HEALING_S)
+                self._history.note(number, "stored", detail=round(self._world.disks.used_bytes(number), -6))
 
     async def _read_last_values(self, client, number):
-        for reader in self._exported:
-            if reader.machine == number:
-                values = []
-                async with client.subscribe(f"data.{reader.channel}.*", last=True) as items:
-                    with trio.move_on_after(3):
-                        async for item in items:
-                            values += [message_in(item.body)] if isinstance(item, TopicMessage) else []
-                self._history.note(reader.name, "last values", detail=dict(values))
+        for reader in self._fleet.captures_on(number):
+            values = []
+            async with client.subscribe(f"data.{reader.channel}.*", last=True) as items:
+                with trio.move_on_after(3):
+                    async for item in items:
+                        values += [message_in(item.body)] if isinstance(item, TopicMessage) else []
+            self._history.note(reader.name, "last values", detail=dict(sorted(values)))
 
     async def _look(self, client, number):
-        states = {self._peers.index(each.peer): each.state for each in await client.members()}
+        states = {each.peer: each.state for each in await client.members()}
         unknown = "up" if self._plan.is_leaf(number) else "unknown"  # a leaf learns only the members that it needs
-        absent = [each for each in self._members if each != number and states.get(each, unknown) != "up"]
+        others = (each for each in self._members if each != number)
+        absent = [each for each in others if states.get(self._fleet.peers[each], unknown) != "up"]
         self._history.note(number, "absent", detail=absent)
         if any(each.is_retained for each in self._plan.senders):
             values = None
@@ -245,14 +209,20 @@ class Operator:
         findings = (await client.admin.monitor()).attention
         self._history.note(number, what, detail=[(each.kind, each.text) for each in findings])
 
+    async def _read_outbox(self, client, number):
+        """What still waits although all have their messages may end as a loss."""
+        if items := (await client.outbox.listing()).items:
+            self._history.note(number, "waiting", detail=len(items))
+
     async def _read_losses(self, client, number):
         """Follow the findings of `check` to their details."""
-        kinds, reports, limits = {each.kind for each in (await client.admin.monitor()).attention}, Counter(), Limits()
+        kinds, reports = {each.kind for each in (await client.admin.monitor()).attention}, Counter()
         failed = (await client.outbox.listing(failed=True)).items if "failed" in kinds else ()
         for each in failed:
             cause = cause_in(each.state, each.last_error)
-            reports[Report(cause, self._peers.index(each.peer), each.topic or each.name)] += 1
-        if len(failed) >= limits.delivery_lost_items_max:
+            address = (each.topic or each.name).partition("-")[0]
+            reports[Report(cause, self._machine_of[each.peer], address)] += 1
+        if len(failed) >= self._plan.listed_losses_max:
             reports[OVERFLOW] = 1
         for loss in (await client.status()).losses if kinds & {"data_loss", "drops"} else ():
             reports[Report(cause_in("failed", loss.cause))] += loss.count or 0

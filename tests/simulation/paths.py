@@ -40,6 +40,10 @@ class Paths:
         between, found = self._between(machines), []
         for fault in self._faults:
             step, began_s, healed_s = fault.step, fault.began_s, fault.ended_s + HEALING_S
+            if step.kind in ("small-disk", "replay"):
+                continue
+            if step.kind == "install":
+                began_s = -math.inf
             if step.actor:
                 found += [(began_s, healed_s)] * (step.actor in places or (step.actor, step.kind) in places)
             elif step.kind in NETWORK_FAULTS and len(machines) == 1:

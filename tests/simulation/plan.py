@@ -3,13 +3,15 @@
 from itertools import product
 from random import Random
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 HOUR_S, DAY_S = 3_600.0, 86_400.0
 DEFAULT_TTL_S = 300.0
 SMALL_OUTBOX_ITEMS = 40
 SMALL_BACKLOG_BYTES = 2_000_000
+SMALL_MESH = {"d_lo": 2, "d": 3, "d_hi": 5}
+RETENTION_S = 30.0
 TOPOLOGIES = ("equals", "leaves", "nat", "chain", "lan")
 LARGE_TOPOLOGIES = ("line", "crowd")
 """Drawn only for `--having`: five machines that each reach only the next, and more equals than stay connected."""
@@ -25,11 +27,15 @@ CHANNELS = {
     "status": (("mqtt-device",), ("watcher", "mqtt-watcher")),
 }
 """The kinds of senders and of readers that each kind of channel can have."""
-COMPETING = ("worker", "shared")
+COMPETING = ("worker", "shared", "group")
 PROCESS_FAULTS = ("stop", "kill", "power-cut", "snapshot", "freeze", "absence")
 NETWORK_FAULTS = ("partition", "one-way", "thin-link", "uplink")
 ACTOR_FAULTS = ("crash", "stuck")
 FAULTS = (*PROCESS_FAULTS, *NETWORK_FAULTS, *ACTOR_FAULTS, "full-disk", "clock", "removal")
+ROLLBACKS = ("snapshot", "restore")
+DEPARTURES = ("removal", "retire")
+DAEMON_STEPS = (*PROCESS_FAULTS, "restore", "install", "replace", "retire")
+"""The steps that start, pause or stop a daemon."""
 TWISTS = ("only-leaves", "hub-listeners", "sleeper", "roaming", "late", "unplug", "overflow")
 """The features that `plan_of` adds to a basic plan."""
 
@@ -50,9 +56,24 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     """Whether a sending program starts a call before the previous one has returned."""
     is_roaming: bool = False
     """Whether an MQTT client changes between its machine and its peer with each connection."""
+    topics: int = 1
+    """The number of topics that a publisher uses in turn."""
+    wait_for: int | str = "all"
+    mqtt_version: int = 5
+    is_bridged: bool = False
+    """Whether it is another broker, to which its machine keeps a bridge."""
+    is_raising: bool = False
+    """Whether it is a handler that raises for every fourth message."""
+    is_metered: bool = False
+    """Whether the traffic for one of its messages is measured after healing."""
+    retention_s: float | None = None
+    moves_to: int | None = None
+    """The machine to which the operator moves a capture."""
 
     @property
     def machines(self):
+        if self.moves_to is not None:
+            return self.machine, self.moves_to
         return (self.machine, self.peer) if self.is_roaming else (self.machine,)
 
     @property
@@ -61,6 +82,9 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
         if self.has_peer:
             return "$dep2p/queue" if self.kind == "outbox" else self.channel
         return f"data.{self.channel}.{'all' if self.is_retained else self.name}"
+
+    def topic_of(self, number):
+        return self.address if self.topics == 1 else f"{self.address}-{number % self.topics}"
 
     def competes_with(self, other):
         return self.kind in COMPETING and (self.kind, self.channel) == (other.kind, other.channel)
@@ -78,14 +102,12 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
         return self.channel.startswith(("value", "status"))
 
     def __str__(self):
-        details = f" at machine {self.peer}" * self.has_peer + ", slow" * bool(self.work_s)
-        details += ", concurrent" * self.is_concurrent + f", roaming to machine {self.peer}" * self.is_roaming
-        ttl = f", TTL {self.ttl_s:g} s" if self.ttl_s else ""
-        return f"{self.name}: {self.kind} on machine {self.machine}, for {self.channel}{details}{ttl}"
+        traits = [f"{name}={value}" for name, value in to_builtins(self).items()][4:]
+        return ", ".join([f"{self.name}: {self.kind} on machine {self.machine}, for {self.channel}", *traits])
 
 
 class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A fault, or with the kind ``send`` some messages."""
+    """A fault, a change by the operator, or with the kind ``send`` some messages."""
 
     at_s: float
     kind: str
@@ -114,7 +136,8 @@ class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     options: tuple[str, ...] = ()
     """Any of ``governed``, ``sealed``, ``small-limits``, ``outsider`` (the last machine may read nothing),
     ``only-leaves`` (a LAN has no full member), ``sleeper`` (a leaf and its reader take turns to be up) and
-    ``overflow`` (an absent reader is sent more than is kept for it). With ``hub-listeners``, each hub is a site."""
+    ``overflow`` (an absent reader is sent more than is kept for it). With ``hub-listeners``, each hub is a site.
+    The names of features.py are options too."""
     senders: tuple[Actor, ...] = ()
     readers: tuple[Actor, ...] = ()
     steps: tuple[Step, ...] = ()
@@ -126,6 +149,27 @@ class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     @property
     def outsider(self):
         return self.machines - 1 if "outsider" in self.options else None
+
+    @property
+    def members(self):
+        """The machines that may read and write at the end."""
+        gone = {self.outsider, *self.targets_of(*DEPARTURES)}
+        return [each for each in range(self.machines) if each not in gone]
+
+    @property
+    def lasting_readers(self):
+        """The readers that still read at the end."""
+        ended, members = self.targets_of("unsubscribe", "delete-capture"), self.members
+        readers = (each for each in self.readers if "spy" not in each.kind)
+        return [each for each in readers if each.name not in ended and each.machine in members]
+
+    @property
+    def listed_losses_max(self):
+        return 10 if "many-losses" in self.options else 1_000
+
+    def targets_of(self, *kinds):
+        """Return the actors' names and the machines to which steps of these kinds happen."""
+        return {each.actor or each.machine for each in self.steps if each.kind in kinds}
 
     @property
     def features(self):
@@ -208,14 +252,6 @@ def basic_plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):
     shape = topology, members + ("outsider" in options), hubs, rng.choice([0.001, 0.02, 0.1]), options
     steps = [each for each in steps if _is_possible(each, Plan(seed, *shape))]
     return Plan(seed, *shape, tuple(senders), tuple(readers), tuple(sorted(steps, key=lambda each: each.at_s)))
-
-
-def plans_having(seeds, features):
-    """Yield the plans of those seeds that have all the features. ``kill,stop`` stands for either."""
-    large = [each for each in LARGE_TOPOLOGIES if each in ",".join(features).split(",")]
-    for plan in (plan_of(seed, topologies=large or TOPOLOGIES) for seed in seeds):
-        if all(plan.features.intersection(each.split(",")) for each in features):
-            yield plan
 
 
 def _add_channel(rng, kind, channel, places, senders, readers):

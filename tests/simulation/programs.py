@@ -5,10 +5,11 @@ from functools import partial
 
 import trio
 
-from dep2p import CaughtUp, Dep2pError, Lagged, SessionResetError
+from dep2p import CaughtUp, Dep2pError, HandlerError, Lagged, SessionResetError
 from dep2p.base.concurrency.exception_groups import leaves
 from dep2p.client.models import FeedInterrupted, FeedResumed
-from tests.simulation.history import body_of, message_in
+from tests.simulation.history import EXITED, body_of, message_in
+from tests.simulation.loss_reports import REJECTION
 
 REALM = "fleet"
 WINDOW = 32
@@ -16,7 +17,8 @@ WINDOW = 32
 
 
 class User:
-    """What programs and MQTT clients share. A subclass has ``_connect``, which works until its connection ends."""
+    """What programs and MQTT clients share. A subclass has ``_connect``, which works until its connection ends,
+    and may return the reason."""
 
     def __init__(self, actor, world, history, peers):
         self.actor, self._world, self._peers = actor, world, peers
@@ -28,7 +30,6 @@ class User:
         self._number = 0
         self._life = trio.CancelScope()
         self._back_s = self._stuck_until_s = -math.inf
-        self._topic = actor.address
         self._pattern = f"data.{actor.channel}.*"
 
     @property
@@ -58,7 +59,7 @@ class User:
             with trio.CancelScope() as self._life:
                 try:
                     await self._stay_away()
-                    await self._connect()
+                    reason = await self._connect() or ""
                 except* (Dep2pError, OSError, trio.BrokenResourceError) as errors:
                     reason = repr(leaves(errors)[0])
             self.note("interrupted", detail=reason)
@@ -97,7 +98,7 @@ class SendingProgram(User):
             await trio.sleep_forever()
 
     async def _push(self, session):
-        async def push(body):
+        async def push(_message, body):
             await session.push(body)
 
         self._pushing.cancel()  # the reader has given up its earlier session
@@ -108,7 +109,7 @@ class SendingProgram(User):
         async for size in self._sizes:
             message, body = self._next(size)
             try:
-                receipts = await call(body)
+                receipts = await call(message, body)
             except Dep2pError as error:
                 self.note("refused", message, repr(error))
                 if ends_at_error:
@@ -120,12 +121,13 @@ class SendingProgram(User):
             finally:
                 self.unfinished -= 1
 
-    async def _call(self, client, body):
+    async def _call(self, client, message, body):
         """Return the receipts, if the call has any."""
         name, peer, ttl_s = self.actor.channel, self._peers[self.actor.peer], self.actor.ttl_s
+        topic = self.actor.topic_of(message[1])
         match self.actor.kind:
             case "publish":
-                return (await client.publish_reliably(self._topic, body, ttl_s=ttl_s)).receipts
+                return (await client.publish_reliably(topic, body, wait_for=self.actor.wait_for, ttl_s=ttl_s)).receipts
             case "send":
                 return [await client.send(peer, name, body, reliable=True, ttl_s=ttl_s)]
             case "outbox":
@@ -133,10 +135,10 @@ class SendingProgram(User):
             case "put":
                 await client.queues.at(peer).publish(name, body, key=self.actor.name)
             case "retain":
-                await client.publish(self._topic, body, retain=True)
+                await client.publish(topic, body, retain=True)
 
     def _follow(self, message, receipts):
-        machines = [self._peers.index(each.peer) for each in receipts]
+        machines = [self._peers.machine_of[each.peer] for each in receipts]
         self.note("receipts", message, machines)
         for number, receipt in zip(machines, receipts, strict=True):
             if number not in self._receipts:
@@ -156,10 +158,25 @@ class SendingProgram(User):
 class ReadingProgram(User):
     _token = None
 
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self._is_exiting = False
+        self._idle = trio.CancelScope()
+
+    def exit(self, seconds):
+        """Finish the present message, leave the subscription without an error, and stay away."""
+        self._back_s = max(self._back_s, trio.current_time() + seconds)
+        self._is_exiting = True
+        self._idle.cancel()
+
     async def _connect(self):
         actor = self.actor
         async with self._world.client(actor.machine, self._life) as client:
             match actor.kind:
+                case _ if actor.is_raising:
+                    await self._serve(client)
+                case "group":
+                    await self._read(client.subscribe(self._pattern, group="workers"))
                 case "session":
                     await self._read_session(client)
                 case "worker":
@@ -171,11 +188,36 @@ class ReadingProgram(User):
                     await self._read(client.subscribe(self._pattern, durable=actor.name))
                 case _:
                     await self._read(client.subscribe(self._pattern, retained=actor.is_retained))
+        has_exited, self._is_exiting = self._is_exiting, False
+        return EXITED if has_exited else ""
+
+    async def _serve(self, client):
+        async def handle(item):
+            await self._handle(item.body)
+            if (message := message_in(bytes(item.body)))[1] % 4 == 0:
+                self.note("rejected", message)
+                raise HandlerError(REJECTION)
+
+        client.watch_feeds(lambda change: self.note("resumed" if isinstance(change, FeedResumed) else "interrupted"))
+        if self.actor.kind == "listener":
+            client.on_notify(self.actor.channel)(handle)
+        else:
+            client.on_message(self._pattern)(handle)
+        await client.handlers_ready()
+        self._subscribed()
+        await trio.sleep_forever()
+
+    async def _next_item(self, items):
+        if not self._is_exiting:
+            with trio.CancelScope() as self._idle:
+                return await anext(items, None)
+        return None
 
     async def _read(self, opening):
         async with opening as items:
             self._subscribed()
-            async for item in items:
+            iterator = aiter(items)
+            while (item := await self._next_item(iterator)) is not None:
                 if isinstance(item, FeedInterrupted):
                     self.note("interrupted", detail=item.reason)
                 elif isinstance(item, FeedResumed):

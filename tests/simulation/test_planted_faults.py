@@ -8,7 +8,7 @@ import pytest
 
 from dep2p.protocols.delivery.states import DeliveryState
 from tests.simulation.contract import breaches_of
-from tests.simulation.plan import plans_having
+from tests.simulation.features import plans_having
 from tests.simulation.virtual import simulate
 
 
@@ -110,7 +110,7 @@ def test_a_planted_fault_is_found(name):
         kinds = (each.kind for each in breaches_of(simulate(plan)))
         return {kind for kind in kinds if any(word in kind for word in words)}
 
-    for plan in plans_having(range(200), needs.split()):
+    for plan in plans_having(range(200), needs.split(), allowed=()):
         with patch(f"dep2p.{target}", lambda *arguments, **options: fault(real, *arguments, **options)):
             found = kinds_in(plan)
         if found and found - kinds_in(plan):

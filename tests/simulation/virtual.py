@@ -6,6 +6,7 @@ import logging
 import shutil
 import sqlite3
 import traceback
+from collections import defaultdict
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -35,7 +36,7 @@ from tests.simulation.network import PlannedHost, PlannedNetwork
 from tests.simulation.operator import RECENT_MINUTES, Operator
 
 _TURNS_PER_MS = 1_000
-_PAGES_MAX = 2**30
+_DISK_BYTES = 10**11
 
 
 def simulate(plan, echo=None, traces=None):
@@ -47,7 +48,8 @@ def simulate(plan, echo=None, traces=None):
             world = VirtualWorld(history, root, nursery, clocks)
             world.traces = traces
             recent = patch("dep2p.daemon.recent_counts.WINDOW_MINUTES", RECENT_MINUTES)
-            with recent, world.disks.installed(), _ErrorLog(history).installed():
+            bridges = patch("trio.open_tcp_stream", world.dial_broker)
+            with recent, bridges, world.disks.installed(), _ErrorLog(history).installed():
                 await Operator(world, history).run()
             nursery.cancel_scope.cancel()
 
@@ -110,10 +112,12 @@ class _Scheduler(trio.abc.Instrument):
 
 
 class _Disks:
-    """On a full disk, no SQLite file of the machine can grow."""
+    """No SQLite file of a machine can grow beyond the size of its disk, which is 0 for a full one."""
 
-    def __init__(self):
-        self.full = []
+    def __init__(self, root):
+        self.sizes = defaultdict(lambda: [_DISK_BYTES])
+        """For each machine, the sizes that faults give its disk. The smallest counts."""
+        self._root = root
         self._databases = []
 
     @contextlib.contextmanager
@@ -123,16 +127,22 @@ class _Disks:
             return database
 
         def usage(_path):
-            return SimpleNamespace(free=0 if machine.get() in self.full else 10**11)
+            total = min(self.sizes[machine.get()])
+            used = 0 if total == _DISK_BYTES else self.used_bytes(machine.get())
+            return SimpleNamespace(total=max(total, used), used=used, free=max(total - used, 0))
 
         with patch("sqlite3.connect", connect), patch("shutil.disk_usage", usage):
             yield
+
+    def used_bytes(self, number):
+        return sum(each.stat().st_size for each in (self._root / str(number)).rglob("*") if each.is_file())
 
     def apply(self, number):
         for owner, database in self._databases:
             if owner == number:
                 with contextlib.suppress(sqlite3.ProgrammingError):  # it is closed
-                    database.execute(f"pragma max_page_count={1 if number in self.full else _PAGES_MAX}")
+                    (page_bytes,) = database.execute("pragma page_size").fetchone()
+                    database.execute(f"pragma max_page_count={min(self.sizes[number]) // page_bytes or 1}")
 
 
 class _Daemon:
@@ -143,7 +153,7 @@ class _Daemon:
         self.host = PlannedHost(network, open_recorded_node(self._config), number, directory)
         self.scope, self.ended = trio.CancelScope(), trio.Event()
         self.control = None
-        self._closers = []
+        self.closers = []
 
     async def run(self, on_ready, traces):
         config, host = self._config, self.host
@@ -184,7 +194,7 @@ class _Daemon:
             self._nursery.cancel_scope.relative_deadline = 0.1
 
     def _accept(self, serve, close):
-        self._closers.append(close)
+        self.closers.append(close)
         with on_machine(self.host.number):
             self._nursery.start_soon(serve)
 
@@ -204,7 +214,7 @@ class _Daemon:
     def kill(self, *, is_silent):
         """Cut all connections first, so that nothing that its tasks do while they are cancelled has an effect."""
         self.control = None
-        for close in self._closers:
+        for close in self.closers:
             close()
         with on_machine(self.host.number):
             (self.host.vanish if is_silent else self.host.kill)()
@@ -228,8 +238,9 @@ class VirtualWorld:
         self._scheduler = _Scheduler(clocks.loop)
         trio.lowlevel.add_instrument(self._scheduler)
         self.network = PlannedNetwork(history.plan, self._scheduler.frozen)
-        self.disks = _Disks()
+        self.disks = _Disks(root)
         self._daemons = {}
+        self._bridges = defaultdict(lambda: trio.open_memory_channel(0))
 
     def mqtt_port(self, number):
         return 1883
@@ -295,7 +306,7 @@ class VirtualWorld:
                 super()._write(data)
 
         def make_link(_opening, timeout_s):
-            return Link(lambda pipe: self._daemons[number].accept_link(pipe), timeout_s)
+            return Link(lambda pipe: self._daemon(number).accept_link(pipe), timeout_s)
 
         bounds = reconnect_bounds()
         transport = Transport(None, "embedded:0", None, None, bounds, make_link)
@@ -303,4 +314,19 @@ class VirtualWorld:
         return Client.over(transport)
 
     async def mqtt_stream(self, number):
-        return self._daemons[number].accept_mqtt()
+        return self._daemon(number).accept_mqtt()
+
+    def _daemon(self, number):
+        if number not in self._daemons:
+            raise ConnectionRefusedError("the daemon is not installed")
+        return self._daemons[number]
+
+    async def dial_broker(self, _host, _port):
+        """Connect the calling machine's bridge to the actor that waits in `bridge_stream`."""
+        ours, theirs = trio.testing.memory_stream_pair()
+        self._daemons[machine.get()].closers.append(ours.send_stream.close)
+        await self._bridges[machine.get()][0].send(theirs)
+        return ours
+
+    async def bridge_stream(self, number):
+        return await self._bridges[number][1].receive()

@@ -92,9 +92,6 @@ async def _until_readers_rest(operator, settle=Operator._settle):
     while not seen or any(each.what == "got" for each in events[seen:]):
         seen = len(events)
         await settle(operator)
-    for number in {each.who for each in events if each.what == "removed"}:  # the operator reads only members' captures
-        async with operator._client(number) as client:
-            await operator._export(client, number)
 
 
 def traced(plan, folder):

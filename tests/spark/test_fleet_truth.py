@@ -12,7 +12,7 @@ from dep2p.protocols.delivery.lanes import CLIENT_LANE, LANE_SPAN
 from dep2p.spark_analytics import dataframes
 from dep2p.spark_analytics.api import analyze, why
 from dep2p.traces.files import read_events
-from tests.simulation.operator import Operator
+from tests.simulation.fleet import Fleet
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.real import RealWorld, run_on_daemons
 from tests.spark.fleet_truth import reported_counts, traced, true_counts
@@ -119,8 +119,8 @@ def test_a_clock_that_is_wrong_for_less_than_a_minute_is_corrected(tmp_path):
 @pytest.mark.real
 @pytest.mark.long
 def test_the_report_of_real_daemons_counts_what_their_readers_got(monkeypatch):
-    settings = Operator._settings
-    monkeypatch.setattr(Operator, "_settings", lambda *given: f"{settings(*given)}\ntrace.enabled = true")
+    settings = Fleet.settings
+    monkeypatch.setattr(Fleet, "settings", lambda *given: f"{settings(*given)}\ntrace.enabled = true")
     senders = Actor("s0", "publish", 1, "topic0", ttl_s=5), Actor("s1", "mqtt1", 1, "topic0")
     readers = Actor("r0", "mqtt1", 2, "topic0"), Actor("r1", "capture", 0, "topic0")
     before, during = ([Step(at_s, "send", 1, each.name, count=20) for each in senders] for at_s in (1, 14))

@@ -1,0 +1,136 @@
+"""The named actions, workloads and rules, and the table of those that the product does not pass yet. Pure."""
+
+from collections.abc import Callable
+from random import Random
+from typing import NamedTuple
+
+from tests.simulation import actions, workloads
+from tests.simulation.draft import Draft
+from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
+
+NOT_PASSED = {
+    "retire": "messages go on waiting for a forgotten member",
+    "replace": "what waited for the old capture is dropped",
+    "retire-site": "its devices stay online",
+    "offline-install": "acknowledged readings are discarded",
+    "first-publish": "it reports success, and misses running readers",
+    "move-capture": "what waited for the old capture is dropped",
+    "unsubscribe": "an ended subscriber fails later publishes",
+    "stale-clock": "fresh readings expire",
+    "groups": "a restart repeats finished jobs, and a dead worker strands its own",
+    "retention": "the loss has no count",
+    "neighbours": "a stuck subscription holds up other topics",
+    "one-copy": "a stuck subscriber stops a publisher that does not wait for it",
+    "laptop": "an absent subscriber fills the disk",
+    "large-backlog": "the outbox's file never shrinks",
+    "returning-uplink": "the site's own clients wait for its backlog",
+    "alarm": "it waits behind the whole backlog",
+    "seldom-together": "only a leaf hands messages on",
+    "site-traffic": "a site pays for copies and for unwanted values",
+    "mesh": "the author uploads a copy for each reader",
+    "exact-gaps": "a gap counts 1 for any loss",
+    "no-false-gap": "a message that has arrived unconfirmed counts as a gap",
+    "no-false-loss": "a message that has arrived unconfirmed stays listed",
+    "independent-readers": "the readers of one node share a bound",
+    "prompt-acceptance": "see neighbours, one-copy, laptop and returning-uplink",
+    "any-holder": "see seldom-together",
+}
+"""`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
+
+RULES = {
+    "exact-removal": "A removal excuses only the messages that were still on their way.",
+    "exact-gaps": "The gaps of a durable name count all that it has lost.",
+    "counted-losses": "Losses beyond the list of failed messages are still counted.",
+    "true-age": "Setting a clock does not age a message.",
+    "no-false-gap": "A gap counts only messages that its reader lacks.",
+    "no-false-loss": "A listed loss is one that a reader has suffered.",
+    "clean-restart": "Stopping a daemon repeats nothing that a reader had finished.",
+    "independent-readers": "An accepted message never waits for another reader.",
+    "prompt-acceptance": "A publisher is held up or refused only by its own machine, or at a bound of its own readers.",
+    "any-holder": "A message outlasts its author's absence if another member was up to take it.",
+}
+"""A rule holds for every plan. While it is in `NOT_PASSED`, it holds only for a plan that has it as an option."""
+
+
+class Feature(NamedTuple):
+    add_to: Callable[[Draft], None]
+    topologies: tuple[str, ...] = TOPOLOGIES
+    rules: tuple[str, ...] = ()
+    """The rules without which it would show nothing."""
+
+
+FEATURES = {
+    # These three come first, so that the others can avoid their machines.
+    "restore": Feature(actions.restore),
+    "retire": Feature(actions.retire, rules=("exact-removal",)),
+    "replace": Feature(actions.replace_member),
+    "retire-site": Feature(actions.retire_site),
+    "offline-install": Feature(actions.install_offline),
+    "first-publish": Feature(actions.publish_at_first_start),
+    "add-capture": Feature(actions.add_capture),
+    "move-capture": Feature(actions.move_capture),
+    "delete-capture": Feature(actions.delete_capture),
+    "rights": Feature(actions.change_rights),
+    "replay": Feature(actions.replay),
+    "deploy": Feature(actions.deploy),
+    "unsubscribe": Feature(actions.unsubscribe, rules=("no-false-loss",)),
+    "stale-clock": Feature(actions.set_stale_clock, rules=("true-age",)),
+    "groups": Feature(workloads.groups),
+    "raising": Feature(workloads.raising_handlers),
+    "retention": Feature(workloads.retention),
+    "neighbours": Feature(workloads.neighbours, rules=("independent-readers", "prompt-acceptance")),
+    "one-copy": Feature(workloads.one_copy, rules=("prompt-acceptance",)),
+    "laptop": Feature(workloads.laptop, rules=("prompt-acceptance",)),
+    "large-backlog": Feature(workloads.large_backlog),
+    "many-losses": Feature(workloads.many_losses, rules=("counted-losses",)),
+    "returning-uplink": Feature(workloads.returning_uplink, ("leaves",), ("prompt-acceptance",)),
+    "alarm": Feature(workloads.alarm),
+    "seldom-together": Feature(workloads.seldom_together, ("equals",), ("any-holder",)),
+    "site-traffic": Feature(workloads.site_traffic, ("leaves", "nat")),
+    "mesh": Feature(workloads.mesh, ("crowd",)),
+    "bridge": Feature(workloads.bridge),
+    # These come last, because they change what the others have added.
+    "many-topics": Feature(workloads.many_topics),
+    "mqtt3": Feature(workloads.mqtt3),
+}
+NAMES = (*FEATURES, *RULES)
+PASSED = tuple(each for each in NAMES if each not in NOT_PASSED)
+assert set(NOT_PASSED) <= set(NAMES)
+
+
+def rules_of(plan):
+    return {each for each in RULES if each in PASSED or each in plan.options}
+
+
+def featured_plan_of(seed, wanted=(), allowed=PASSED, topologies=None):
+    """Draw a plan with the ``wanted`` features, or else with up to two of the ``allowed`` ones."""
+    names = [each for each in wanted if each in FEATURES]
+    if not names and not topologies:
+        # Each has its own rank, so that allowing one more changes few seeds.
+        ranked = sorted(FEATURES.keys() & set(allowed), key=lambda name: Random(f"rank {name} {seed}").random())
+        names = ranked[: Random(f"features {seed}").choice([0, 1, 1, 2, 2])]
+        if not _topologies_for(names):
+            names.pop()
+    if not (topologies := topologies or _topologies_for(names)):
+        raise ValueError(f"no topology fits all of {', '.join(names)}")
+    draft = Draft(plan_of(seed, topologies=topologies))
+    for name, feature in FEATURES.items():
+        if name in names:
+            draft.rng = Random(f"{name} {seed}")
+            feature.add_to(draft)
+            draft.add_options(name, *feature.rules)
+    draft.add_options(*(each for each in RULES if each in NOT_PASSED and each in (*wanted, *allowed)))
+    return draft.plan
+
+
+def _topologies_for(names):
+    first, *others = [FEATURES[name].topologies for name in names] or [TOPOLOGIES]
+    return [each for each in first if all(each in other for other in others)]
+
+
+def plans_having(seeds, words, wanted=(), allowed=PASSED):
+    """Yield the plans of those seeds that have all the words among their features. ``kill,stop`` stands for either."""
+    large = [each for each in LARGE_TOPOLOGIES if each in ",".join(words).split(",")]
+    for plan in (featured_plan_of(seed, wanted, allowed, large) for seed in seeds):
+        if all(plan.features.intersection(each.split(",")) for each in words):
+            yield plan
