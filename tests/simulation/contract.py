@@ -34,6 +34,8 @@ _IN_TRANSIT_BYTES = 4_000_000
 """How much of another client's backlog may be ahead of a message in the windows of its links."""
 _WORKER_JOBS, _SITE_JOBS = 32, 500
 """What a worker of a shared subscription may hold, and what its site may hold for it."""
+_UNSTATED_JOBS = 1_024
+"""What a worker without a Receive Maximum may hold."""
 
 
 class Breach(NamedTuple):
@@ -320,6 +322,7 @@ class _Judge:
                     ):
                         waiting.append(message)
             room = sum(_WORKER_JOBS if each.machine == idle.machine else _SITE_JOBS for each in group if each != idle)
+            room += sum(_UNSTATED_JOBS for each in group if each != idle and each.mqtt_version < 5)
             if idle.kind == "group" and fault.step.kind in ("stop", "kill", "power-cut", "partition"):
                 room = 0 if fault.ended_s - fault.began_s > 2 * HEALING_S else room  # a dead worker's jobs move
             if len(waiting) > room:

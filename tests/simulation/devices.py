@@ -36,7 +36,7 @@ class MqttUser(User):
     async def _greet(self):
         """Connect as a client, and return whether the broker has its session."""
         actor = self.actor
-        options = {"password": self.password, "version": actor.mqtt_version}
+        options = {"password": self.password, "version": actor.mqtt_version, "properties": _RECEIVE_MAXIMUM}
         if actor.kind != "shared":  # a worker's session ends with its connection, so that others get its jobs
             options |= {"clean": False, "properties": _NEVER_EXPIRES + _RECEIVE_MAXIMUM}
         if actor.kind == "mqtt-device":
