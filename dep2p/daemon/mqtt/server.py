@@ -277,6 +277,8 @@ class MqttServer:
             stream, name = await open_transport(socket, context, self._origins if "websocket" in kind else None)
         except trio.BrokenResourceError as error:
             cause = str(error.__cause__ or error)
+            if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+                self.counts["logins_refused"] += 1
             self._log_line("refusals", f"the MQTT client {address!r} failed the handshake of mqtt.{kind}: {cause!r}")
             raise
         return stream, USER_PREFIX + name if name and self._config.tls_client_is_user else ""
@@ -322,6 +324,8 @@ class MqttServer:
         elif reason is not ReasonCode.ADMINISTRATIVE_ACTION:
             # Any stranger can cause the second, so `check` does not show it.
             self.counts["packets_refused" if was_accepted else "connections_denied"] += 1
+            if not was_accepted and reason in (ReasonCode.BAD_PASSWORD, ReasonCode.NOT_AUTHORIZED):
+                self.counts["logins_refused"] += 1
 
     def _log(self, client: str, error: MqttError, kind: str = "errors") -> None:
         self._log_line(kind, f"the MQTT client {client!r} got {error.reason.name!r}: {str(error)!r}")

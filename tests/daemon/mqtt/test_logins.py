@@ -8,7 +8,9 @@ import pytest
 import trio
 
 from dep2p.config.mqtt import MqttConfig
+from dep2p.daemon.api.monitor.drops import drop_findings
 from dep2p.daemon.mqtt.logins import MqttLogins
+from dep2p.daemon.recent_counts import CountKey, Rise
 from dep2p.errors import ConfigError
 from dep2p.protocols.mqtt.acl import AclFile
 from dep2p.protocols.mqtt.topics import native_name
@@ -41,6 +43,15 @@ async def test_each_login_is_checked_and_logged_without_its_password(autojump_cl
     assert "'id at client:1, user ha' has connected" in caplog.text
     assert r"user no\nbody' got 'NOT_AUTHORIZED'" in caplog.text
     assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize(("tries", "findings"), [(3, 0), (20, 1)])
+async def test_many_refused_logins_are_a_finding(autojump_clock, files, tries, findings):
+    async with open_sites(**files) as (site,):
+        for _ in range(tries):
+            await (await site.connect(user="nobody", password="pw")).drop()
+        rise = Rise(amount=site.server.counts["logins_refused"], minutes=frozenset({0}))
+    assert len(list(drop_findings({CountKey("mqtt_logins_refused", ""): rise}))) == findings
 
 
 async def test_wrong_passwords_slow_down_only_their_user_at_their_host(autojump_clock, files):

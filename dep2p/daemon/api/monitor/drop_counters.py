@@ -5,7 +5,8 @@ A counter is named as in `Node.counters`, with these further prefixes: ``control
 producers and consumers. ``*`` stands for any text. A counter that matches both groups is shown.
 
 Show a counter when this node loses or holds up the work of members or of local programs, and its operator can change
-that. Do not show one that a stranger can raise at will, or that rises in ordinary operation.
+that. Do not show one that a stranger can raise at will, or that rises in ordinary operation. Refused logins are
+the exception, because a site's own devices look like strangers once their logins are missing.
 tests/daemon/api/test_drop_counters.py fails when the source has a counter that is in neither group.
 """
 
@@ -30,6 +31,8 @@ class ShownCounters(Struct, frozen=True):
     """The remedy, with the setting of the limit if it has one."""
     only_if_lasting: bool = False
     """True where a short burst is ordinary: the finding needs a rise in several minutes."""
+    rise_min: int = 1
+    """A smaller rise is ordinary, such as a mistyped password."""
 
 
 SHOWN: Final = (
@@ -552,6 +555,12 @@ SHOWN: Final = (
         "mqtt_site_lookups_full", "refusals", "log",
         "This leaf may not know all MQTT sites, because a hub without a listener names only 32",
         "Start its hub with --mqtt.",
+    ),
+    ShownCounters(
+        "mqtt_logins_refused", "refusals", "log",
+        "Many logins of MQTT clients were refused",
+        "The log names each client and its address. Check their passwords, tokens or certificates, or block strangers.",
+        rise_min=20,
     ),
     ShownCounters(
         "mqtt_login_reloads_failed", "refusals", "log",

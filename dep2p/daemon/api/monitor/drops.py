@@ -50,6 +50,8 @@ def drop_findings(rises: Mapping[CountKey, Rise]) -> Iterator[Attention]:
         minutes = {minute for _, rise in found for minute in rise.minutes}
         if len(minutes) < (_LASTING_MINUTES if entry.only_if_lasting else 1):
             continue
+        if sum(rise.amount for _, rise in found) < entry.rise_min:
+            continue
         named = [
             f"{key.name} +{rise.amount:,}" + (f" in {key.queue}" if key.queue else "")
             for key, rise in found[:_COUNTERS_NAMED]
