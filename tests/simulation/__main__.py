@@ -111,9 +111,11 @@ def _with_place(record):
 
 def _run_many(plans, options):
     seeds_of, failed, total = defaultdict(list), 0, hashlib.sha256()
+    unreached = {name for plan in plans for name, _ in plan.bounds}
     for plan in plans:
         try:
             history = simulate(plan)
+            unreached -= history.reached_bounds
             digest, judged = history.digest(), _judged(history, options)
         except Exception as error:  # the other seeds still run
             traceback.print_exc()
@@ -126,6 +128,8 @@ def _run_many(plans, options):
             print(f"  {breach.kind}: {breach.text}", flush=True)
     for kind, seeds in sorted(seeds_of.items()):
         print(f"BREACH {len(seeds):4} x {kind}; seeds {' '.join(map(str, seeds[:8]))}")
+    if unreached:
+        print("Shrunk, but reached by no seed:", *sorted(unreached), sep="\n  ")
     print(f"{failed} of {len(plans)} seeds failed; {time.process_time() / len(plans):.1f} CPU seconds a seed")
     print(total.hexdigest()[:32])
     return 1 if failed else 0

@@ -203,7 +203,11 @@ class Excuses:
         is_brief = reader.kind in (*_SUBSCRIBERS, "shared") or reader.is_roaming
         events = [each for what in ("subscribed", "resumed", "interrupted") for each in self._events[reader.name, what]]
         if reader.kind == "shared":  # its session ends with the stop, which it notices only after what it has buffered
-            stops = (each for each in self._during(-math.inf, kinds=["stop"]) if each.step.machine == reader.machine)
+            stops = (
+                each
+                for each in self._during(-math.inf, kinds=["stop", "upgrade", "restore"])
+                if each.step.machine == reader.machine
+            )
             events += [Event(each.began_s, reader.name, "interrupted") for each in stops]
         left_s = -math.inf
         for event in sorted(events, key=lambda each: each.at_s):

@@ -63,10 +63,12 @@ class Faults:
                 shutil.rmtree(copy)
         else:
             silently = {"is_silent": True} if step.kind == "power-cut" else {}
-            await world.stop_node(number, kill=step.kind != "stop", **silently)
+            await world.stop_node(number, kill=step.kind not in ("stop", "upgrade"), **silently)
             await trio.sleep(step.lasts_s)
         if step.kind == "absence":
             await world.skip(step.amount, 2 + math.ceil(step.amount / (8 * HOUR_S)))
+        if step.kind == "upgrade":
+            world.old_machines.discard(number)
         await world.start_node(number)
 
     def _impaired(self, step):

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-from tests.simulation import actions, workloads
+from tests.simulation import actions, bounds, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
@@ -92,6 +92,9 @@ FEATURES = {
     # These come last, because they change what the others have added.
     "many-topics": Feature(workloads.many_topics),
     "mqtt3": Feature(workloads.mqtt3),
+    "old-members": Feature(workloads.old_members),
+    "small-batches": Feature(bounds.shrink_pacing),
+    "short-memories": Feature(bounds.shrink_deciding),
 }
 NAMES = (*FEATURES, *RULES)
 PASSED = tuple(each for each in NAMES if each not in NOT_PASSED)
@@ -99,6 +102,8 @@ assert set(NOT_PASSED) <= set(NAMES)
 
 
 def rules_of(plan):
+    if plan.old_machines:  # they have the guarantees of their own release
+        return set()
     return {each for each in RULES if each in PASSED or each in plan.options}
 
 
@@ -109,8 +114,8 @@ def featured_plan_of(seed, wanted=(), allowed=PASSED, topologies=None):
         # Each has its own rank, so that allowing one more changes few seeds.
         ranked = sorted(FEATURES.keys() & set(allowed), key=lambda name: Random(f"rank {name} {seed}").random())
         names = ranked[: Random(f"features {seed}").choice([0, 1, 1, 2, 2])]
-        if not _topologies_for(names):
-            names.pop()
+        if "old-members" in names or not _topologies_for(names):
+            del names[1:]
     if not (topologies := topologies or _topologies_for(names)):
         raise ValueError(f"no topology fits all of {', '.join(names)}")
     draft = Draft(plan_of(seed, topologies=topologies))

@@ -43,6 +43,7 @@ class History:
         self.plan = plan
         self.events: list[Event] = []
         self.faults: list[Fault] = []
+        self.reached_bounds = set()
         self.folder = None
         """The folder of the machines. Its name differs between runs, so texts leave it out."""
         self._echo = echo

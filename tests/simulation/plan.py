@@ -34,7 +34,7 @@ ACTOR_FAULTS = ("crash", "stuck")
 FAULTS = (*PROCESS_FAULTS, *NETWORK_FAULTS, *ACTOR_FAULTS, "full-disk", "clock", "removal")
 ROLLBACKS = ("snapshot", "restore")
 DEPARTURES = ("removal", "retire")
-DAEMON_STEPS = (*PROCESS_FAULTS, "restore", "install", "replace", "retire")
+DAEMON_STEPS = (*PROCESS_FAULTS, "restore", "install", "replace", "retire", "upgrade")
 """The steps that start, pause or stop a daemon."""
 TWISTS = ("only-leaves", "hub-listeners", "sleeper", "roaming", "late", "unplug", "overflow")
 """The features that `plan_of` adds to a basic plan."""
@@ -141,6 +141,10 @@ class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     senders: tuple[Actor, ...] = ()
     readers: tuple[Actor, ...] = ()
     steps: tuple[Step, ...] = ()
+    bounds: tuple[tuple[str, int | float], ...] = ()
+    """The constants of bounds.py that are shrunk, with their values."""
+    old_machines: tuple[int, ...] = ()
+    """The machines that run the previous release, until a step ``upgrade``."""
 
     @property
     def actors(self):
@@ -206,7 +210,10 @@ class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
 
     def __str__(self):
         head = f"{self.topology}: {self.machines} machines, {self.hubs} hubs, latency {self.latency_s} s"
-        return "\n  ".join(map(str, [", ".join([head, *self.options]), *self.actors.values(), *self.steps]))
+        if self.old_machines:
+            head += f", the previous release on {list(self.old_machines)}"
+        bounds = [f"{name} = {value:g}" for name, value in self.bounds]
+        return "\n  ".join(map(str, [", ".join([head, *self.options]), *bounds, *self.actors.values(), *self.steps]))
 
 
 def plan_of(seed, faults=FAULTS, topologies=TOPOLOGIES):

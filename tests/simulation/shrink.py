@@ -25,6 +25,9 @@ def shrink(plan, still_fails, runs_max):
             attempt(_without(plan, steps[start : start + size]))
     for option in ("sealed", "small-limits"):
         attempt(replace(plan, options=tuple(each for each in plan.options if each != option)))
+    for bound in plan.bounds:
+        attempt(replace(plan, bounds=tuple(each for each in plan.bounds if each != bound)))
+    attempt(replace(plan, old_machines=()))
     attempt(replace(plan, topology="equals", hubs=plan.machines))
     for step in plan.steps:
         if step.kind == "send":

@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.simulation.bounds import DECIDING, PACING, names_in, value_of
 from tests.simulation.contract import breaches_of
 from tests.simulation.features import FEATURES, NAMES, NOT_PASSED, PASSED, featured_plan_of
+from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.plan_files import read_plan, write_plan
 from tests.simulation.virtual import simulate
 
@@ -30,3 +32,19 @@ def test_a_plan_with_any_features_is_whole_and_survives_its_file(tmp_path):
         assert all(each.machine < plan.machines and each.actor in ("", *plan.actors) for each in plan.steps)
         write_plan(plan, tmp_path / "plan.json")
         assert read_plan(tmp_path / "plan.json") == plan
+
+
+def test_every_declared_bound_exists():
+    assert all(value_of(name) > 0 for name in names_in(PACING, DECIDING))
+    with pytest.raises(LookupError, match="rename or delete it"):
+        value_of("delivery:NO_SUCH_MAX")
+
+
+@pytest.mark.parametrize(("items", "is_reached"), [(2, True), (500, False)])
+def test_a_run_reports_a_shrunk_bound_only_if_it_reaches_it_and_then_restores_it(items, is_reached):
+    name = "protocols.mqtt.routing:_CACHED_MAX"
+    usual, steps = value_of(name), (Step(0, "send", 0, "s", count=10),)
+    actors = {"senders": (Actor("s", "mqtt1", 0, "topic", topics=10),), "readers": (Actor("r", "mqtt1", 0, "topic"),)}
+    history = simulate(Plan(0, machines=1, steps=steps, bounds=((name, items),), **actors))
+    assert (name in history.reached_bounds) == is_reached
+    assert value_of(name) is usual

@@ -31,9 +31,11 @@ from dep2p.daemon.settings import gossip_params
 from dep2p.embedded.links import TaskLink
 from dep2p.protocols.rights.sealing import SealedNames
 from dep2p.testing.virtual_time import VirtualClocks, machine, on_machine
+from tests.simulation.bounds import shrunk
 from tests.simulation.history import History
 from tests.simulation.network import PlannedHost, PlannedNetwork
 from tests.simulation.operator import RECENT_MINUTES, Operator
+from tests.simulation.previous_release import PACKAGE, previous_daemon
 
 _TURNS_PER_MS = 1_000
 _DISK_BYTES = 10**11
@@ -47,15 +49,21 @@ def simulate(plan, echo=None, traces=None):
         async with trio.open_nursery() as nursery:
             world = VirtualWorld(history, root, nursery, clocks)
             world.traces = traces
-            recent = patch("dep2p.daemon.recent_counts.WINDOW_MINUTES", RECENT_MINUTES)
             bridges = patch("trio.open_tcp_stream", world.dial_broker)
-            with recent, bridges, world.disks.installed(), _ErrorLog(history).installed():
+            with bridges, world.disks.installed(), _ErrorLog(history).installed():
                 await Operator(world, history).run()
             nursery.cancel_scope.cancel()
 
+    packages = ["dep2p"]
+    if plan.old_machines:
+        previous_daemon()
+        packages.append(PACKAGE)
     gc.disable()  # its finalizers start tasks, at moments that depend on earlier runs
     try:
-        run_in_folder(main, plan.seed, clocks)
+        with shrunk(plan.bounds, history.reached_bounds), contextlib.ExitStack() as patches:
+            for package in packages:
+                patches.enter_context(patch(f"{package}.daemon.recent_counts.WINDOW_MINUTES", RECENT_MINUTES))
+            run_in_folder(main, plan.seed, clocks)
     finally:
         gc.collect(0)
         gc.enable()
@@ -153,7 +161,7 @@ class _Daemon:
         self.host = PlannedHost(network, open_recorded_node(self._config), number, directory)
         self.scope, self.ended = trio.CancelScope(), trio.Event()
         self.control = None
-        self.closers = []
+        self._closers = []
 
     async def run(self, on_ready, traces):
         config, host = self._config, self.host
@@ -194,7 +202,7 @@ class _Daemon:
             self._nursery.cancel_scope.relative_deadline = 0.1
 
     def _accept(self, serve, close):
-        self.closers.append(close)
+        self._closers.append(close)
         with on_machine(self.host.number):
             self._nursery.start_soon(serve)
 
@@ -214,7 +222,7 @@ class _Daemon:
     def kill(self, *, is_silent):
         """Cut all connections first, so that nothing that its tasks do while they are cancelled has an effect."""
         self.control = None
-        for close in self.closers:
+        for close in self._closers:
             close()
         with on_machine(self.host.number):
             (self.host.vanish if is_silent else self.host.kill)()
@@ -239,6 +247,7 @@ class VirtualWorld:
         trio.lowlevel.add_instrument(self._scheduler)
         self.network = PlannedNetwork(history.plan, self._scheduler.frozen)
         self.disks = _Disks(root)
+        self.old_machines = set(history.plan.old_machines)
         self._daemons = {}
         self._bridges = defaultdict(lambda: trio.open_memory_channel(0))
 
@@ -260,7 +269,8 @@ class VirtualWorld:
                 ready.set()
 
         with on_machine(number):
-            daemon = self._daemons[number] = _Daemon(self.network, number, self.root / str(number))
+            release = previous_daemon() if number in self.old_machines else _Daemon
+            daemon = self._daemons[number] = release(self.network, number, self.root / str(number))
             self._nursery.start_soon(run)
         await ready.wait()
         self.disks.apply(number)
@@ -324,7 +334,7 @@ class VirtualWorld:
     async def dial_broker(self, _host, _port):
         """Connect the calling machine's bridge to the actor that waits in `bridge_stream`."""
         ours, theirs = trio.testing.memory_stream_pair()
-        self._daemons[machine.get()].closers.append(ours.send_stream.close)
+        self._daemons[machine.get()]._closers.append(ours.send_stream.close)
         await self._bridges[machine.get()][0].send(theirs)
         return ours
 

@@ -161,6 +161,16 @@ def bridge(draft):
     draft.send_around(sender, at_s, 15)
 
 
+def old_members(draft):
+    """Some members run the previous release, and some of those are upgraded with their backlogs."""
+    rng, machines = draft.rng, range(draft.plan.machines)
+    draft.change(old_machines=tuple(sorted(rng.sample(machines, rng.randint(1, len(machines) - 1)))))
+    for machine in draft.plan.old_machines:
+        if rng.random() < 0.5:
+            draft.step(at_s := rng.uniform(3, 35), "upgrade", machine, 4)
+            draft.send_around(rng.choice(draft.plan.senders), at_s, 4)
+
+
 def many_topics(draft):
     """Each publisher spreads its messages over many topics."""
     source, target = draft.machines(2)

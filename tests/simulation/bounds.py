@@ -1,0 +1,134 @@
+"""The internal bounds and timers that a seed may shrink, so that ten messages meet a bound of a thousand.
+
+A row names a module below dep2p and some of its constants. A name that ends in _S is a timer. The module must read the
+constant when it needs it: a default argument or a derived constant keeps the old value, and shows as never reached.
+"""
+
+import contextlib
+import pkgutil
+import sys
+from random import Random
+
+PACING = {
+    "daemon.mqtt.cover": ("_PATTERNS_MAX", "_NAMES_MAX"),
+    "daemon.mqtt.links": ("_RETRY_UP_S", "_GATHER_S"),
+    "daemon.mqtt.window_commit": ("_WINDOW_MAX",),
+    "delivery.forwarding.hub": ("_CURSOR_S",),
+    "delivery.forwarding.leaf": ("_UPLOADS_MAX", "_DIRECT_S", "_PATIENCE_S"),
+    "delivery.frames": ("_DIRECT_ITEMS",),
+    "delivery.journal": ("_LAZY_S",),
+    "delivery.receive_link": ("_ACK_ITEMS", "_DURABLE_ACK_ITEMS", "_RESULTS_S", "_WANTED_MAX"),
+    "delivery.sender": ("_BATCH_ITEMS",),
+    "delivery.service": ("_HEADS_MAX", "_YIELD_ITEMS", "_IDLE_CHECK_S"),
+    "delivery.tail": ("PAGE_ITEMS",),
+    "protocols.mqtt.routing": ("_CACHED_MAX",),
+    "pubsub.access": ("_KEPT_MAX",),
+    "pubsub.capture.durable": ("_SAVE_INTERVAL_S",),
+    "pubsub.capture.history": ("_PAGE_ITEMS",),
+    "pubsub.capture.repair": ("INTERVAL_S",),
+    "pubsub.joined_topics": ("_MATCHED_MAX",),
+    "pubsub.retained.exchange": ("_COMPARE_S",),
+    "pubsub.retained.value_copy": ("PAGE_ITEMS",),
+    "pubsub.subscription": ("_BATCH_ITEMS_MAX",),
+}
+"""Batches, pages, caches and intervals. They should decide only how fast messages travel."""
+DECIDING = {
+    "daemon.mqtt.client_order": ("_IN_GOSSIP_S", "_WAIT_S", "_OVERTAKEN_MAX"),
+    "daemon.mqtt.headers": ("_TAGGED_SITES_MAX",),
+    "daemon.mqtt.interest_wait": ("_TIMEOUT_S",),
+    "daemon.mqtt.lane_reader": ("_STUCK_S", "_RECENT_MAX"),
+    "daemon.mqtt.late_values": ("_WAIT_S", "_LAG_S", "_LIVE_MAX", "_TOPICS_MAX"),
+    "daemon.mqtt.links": ("_SILENT_S", "_WITHDRAWN_S"),
+    "daemon.mqtt.winning_values": ("_QUIET_S", "_VALUE_LAG_S", "_TOPICS_MAX"),
+    "delivery.gaps": ("_TOPICS_MAX",),
+    "delivery.programs": ("_REMEMBERED_MAX", "_ENDED_MAX"),
+    "delivery.readers": ("_PAUSE_S",),
+    "delivery.record_entry": ("_SENT_TO_MAX",),
+    "delivery.sender": ("RESTART_S", "_LAST_DIAL_S"),
+    "gossipsub.absent_subscribers": ("_PEERS_MAX", "_NAMES_MAX"),
+    "protocols.capture.position": ("_GAPS_MAX", "_HOLES_MAX", "_AUTHORS_WITH_HOLES_MAX"),
+    "protocols.delivery.sender": ("_SUSPENDED_S",),
+    "protocols.mqtt.failover": ("_NEWS_S", "_PLACES_MAX", "_LEFT_NAMES_MAX"),
+    "protocols.mqtt.job_copies": ("_PAST_MAX", "_KEPT_HERE_MAX", "_REFUSED_MAX"),
+    "protocols.mqtt.site": ("_RELEASED_MAX",),
+    "protocols.mqtt.waiting_jobs": ("_RETURN_S",),
+    "pubsub.capture.chain": ("_TOPICS_MAX", "_STORED_MAX"),
+    "pubsub.capture.reader": ("_OVERLAP_S", "_CROSSED_S", "_OTHER_LANE_S"),
+    "pubsub.logged": ("MARKS_MAX",),
+    "pubsub.retained.reading": ("_SETTLE_S",),
+    "pubsub.topic_groups": ("_WITHDRAWAL_S", "_SILENT_DEATH_S", "CONNECTED_READERS_MAX"),
+}
+"""What a node remembers, and how long it waits before it concludes. They can decide a loss, a repeat or an order."""
+
+
+def names_in(*tables):
+    return [f"{module}:{name}" for table in tables for module, names in table.items() for name in names]
+
+
+def value_of(name):
+    try:
+        return pkgutil.resolve_name(f"dep2p.{name}")
+    except (ImportError, AttributeError):
+        raise LookupError(f"dep2p.{name} is gone: rename or delete it in tests/simulation/bounds.py") from None
+
+
+def shrink_pacing(draft):
+    """Batches, pages and caches are tiny, and intervals short."""
+    _shrink(draft, PACING)
+
+
+def shrink_deciding(draft):
+    """Nodes remember little, and conclude early."""
+    _shrink(draft, DECIDING)
+
+
+def _shrink(draft, table):
+    for name in names_in(table):
+        rng = Random(f"{name} {draft.plan.seed}")  # another row changes nothing for this one
+        if rng.random() < 0.4:
+            value = value_of(name) / rng.choice([3, 10]) if name.endswith("_S") else rng.choice([1, 2, 3, 8])
+            draft.change(bounds=(*draft.plan.bounds, (name, min(value, value_of(name)))))
+
+
+def _watched(name, value, reached):
+    """Return a number that notes when it is reached: a timer when it is used, a bound when it meets its own value."""
+    kind = float if name.endswith("_S") else int
+
+    def noting(method):
+        def call(_self, other):
+            if kind is float or (isinstance(other, int) and other >= value):
+                reached.add(name)
+            return getattr(kind(value), method)(other)
+
+        return call
+
+    methods = ["__lt__", "__le__", "__gt__", "__ge__", "__eq__", "__sub__", "__rsub__", "__rmod__"]
+    if kind is float:
+        methods += ["__add__", "__radd__", "__mul__", "__rmul__"]
+    return type("Watched", (kind,), {each: noting(each) for each in methods} | {"__hash__": kind.__hash__})(value)
+
+
+def _holders(module_name, constant, value):
+    """Return the module of a constant, and those that have imported it."""
+    home = sys.modules[f"dep2p.{module_name}"]
+    if constant.startswith("_"):
+        return [home]
+    modules = [module for name, module in list(sys.modules.items()) if name.startswith("dep2p.")]
+    return [each for each in modules if vars(each).get(constant) is value]
+
+
+@contextlib.contextmanager
+def shrunk(bounds, reached):
+    """Set a plan's bounds for the block, and add the names of those that it reaches to a set."""
+
+    def exchange(name, old, new):
+        module_name, constant = name.split(":")
+        for module in _holders(module_name, constant, old):
+            setattr(module, constant, new)
+
+    with contextlib.ExitStack() as undo:
+        for name, value in bounds:
+            usual, small = value_of(name), _watched(name, value, reached)
+            exchange(name, usual, small)
+            undo.callback(exchange, name, small, usual)  # also in the modules that are imported meanwhile
+        yield

@@ -1,0 +1,47 @@
+"""The daemon of the previous release, in this process. Its source is imported under another package name."""
+
+import contextlib
+import re
+import sys
+import tempfile
+import zlib
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+
+from bench.upgrade.releases import PREVIOUS_RELEASE, THIS_TREE, export_commit
+
+PACKAGE = "dep2p_previous"
+_SHARED = r"(?!\.(?:base\.seams|errors|host\.interface|testing)\b)"
+"""Both releases run on one simulated machine and network, so they share the modules through which they meet these."""
+_IMPORT = re.compile(rf'(^\s*from |import_module\(f?")dep2p\b{_SHARED}', re.MULTILINE)
+_MODULE_NAME = re.compile(rf'(")dep2p\b{_SHARED}')
+
+
+@cache
+def previous_daemon():
+    """Return that release's counterpart of `virtual._Daemon`."""
+    folder = THIS_TREE / "build" / "simulation" / f"{PREVIOUS_RELEASE}-{zlib.crc32(Path(__file__).read_bytes()):x}"
+    if not folder.exists():
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
+            tree = export_commit(PREVIOUS_RELEASE, Path(temporary) / "tree")
+            _rename_package(tree)
+            with contextlib.suppress(OSError):  # another process was faster
+                tree.rename(folder)
+    sys.path.append(str(folder))
+    try:
+        import_module(PACKAGE)
+    finally:
+        sys.path.remove(str(folder))
+    return import_module(f"{PACKAGE}.simulated")._Daemon
+
+
+def _rename_package(tree):
+    package = (tree / "dep2p").rename(tree / PACKAGE)
+    (tree / "tests/simulation/virtual.py").rename(package / "simulated.py")
+    for folder in (package, tree / "protocols", tree / "gossipsub"):
+        for path in folder.rglob("*.py"):
+            pattern = _MODULE_NAME if path.parent.name in ("loading", "aliases") else None
+            text = _IMPORT.sub(rf"\1{PACKAGE}", path.read_text())
+            path.write_text(pattern.sub(rf"\1{PACKAGE}", text) if pattern else text)
