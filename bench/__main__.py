@@ -25,7 +25,6 @@ from bench.harness.environment import describe
 from bench.harness.processes import UnfinishedRunError, WorkerError
 from bench.harness.report import Report, Result
 from bench.history.daemons import history
-from bench.history.fleet_daemons import fleet
 from bench.history.repair import repair
 from bench.hostile.benchmark import SCENARIOS, hostile
 from bench.log.benchmark import log
@@ -60,7 +59,6 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "subjects": (subjects, "one pattern over 10, 1,000 and 100,000 topics, against nats-py"),
     "last-values": (last_values, "the last values of 10,000 topics for a late joiner, against mosquitto"),
     "repair": (repair, "finding 100 missing messages among 100,000 and a million; filling an empty copy"),
-    "fleet": (fleet, "ten daemons, two of which capture, killed and partitioned for ten minutes"),
     "devices": (devices, "two hubs and 1,000 leaves behind one NAT: idle bytes, loss, recovery, against mosquitto"),
     "thin": (thin, "a leaf's bytes for a reading and for waking, against MQTT over TLS; an alarm behind an upload"),
     "mqtt": (mqtt, "MQTT clients on one daemon and on two sites, and 10,000 idle ones, against mosquitto"),

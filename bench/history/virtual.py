@@ -5,10 +5,12 @@ import itertools
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
+from random import Random
 from typing import TypeVar
 
 import trio
 
+from bench.harness.processes import WorkerError
 from bench.harness.virtual_time import run_in_folder
 from bench.history.checker import Event, History
 from bench.history.program import LEASE_S, Program
@@ -190,6 +192,15 @@ class VirtualDriver:
         transport = Transport(None, "embedded:0", None, None, bounds, lambda _, timeout_s: TaskLink(connect, timeout_s))
         transport.watch = DaemonWatch(f"node {node}", bounds)
         return transport
+
+
+async def start_with_key(driver: VirtualDriver, node: int, rng: Random) -> None:
+    """Start a node. A new one gets a key that follows from the seed. Raises WorkerError."""
+    if not (directory := driver.root / str(node)).exists():
+        directory.mkdir(mode=0o700)
+        Identity(rng.randbytes(32)).save(directory / "node.key")
+    if refusal := await driver.start_node(node):
+        raise WorkerError(f"node {node} does not start: {refusal}")
 
 
 def simulate(seed: int, body: Callable[[VirtualDriver], Awaitable[T]]) -> T:

@@ -142,6 +142,8 @@ class _Judge:
             return False
         if reader.machine in machines and reader.kind not in (*COMPETING, "durable"):
             machines = [reader.machine]
+        elif self._actors[message[0]].wait_for != "all":  # it promises nothing for this reader
+            return False
         return all((message, each) in self._acknowledged for each in machines)
 
     def _losses(self, group):

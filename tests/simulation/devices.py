@@ -23,7 +23,6 @@ class MqttUser(User):
 
     password = None
     _streams = ()
-    _connections = 0
 
     @property
     def _qos(self):
@@ -76,8 +75,7 @@ class MqttUser(User):
     @asynccontextmanager
     async def _connection(self):
         """The broker does not notice a short crash, as after a drop of Wi-Fi, so the next connection takes over."""
-        site = self.actor.machines[self._connections % len(self.actor.machines)]
-        self._connections += 1
+        site = self._next_machine()
         opening = self._world.bridge_stream if self.actor.is_bridged else self._world.mqtt_stream
         self._streams = [*self._streams, await opening(site)]
         try:

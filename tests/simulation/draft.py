@@ -69,6 +69,9 @@ class Draft:
         return self.sender(kind, machine, self.channel(), ttl_s=30 * DAY_S if kind == "publish" else None)
 
     def reader(self, kind, machine, sender, **traits):
+        """The programs of half of the channels subscribe without a wildcard, which the product handles apart."""
+        if kind in ("program", "group") and Random(f"{sender.channel} {self.plan.seed}").random() < 0.5:
+            traits["only_topic"] = sender.address
         number = sum(each.name.startswith("r") for each in self.plan.readers)
         actor = Actor(f"r{number}", kind, machine, sender.channel, sender.peer, **traits)
         self.change(readers=(*self.plan.readers, actor))

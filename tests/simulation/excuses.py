@@ -72,7 +72,7 @@ class Excuses:
         return self._stores(group) or [each.machine for each in group]
 
     def machines(self, sender, group):
-        return {sender.machine, *self.receivers(group), *(each.machine for each in group)}
+        return {sender.machine, *self.receivers(group), *(number for each in group for number in each.machines)}
 
     def _path(self, sender, group):
         ahead = ((each.name, "stuck") for each in self._other_handlers(sender))
@@ -356,7 +356,7 @@ class Excuses:
         if reader.is_mqtt and self._crashed_while_full(reader.machines, first, second):
             return True
         machines = self.machines(sender, (reader,))
-        if reader.is_roaming:  # it has moved before its sites could tell each other
+        if reader.is_mqtt and reader.is_roaming:  # it has moved before its sites could tell each other
             until_s = min(second.at_s, self.paths.due_s(machines, first.at_s))
             return any(first.at_s <= each.at_s <= until_s for each in self._events[reader.name, "interrupted"])
         if reader.kind == "capture" or sender.kind == reader.kind == "mqtt2":

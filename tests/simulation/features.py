@@ -89,10 +89,11 @@ FEATURES = {
     "site-traffic": Feature(workloads.site_traffic, ("leaves", "nat")),
     "mesh": Feature(workloads.mesh, ("crowd",)),
     "bridge": Feature(workloads.bridge),
-    # These come last, because they change what the others have added.
+    # These two change what the others have added.
     "many-topics": Feature(workloads.many_topics),
     "mqtt3": Feature(workloads.mqtt3),
     "old-members": Feature(workloads.old_members),
+    "moving-name": Feature(workloads.moving_name),
     "small-batches": Feature(bounds.shrink_pacing),
     "short-memories": Feature(bounds.shrink_deciding),
 }

@@ -57,7 +57,7 @@ class Fleet:
         if plan.is_site(number):
             lines.append(f'mqtt.listen = "127.0.0.1:{self._world.mqtt_port(number)}"')
         for client in plan.actors.values():
-            if client.is_roaming and number in client.machines:
+            if client.is_mqtt and client.is_roaming and number in client.machines:
                 lines.append(f"mqtt.failover_sites = {json.dumps([self.peers[each] for each in client.machines])}")
             if client.is_bridged and number == client.machine:
                 lines += ['mqtt.bridge = "broker.invalid:1883"', "mqtt.bridge_tls = false"]

@@ -55,9 +55,11 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     is_concurrent: bool = False
     """Whether a sending program starts a call before the previous one has returned."""
     is_roaming: bool = False
-    """Whether an MQTT client changes between its machine and its peer with each connection."""
+    """Whether an MQTT client or a durable name changes between its machine and its peer with each connection."""
     topics: int = 1
     """The number of topics that a publisher uses in turn."""
+    only_topic: str = ""
+    """The topic to which a program subscribes, instead of its channel's pattern."""
     wait_for: int | str = "all"
     mqtt_version: int = 5
     is_bridged: bool = False

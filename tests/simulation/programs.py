@@ -27,10 +27,10 @@ class User:
         self.unfinished = 0
         """The messages that it was told to send, and whose calls have not returned."""
         self._orders, self._sizes = trio.open_memory_channel(math.inf)
-        self._number = 0
+        self._number = self._connections = 0
         self._life = trio.CancelScope()
         self._back_s = self._stuck_until_s = -math.inf
-        self._pattern = f"data.{actor.channel}.*"
+        self._pattern = actor.only_topic or f"data.{actor.channel}.*"
 
     @property
     def is_busy(self):
@@ -65,6 +65,10 @@ class User:
             self.note("interrupted", detail=reason)
             pause_s = min(2 * pause_s, 4) if trio.current_time() < began_s + 1 else 0.25
             await trio.sleep(pause_s)
+
+    def _next_machine(self):
+        self._connections += 1
+        return self.actor.machines[(self._connections - 1) % len(self.actor.machines)]
 
     def _next(self, size):
         """Number a message, and return it with its body. Every third retained one removes the value."""
@@ -171,7 +175,7 @@ class ReadingProgram(User):
 
     async def _connect(self):
         actor = self.actor
-        async with self._world.client(actor.machine, self._life) as client:
+        async with self._world.client(self._next_machine(), self._life) as client:
             match actor.kind:
                 case _ if actor.is_raising:
                     await self._serve(client)

@@ -10,7 +10,13 @@ from tests.simulation.plan_files import read_plan, write_plan
 from tests.simulation.virtual import simulate
 
 
-@pytest.mark.parametrize(("name", "seed"), [(name, seed) for seed, name in enumerate(FEATURES) if name in PASSED])
+def cases():
+    for seed, name in enumerate(FEATURES):
+        if name in PASSED:
+            yield pytest.param(name, seed, marks=[pytest.mark.real] if name == "old-members" else [])  # it runs git
+
+
+@pytest.mark.parametrize(("name", "seed"), list(cases()))
 def test_a_feature_keeps_the_contract(name, seed):
     history = simulate(featured_plan_of(seed, [name]))
     assert breaches_of(history) == []

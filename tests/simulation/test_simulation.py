@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from bench.network.lab import why_not
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.topic_sender import DeliveryTopics
@@ -404,7 +405,13 @@ def test_shrinking_keeps_only_the_steps_that_matter():
 
 @pytest.mark.real
 @pytest.mark.timeout(400)
-async def test_real_daemons_keep_the_contract_through_a_kill(tmp_path):
+@pytest.mark.long_except("kill")
+@pytest.mark.parametrize(
+    "fault", [Step(0.03, "kill", 1), Step(0.03, "partition", 1, "", 40)], ids=lambda step: step.kind
+)
+async def test_real_daemons_keep_the_contract_through_a_fault(tmp_path, fault):
+    if fault.kind == "partition" and (reason := why_not()):
+        pytest.skip(reason)
     senders = (
         Actor("s0", "mqtt2", 0, "topic0"),
         Actor("s1", "send", 0, "direct1", 1),
@@ -416,7 +423,7 @@ async def test_real_daemons_keep_the_contract_through_a_kill(tmp_path):
         Actor("r2", "capture", 1, "topic2"),
     )
     before, during = ([Step(at_s, "send", 0, each.name, count=20) for each in senders] for at_s in (0.0, 0.2))
-    plan = Plan(0, hubs=2, senders=senders, readers=readers, steps=(*before, Step(0.03, "kill", 1), *during))
+    plan = Plan(0, hubs=2, senders=senders, readers=readers, steps=(*before, fault, *during))
     history = await run_on_daemons(plan, tmp_path)
     assert breaches_of(history) == []
     assert len({each.message for each in history.events if each.what == "got"}) == 3 * 41

@@ -37,6 +37,18 @@ def retention(draft):
     draft.send(sender, 0, at_s + 1, at_s + lasts_s / 2, at_s + lasts_s - 1)
 
 
+def moving_name(draft):
+    """A durable name of a topic with two copies crashes and returns on another machine, while a copy is away."""
+    sender, stores, (home, other) = draft.publisher(*draft.machines(1)), draft.machines(2), draft.machines(2)
+    for machine in stores:
+        draft.reader("capture", machine, sender)
+    reader, at_s = draft.reader("durable", home, sender), _outage(draft, stores[0], 15)
+    draft.alter(reader, is_roaming=True, peer=other)
+    for after_s in (draft.rng.uniform(0, 15), 30):
+        draft.step(at_s + after_s, "crash", reader, 1)
+    draft.send_around(sender, at_s, 15)
+
+
 def neighbours(draft):
     """Several readers share a node. One is stuck with more than its bound, and another reads a different topic."""
     (source, node), at_s = draft.machines(2), draft.moment_s()
@@ -180,6 +192,8 @@ def many_topics(draft):
     for each in draft.plan.senders:
         if each.channel.startswith("topic") and each.topics == 1 and not each.is_metered:
             draft.alter(each, topics=draft.rng.choice([2, 7, 40]))
+    for each in draft.plan.readers:
+        draft.alter(each, only_topic="")
 
 
 def mqtt3(draft):

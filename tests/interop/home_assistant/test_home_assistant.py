@@ -11,9 +11,9 @@ import pytest
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 
-from bench.mqtt.faults import start_site, start_sites
 from bench.network.daemons import wait_for
 from bench.network.lab import Lab, run_in, why_not
+from tests.interop.home_assistant.sites import start_site, start_sites
 
 HERE = Path(__file__).resolve().parent
 INSTALLED = HERE.parents[2] / "build/home-assistant"

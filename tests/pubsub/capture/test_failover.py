@@ -6,8 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from bench.history.fleet import start_with_key
-from bench.history.virtual import simulate
+from bench.history.virtual import simulate, start_with_key
 from dep2p import Realm
 from dep2p.protocols.capture.position import Position
 from dep2p.pubsub.capture.history import History

@@ -7,8 +7,7 @@ from random import Random
 import pytest
 import trio
 
-from bench.history.fleet import start_with_key
-from bench.history.virtual import simulate
+from bench.history.virtual import simulate, start_with_key
 from dep2p import DeliveryFailedError, Identity, InviteTerms, Limits, Node, NotCapturedError, Realm
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.protocols.queues.message import NewMessage
