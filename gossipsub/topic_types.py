@@ -11,7 +11,7 @@ from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import WrongTypeError, check_number, check_text
 from dep2p.base.encoding.bodies import BodyDecoder, BodyT, Payload, encode_message
 from dep2p.errors import InvalidBodyError
-from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted
+from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader, ReplyWanted
 from dep2p.types import AnswerOutcome, PeerId
 
 OnFull = Literal["drop_oldest", "drop_newest", "pause"]
@@ -70,6 +70,8 @@ def _check_known(options: AcknowledgementOptions) -> None:
         raise TypeError(f"publish does not accept {', '.join(sorted(unknown))}")
 
 
+_YEAR_3000_US = 32_503_680_000_000_000
+"""A later time would make some systems' date functions raise in the subscriber."""
 BUFFER_ITEMS = 65_536
 """The default limit on the messages that wait for a subscription."""
 BUFFER_BYTES = 33_554_432
@@ -95,6 +97,17 @@ class TopicMessage(Generic[BodyT]):
     """The author's headers, a read-only mapping; empty when it gave none. Its signature covers them."""
     received_at_s: float = field(default=0.0, compare=False)
     """When it arrived at the node, in seconds since 1970."""
+
+    @property
+    def published_at_s(self) -> float | None:
+        """When the author's node accepted it, in seconds since 1970, as the author has signed it.
+
+        Reliable publishes to captured topics and retained values have it, also when they come from history. For other
+        messages it is None: use ``received_at_s``.
+        """
+        own = self.headers.own
+        at_us = own.get(OwnHeader.PUBLISHED_US) or own.get(OwnHeader.RETAIN)
+        return at_us / 1e6 if type(at_us) is int and 0 < at_us < _YEAR_3000_US else None
 
     @property
     def is_retained(self) -> bool:
@@ -198,7 +211,7 @@ class HistoryGap(Lagged):
 
 @dataclass(frozen=True, slots=True)
 class CaughtUp(Lagged):
-    """In a subscription with ``retained``: all current values have been delivered. ``count`` is 0."""
+    """With ``retained`` or ``caught_up``: all current values, or all history, have been delivered. ``count`` is 0."""
 
 
 class HistoryOptions(TypedDict, total=False):
@@ -216,6 +229,8 @@ class HistoryOptions(TypedDict, total=False):
     else with all history. A message counts as handled when the loop asks for the next one, or leaves the block without
     an error.
     """
+    caught_up: bool
+    """Yield a :class:`CaughtUp` between the history and the live messages, and again after each reconnect."""
     retry_delay_s: float | None
     """Only for ``on_message`` with ``durable``: seconds after which a handler that raised gets its message again."""
 
@@ -234,7 +249,8 @@ class CatchUp(Struct, frozen=True):
     resume: str | None = None
     """The last bookmark of a reader that reconnects; empty at its first connection, and None if it keeps none."""
     starts_over: bool = False
-    """Whether that reader gets its ``last`` or ``since_s`` again, besides what it has missed."""
+    """Whether that reader gets its ``last`` again, besides what it has missed."""
+    reports_caught_up: bool = False
 
 
 RETAINED_ONLY = CatchUp(retained=True, is_live=False)
@@ -274,6 +290,8 @@ def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> 
         check_retain(True, None, public=public)
         return CatchUp(retained=True)
     if not last and since_s is None and durable is None:
+        if options.get("caught_up"):
+            raise ValueError("caught_up marks the end of history: add last, since or durable")
         return None
     if since_s is not None:
         check_number(since_s, "since_s")
@@ -291,7 +309,7 @@ def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> 
         raise ValueError("a group has no history: to share captured messages, consume a channel of the capturing queue")
     if public:
         raise ValueError("history needs a realm: the public network has no queues that capture topics")
-    return CatchUp(last, since_s, durable or "")
+    return CatchUp(last, since_s, durable or "", reports_caught_up=options.get("caught_up", False))
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,6 +91,9 @@ def subscribe(
             metavar="NAME",
         ),
     ] = None,
+    caught_up: Annotated[
+        bool, typer.Option("--caught-up", help="With --last, --since or --durable: say where the history ends.")
+    ] = False,
     realm: RealmOption = None,
     public: PublicOption = False,
 ) -> None:
@@ -103,7 +106,9 @@ def subscribe(
     since_s = None if since is None else parse_seconds(since, "--since")
     from dep2p.gossipsub.topic_types import HistoryOptions, catch_up_of
 
-    history = HistoryOptions(retained=retained or retained_only, last=last, since_s=since_s, durable=durable)
+    history = HistoryOptions(
+        retained=retained or retained_only, last=last, since_s=since_s, durable=durable, caught_up=caught_up
+    )
     try:
         catch_up_of(history, group=group, public=public)
     except ValueError as error:
@@ -230,7 +235,7 @@ def _report_caught_up(run: Invocation) -> None:
     if run.json:
         run.emit({"caught_up": True})
     else:
-        run.say("caught up with the retained values")
+        run.say("caught up: live messages follow")
 
 
 def _report_full(run: Invocation, topics: int, topics_max: int) -> None:
@@ -269,6 +274,8 @@ def _show(run: Invocation, message: "TopicMessage", number: int, dump: Path | No
             "received_from": message.received_from,
             "received_at_s": message.received_at_s,
         }
+        if message.published_at_s is not None:
+            fields["published_at_s"] = message.published_at_s
         if message.headers:
             fields["headers"] = headers_json(message.headers)
         if message.is_retained:

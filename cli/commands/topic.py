@@ -1,7 +1,7 @@
 """``dep2p topic``: the topics that this node is in, and their other peers."""
 
 import sys
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -14,6 +14,7 @@ from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
     from dep2p.api.control.replies import TopicPeers
+    from dep2p.client import Client
 
 
 def list_topics(run: Invocation) -> None:
@@ -50,9 +51,33 @@ def _print_peers(run: Invocation, found: "TopicPeers", name: Literal["peers", "m
         run.say(none)
 
 
-def peers(run: Invocation, topic: TopicArgument, realm: RealmOption = None, public: PublicOption = False) -> None:
+def peers(
+    run: Invocation,
+    topic: TopicArgument,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Keep running, and print + or - for each peer that comes or goes.")
+    ] = False,
+    realm: RealmOption = None,
+    public: PublicOption = False,
+) -> None:
     """Print the connected peers that are subscribed to a topic."""
-    _print_peers(run, _look(run, topic, realm, public), "peers", "no connected peer is subscribed")
+    if watch:
+        run.with_client(lambda client: _watch_peers(run, client, topic, realm, public))
+    else:
+        _print_peers(run, _look(run, topic, realm, public), "peers", "no connected peer is subscribed")
+
+
+async def _watch_peers(run: Invocation, client: "Client", topic: str, realm: str | None, public: bool) -> None:
+    before: frozenset[str] = frozenset()
+    async with client.watch_topic_peers(topic, realm=realm, public=public) as changes:
+        run.say(f"waiting for the peers of {topic!r} to change; press Ctrl-C to stop")
+        async for now in changes:
+            if run.json:
+                run.emit({"topic": topic, "peers": sorted(now)})
+            else:
+                for peer in sorted(before ^ now):
+                    run.print(f"{'-' if peer in before else '+'} {name_or_id(peer) if sys.stdout.isatty() else peer}")
+            before = now
 
 
 def mesh(run: Invocation, topic: TopicArgument, realm: RealmOption = None, public: PublicOption = False) -> None:

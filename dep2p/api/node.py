@@ -475,6 +475,16 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group)
         return self._subscribe(TopicChoice(topic, realm, public), reading, catch_up)
 
+    def watch_topic_peers(
+        self, topic: str, *, realm: RealmChoice = None, public: bool = False
+    ) -> AbstractAsyncContextManager[AsyncIterator[frozenset[PeerId]]]:
+        """Follow who reads a topic: yield the peers of :meth:`topic_peers` at once, and then after each change.
+
+        Each item is the whole set, which may be empty; changes within half a second can merge. A client also yields it
+        after its daemon has restarted. Raises NotInRealmError.
+        """
+        return self._watch_topic_peers(TopicChoice(topic, realm, public))
+
     def gather(
         self, topic: str, body: Payload, *, realm: RealmChoice = None, **options: Unpack[GatherOptions]
     ) -> AbstractAsyncContextManager[GatheringT]:
@@ -690,6 +700,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     def _subscribe(
         self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None
     ) -> AbstractAsyncContextManager[SubscriptionT]: ...
+
+    @abstractmethod
+    def _watch_topic_peers(self, at: TopicChoice) -> AbstractAsyncContextManager[AsyncIterator[frozenset[PeerId]]]: ...
 
     @abstractmethod
     def _gather(

@@ -59,6 +59,7 @@ from dep2p.api.control.replies import (
     ServiceSummary,
     TopicList,
     TopicPeers,
+    TopicPeersLine,
     TopicSummary,
     parse_reply,
 )
@@ -79,7 +80,15 @@ from dep2p.client.gathers import ClientGathering
 from dep2p.client.governance import ClientGovernance
 from dep2p.client.members import MEMBER_EVENT_TYPES, member_update_of
 from dep2p.client.messages import ClientStreamHandler, Incoming
-from dep2p.client.models import Event, FeedInterrupted, FeedResumed, NoticingEventStream, line_or_lag, realm_text
+from dep2p.client.models import (
+    Event,
+    EventStream,
+    FeedInterrupted,
+    FeedResumed,
+    NoticingEventStream,
+    line_or_lag,
+    realm_text,
+)
 from dep2p.client.opening import transport_to
 from dep2p.client.publish_buffer import PublishBuffer, buffered_message
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
@@ -726,6 +735,13 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
     async def topics(self) -> list[TopicSummary]:
         """List the joined topics with their counts: first those of all realms, then those of the public network."""
         return list((await self._transport.ask("GET", "/v1/topics", TopicList, timeout_s=LOOK_TIMEOUT_S)).topics)
+
+    @asynccontextmanager
+    async def _watch_topic_peers(self, at: TopicChoice) -> AsyncGenerator[AsyncIterator[frozenset[PeerId]], None]:
+        place = _place(at)
+        feed = FeedCall("GET", f"{place.path}/peers", f"peers of topic {at.topic!r}", loses=False, params=place.params)
+        async with opened_feed(self._transport, feed) as lines:
+            yield EventStream(lines, lambda line: frozenset(parse_reply(line, TopicPeersLine).peers))
 
     async def topic_peers(self, topic: str, *, realm: "RealmChoice" = None, public: bool = False) -> TopicPeers:
         """The neighbours that are in a topic, those in the mesh, and their scores.

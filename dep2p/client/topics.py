@@ -342,6 +342,7 @@ class ClientSubscription(BaseSubscription):
             params["group"] = group
         if catch_up is not None:
             params |= {"retained" if catch_up.is_live else "retained_only": "1"} if catch_up.retained else {}
+            params |= {"caught_up": "1"} if catch_up.reports_caught_up else {}
             params |= {"last": "1"} if catch_up.last else {}
             params |= {} if catch_up.since_s is None else {"since_ms": str(round(catch_up.since_s * 1_000))}
             params |= {"durable": catch_up.durable} if catch_up.durable else {}

@@ -859,6 +859,13 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
             for each in topic_summaries(pubsub, None if pubsub.realm_id is None else names.get(pubsub.realm_id, ""))
         ]
 
+    @asynccontextmanager
+    async def _watch_topic_peers(self, at: TopicChoice) -> AsyncGenerator[AsyncIterator[frozenset[PeerId]], None]:
+        from dep2p.node.topic_peer_watch import TopicPeerWatch
+
+        realm = at.realm if at.public else self.membership(at.realm).realm_id  # this node may join another meanwhile
+        yield TopicPeerWatch(lambda: self.topic_peers(at.topic, realm=realm, public=at.public))
+
     def topic_peers(self, topic: str, *, realm: RealmChoice = None, public: bool = False) -> TopicPeers:
         """The neighbours that are in a topic, those in the mesh, and their scores.
 

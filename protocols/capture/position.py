@@ -115,6 +115,8 @@ class Position(Struct):
     is_upgrading: bool = False
     """Whether dep2p 0.3 saved it or served a log, and repair has not covered all logs since. That release leaves
     nothing to confirm a repeat with, so the marks are trusted."""
+    holder: str = ""
+    """The member that last read under the durable name; empty if that is not known."""
 
     def __post_init__(self) -> None:
         if self.marks and not (self.runs or self.fingerprint):

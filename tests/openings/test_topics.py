@@ -1,5 +1,7 @@
 """Topics, subscriptions, reliable publishes and gathers."""
 
+import time
+
 import pytest
 import trio
 
@@ -193,3 +195,23 @@ async def test_durable_names_are_listed_reset_and_deleted(program):
     for call in (own.durables("unlogged"), own.reset_durable("unlogged", "a"), own.delete_durable("unlogged", "a")):
         with pytest.raises(ValueError, match="captures no topics"):
             await call
+
+
+@covers(Node="watch_topic_peers")
+async def test_the_readers_of_a_topic_are_followed(program, peer):
+    async with program.watch_topic_peers("room/peers") as changes:
+        assert await anext(changes) == set()
+        async with peer.subscribe("room/peers"):
+            assert await anext(changes) == {peer.peer_id}
+        assert await anext(changes) == set()
+
+
+@covers(Node="subscribe")
+async def test_history_has_its_authors_times_and_an_end(program, peer):
+    await peer.queues.of().create("said", {"capture": "said"})
+    await until_subscribed(program, "said")
+    await (await peer.publish_reliably("said", b"old")).wait()
+    async with program.subscribe("said", since_s=600, caught_up=True) as messages:
+        assert (await anext(messages)).published_at_s == pytest.approx(time.time(), abs=600)
+        assert await anext(messages) == CaughtUp(0)
+    await peer.queues.of().delete("said")

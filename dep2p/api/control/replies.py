@@ -588,10 +588,18 @@ class TopicLine(PayloadReply, frozen=True, kw_only=True):
     """For how long from now, at most."""
     retained: bool | UnsetType = UNSET
     """True for a stored value; not there for a live message."""
+    published_at_s: float | UnsetType = UNSET
+    """When the author's node accepted it, if the author has signed that."""
+
+
+class TopicPeersLine(Reply, frozen=True, kw_only=True):
+    """GET /v1/topics/{topic}/peers: all peers that read the topic now."""
+
+    peers: tuple[PeerId, ...]
 
 
 class CaughtUpLine(Reply, frozen=True, kw_only=True):
-    """GET /v1/topics/{topic}/messages with ``retained``: all current values have been sent."""
+    """GET /v1/topics/{topic}/messages with ``retained`` or ``caught_up``: the stored messages have been sent."""
 
     caught_up: bool
 

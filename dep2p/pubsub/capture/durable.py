@@ -18,6 +18,7 @@ from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.capture.wire import Save, Saved, SavedPosition, decode, encode
 from dep2p.pubsub.capture.sources import CaptureSource, Sources, ask_all
 from dep2p.storage.losses import OnLoss
+from dep2p.types import PeerId
 
 _logger = logging.getLogger("dep2p.pubsub")
 
@@ -73,6 +74,18 @@ class Durable:
         self._changed = trio.Event()
         self._has_failed = False
         self._removal_records = TokenBucket(1 / 60, burst=1)
+
+    def claim(self, own: PeerId) -> None:
+        """Note this member as the name's holder. The one before may be offline, and then gets no error."""
+        before, self._position.holder = self._position.holder, own
+        if before and before != own:
+            _logger.warning(
+                "this node takes over the durable name %r of %r from %s, and goes on after what that member has read; "
+                "if both need every message, give each a name of its own",
+                self._name,
+                self._topic,
+                one_line(before[:80]),
+            )
 
     def saved(self) -> SavedPosition:
         """Return the position as it is now."""

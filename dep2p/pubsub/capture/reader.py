@@ -144,6 +144,7 @@ class Reader:
         """The end of each log when the subscription began. Later messages are live, and none replaces another."""
         self._clock = CopyClock()
         self._last_until = 0
+        self._owes_caught_up = catch_up.reports_caught_up
         self._unanswered: set[CaptureSource] = set()
         """The sources that have failed since any was last opened."""
         self._marks_each = catch_up.resume is not None and not catch_up.starts_over
@@ -209,6 +210,7 @@ class Reader:
         self._durable = Durable(
             context.sources, self._catch_up, self._topic, context.counts, context.on_loss, own, found
         )
+        self._durable.claim(context.gate.rights.own)
         self._position = decode(self._durable.saved().position, Position)
 
     def _report_doubtful_start(self) -> None:
@@ -389,7 +391,8 @@ class Reader:
                 await trio.sleep(pause_s)
             await self._wait_for_room()
             last_until = end if position.wants_last else 0
-            wait_s = 0.0 if self._holes or position.wants_last or self._is_caught_up else WAIT_MAX_S
+            seeks_end = position.wants_last or self._is_caught_up or self._owes_caught_up
+            wait_s = 0.0 if self._holes or seeks_end else WAIT_MAX_S
             if position.wants_last and after >= last_until:
                 self._take(Step(log, after, live_since_s=opened_s - _OVERLAP_S))
                 continue
@@ -413,6 +416,7 @@ class Reader:
                     self._take(Step(log, after))
                 if after >= opened.end and not source.capture.is_last_only:
                     self._settle_doubts(log, page)
+                self._report_caught_up(is_at_end=page.is_end or after >= opened.end)
             if not is_complete or (self._holes and page.is_end):
                 for _behind, unasked, _since_s in self._holes.values():
                     unasked.discard(source)
@@ -421,6 +425,13 @@ class Reader:
             if self._name and wait_s and page.is_end and not page.rows and self._prefer_other(source):
                 self._is_caught_up = source.capture.is_last_only
                 return
+
+    def _report_caught_up(self, *, is_at_end: bool) -> None:
+        """Mark the end of the history once, unless last values or another log's messages are still to come."""
+        has_more = self._position.wants_last or bool(self._holes)
+        if self._owes_caught_up and is_at_end and not has_more:
+            self._owes_caught_up = False
+            self.subscription.put_caught_up()
 
     def _report_downtime(self, opened: Opened) -> None:
         """Report a restart of a log while no other was up. Authors bring their reliable messages later, so a reader

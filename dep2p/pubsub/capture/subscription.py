@@ -4,7 +4,7 @@ from typing import Protocol, Self
 
 import trio
 
-from dep2p.gossipsub.topic_types import HistoryGap, OnFull, TopicMessage
+from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, OnFull, TopicMessage
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import RouterTrace
 
@@ -96,6 +96,11 @@ class HistorySubscription(Subscription):
         else:
             for message in messages:
                 self.put(message)
+
+    def put_caught_up(self) -> None:
+        """Tell the program that the history ends here."""
+        self._items.append(CaughtUp(0))
+        self._lot.unpark()
 
     def put_gap(self, reason: str) -> None:
         """Tell the program that messages are missing here."""

@@ -133,6 +133,14 @@ async def test_messages_are_delivered_reliably(ann, bob):
 
 
 @with_clients
+async def test_the_readers_of_a_topic_are_followed(ann, bob):
+    async with running("pubsub", "watch_topic_peers", client=ann) as printed:
+        assert (await printed.receive())[0] == 0
+        async with bob.subscribe("chat"):
+            assert (await printed.receive())[0] == 1
+
+
+@with_clients
 async def test_a_service_is_offered_and_called(ann, bob):
     page = await run("services", "request_any", client=ann, photo=b"photo", shrink=lambda body: body[:2])
     assert page.small == await bob.request_any("resize", b"photo") == b"ph"

@@ -93,6 +93,7 @@ ROUTES = {
     "POST /v1/topics/{topic}/gathers": "publish",
     "POST /v1/answers": "subscribe?",
     "GET /v1/topics/{topic}": "subscribe|publish|observe",
+    "GET /v1/topics/{topic}/peers": "subscribe|publish|observe",
     "POST /v1/sessions": "session",
     "POST /v1/sessions/{id}/take": "session",
     "POST /v1/sessions/{id}/requests": "session",

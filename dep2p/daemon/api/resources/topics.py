@@ -380,6 +380,7 @@ def _topic_line(message: TopicMessage) -> TopicLine:
         headers=encode_headers(message.headers) if message.headers else UNSET,
         data=message.body,
         retained=message.is_retained or UNSET,
+        published_at_s=message.published_at_s or UNSET,
     )
     if not isinstance(message, TopicQuestion):
         return line

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from urllib.parse import unquote
@@ -33,6 +34,7 @@ from dep2p.api.control.replies import (
     TopicLine,
     TopicList,
     TopicPeers,
+    TopicPeersLine,
     TopicsNotJoinedLine,
     WithdrawnLine,
 )
@@ -54,6 +56,7 @@ from dep2p.daemon.api.fields import (
 )
 from dep2p.daemon.api.resources.receipts import receipt_reply
 from dep2p.daemon.api.resources.server_sent_events import TOPIC_EVENTS
+from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.resources.topics import Reading
 from dep2p.daemon.api.route_rights import OBSERVE, TOKEN_KEY, AnyName, InPath
 from dep2p.daemon.api.route_types import (
@@ -73,7 +76,7 @@ from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.node_interface import PubSubInterface
 from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
 from dep2p.daemon.tokens import IssuedToken
-from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError
+from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError, TopicNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted
 from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.topic_names import are_usual_names
@@ -443,6 +446,7 @@ async def read(control: Control, request: HttpRequest) -> ASGIApp:
     resume = query.optional_text("resume")
     is_only = query.flag("retained_only")
     history = HistoryOptions(retained=query.flag("retained") or is_only, last=last, since_s=since_s, durable=durable)
+    history["caught_up"] = query.flag("caught_up")
     query.finish()
     try:
         catch_up = catch_up_of(history, group=group, public=public)
@@ -462,7 +466,7 @@ async def read(control: Control, request: HttpRequest) -> ASGIApp:
         resume = request.headers.get("last-event-id", resume or "")
     resume = "" if resume == "new" else resume
     if catch_up is not None:
-        catch_up = replace(catch_up, resume=resume, starts_over=form is not TOPIC_EVENTS and not durable)
+        catch_up = replace(catch_up, resume=resume, starts_over=last and form is not TOPIC_EVENTS and not durable)
     reading = Reading(
         topic, realm, public, buffer, buffer_bytes, on_full, group, handle, form, confirms, catch_up, feed
     )
@@ -546,6 +550,37 @@ async def listing(control: Control, _request: HttpRequest) -> ASGIApp:
     return json_response(TopicList(topics=tuple(control.node.topics())))
 
 
+async def watch_peers(control: Control, request: HttpRequest) -> ASGIApp:
+    """Send the peers that read a topic, at once and after each change."""
+    if len(_segments(request)) == _DETAIL_SEGMENTS:
+        return await look(control, request)  # a topic whose name has that end
+    topic = _topic(control, request, _DETAIL_SEGMENTS + 1)
+    query = query_fields(request)
+    realm, public = _place(query, query.flag("public"))
+    query.finish()
+    control.lifecycle.require_running()
+    with suppress(TopicNotFoundError):  # other errors are raised while a proper answer is still possible
+        control.node.topic_peers(topic, realm=realm, public=public)
+    queue, following = control.subscriptions.open("topics"), trio.CancelScope()
+
+    async def follow() -> None:
+        try:
+            with following:
+                async with control.node.watch_topic_peers(topic, realm=realm, public=public) as changes:
+                    async for peers in changes:
+                        if not await queue.deliver(queue.form.encode(TopicPeersLine(peers=tuple(sorted(peers))))):
+                            return
+        except Dep2pError as error:
+            queue.close(queue.form.encode({"error": problem_of(error)}))
+
+    def end() -> None:
+        following.cancel()
+        control.subscriptions.forget(queue)
+
+    control.nursery.start_soon(follow)
+    return LinesResponse(queue, end)
+
+
 async def look(control: Control, request: HttpRequest) -> ASGIApp:
     """Describe a topic, joined or not: its peers, mesh and scores."""
     topic = _topic(control, request, _DETAIL_SEGMENTS)
@@ -594,6 +629,7 @@ ROUTES: list[ApiRoute] = [
                 "retained": Flag,
                 "retained_only": Flag,
                 "last": Flag,
+                "caught_up": Flag,
                 "since_ms": int,
                 "durable": str,
                 "resume": str,
@@ -628,6 +664,14 @@ ROUTES: list[ApiRoute] = [
         gather,
         InPath("topic", RightKind.PUBLISH),
         feed_of({}, GatherAskedLine, GatherAnswerLine, GatherResultLine, call=GatherCall),
+        path_names=("topic",),
+    ),
+    ApiRoute(
+        "GET",
+        "/v1/topics/{topic}/peers",
+        watch_peers,
+        InPath("topic", RightKind.SUBSCRIBE, RightKind.PUBLISH, RightKind.OBSERVE),
+        feed_of(NETWORK_QUERY, TopicPeersLine),
         path_names=("topic",),
     ),
     ApiRoute("POST", "/v1/answers", answer, AnyName(RightKind.SUBSCRIBE), takes(AnswerCall, AnswerOutcomeReply)),

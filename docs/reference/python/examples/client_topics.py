@@ -2,7 +2,7 @@
 
 Shows: Client.join, Client.subscribe, Client.publish, Client.publish_from, Client.topics, Client.topic_peers,
 ClientTopic.publish, ClientTopic.subscribe, ClientTopic.leave, ClientTopic, ClientSubscription, PublishedMany,
-OnFull, OnNoPeers, Client.publish_buffered, Client.flush
+OnFull, OnNoPeers, Client.publish_buffered, Client.flush, Client.watch_topic_peers
 """
 
 import asyncio
@@ -38,6 +38,8 @@ async def main() -> None:
                 print(said.body)  # b'hello'
         print("chat" in [each.topic for each in await client.topics()])  # True
         print((await client.topic_peers("chat")).joined)  # True
+        async with client.watch_topic_peers("chat") as changes:
+            print(len(await anext(changes)))  # 0
         await topic.leave()
 
 

@@ -1,7 +1,8 @@
 """Publish and subscribe (node).
 
 Shows: Node.join, Node.subscribe, Node.publish, Node.topics, Node.topic_peers, Topic.publish, Topic.subscribe,
-Topic.peers, Topic.leave, Topic.name, Topic, Subscription, TopicMessage, PublishResult, TopicSummary, TopicPeers
+Topic.peers, Topic.leave, Topic.name, Topic, Subscription, TopicMessage, PublishResult, TopicSummary, TopicPeers,
+Node.watch_topic_peers
 """
 
 import trio
@@ -28,6 +29,8 @@ async def main() -> None:
         print(topic.name, topic.peers() == [bob.peer_id])  # chat True
         print([each.topic for each in ann.topics()])  # ['chat']
         print(ann.topic_peers("chat").peers == (bob.peer_id,))  # True
+        async with ann.watch_topic_peers("chat") as changes:
+            print(await anext(changes) == {bob.peer_id})  # True
         await topic.leave()
 
 
