@@ -1,45 +1,58 @@
-"""examples/chat.py over restarts of both programs and both daemons."""
+"""examples/chat.py on members that sleep, crash and change their address."""
 
-from contextlib import ExitStack
+import signal
+from contextlib import closing
 
 import pytest
 
-from tests.examples.programs import SIGNALS, Program, Team, Typist, unexpected, wait_for
+from tests.daemon.processes import DaemonProcess
+from tests.examples.programs import Program, unexpected, wait_for
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 
 
-def test_each_message_is_shown_to_a_member_who_comes_and_goes(team: Team, restarts: int) -> None:
-    """Bob leaves when he has read all, since chat.py says that what a killed
-    program has in hand is lost."""
-    with ExitStack() as stack:
-        bob = Program(team.bob, "chat", "bob", ready="you are bob")
-        stack.callback(bob.close)
-        ann = Program(team.ann, "chat", "ann", ready="you are ann")
-        stack.callback(ann.close)
-        typist = Typist(ann, lambda number: f"bob: message {number}", lambda number: f"sent bob: message {number}")
+def chat(member, name):
+    return closing(Program(member, "chat", name, ready="* you are up to date"))
 
-        def unread() -> set[str]:
-            read = {line.rstrip("\n").partition(": ")[2] for line in list(bob.lines)}
-            return {f"message {number}" for number in typist.answered} - read
 
-        for number in range(restarts):
-            kind = SIGNALS[number % 2]
-            typist.wait_for_answers()
-            (team.ann, team.bob)[number % 2].restart(kind)
-            typist.wait_for_answers()
-            ann.restart(kind)
-            typist.wait_for_answers()
-            with typist.paused():
-                wait_for("bob to read all", lambda: not unread())
-                bob.end(kind)
-            typist.wait_for_answers()
-            assert unread(), "messages for a member who is away"
-            bob.start()
-        typist.wait_for_answers()
-        sent = typist.finish()
-        wait_for("bob to read all", lambda: not unread())
-        shown = [line for line in bob.lines if "message " in line]
-        for program in (ann, bob):
+def shown(program):
+    return [line.split(" ", 2)[2].strip() for line in list(program.lines) if not line.startswith("*")]
+
+
+def is_here(member, program):
+    return any(member.peer_id[-6:] in line for line in program.said("* here:")[-1:])
+
+
+@pytest.mark.parametrize("absence", ["moves", "sleeps"])
+@pytest.mark.long_except("moves")
+def test_a_member_who_returns_sees_each_message_once(team, absence):
+    said = []
+
+    def say(author, name, *readers):
+        author.type(text := f"{absence} {len(said)}")
+        said.append(f"{name}: {text}")
+        wait_for(said[-1], lambda: all(said[-1] in shown(each) for each in (author, *readers)))
+
+    with chat(team.ann, "ann") as ann, chat(team.bob, "bob") as bob:
+        wait_for("presence", lambda: is_here(team.bob, ann) and is_here(team.ann, bob))
+        say(bob, "bob", ann)
+        if absence == "moves":
+            team.bob.end(signal.SIGKILL)
+        else:
+            team.bob.daemon.process.send_signal(signal.SIGSTOP)
+        try:
+            say(ann, "ann")
+            wait_for("bob's absence", lambda: not is_here(team.bob, ann))
+        finally:
+            if absence == "moves":
+                team.bob.daemon = DaemonProcess(team.bob.directory, "--listen=/ip4/127.0.0.2/tcp/0")
+                team.bob.wait_ready()
+            else:
+                team.bob.daemon.process.send_signal(signal.SIGCONT)
+        wait_for("bob's return", lambda: is_here(team.bob, ann) and said[-1] in shown(bob))
+        say(bob, "bob", ann)
+        with chat(team.eve, "eve") as eve:
+            wait_for("the history", lambda: set(said) <= set(shown(eve)))
+        for program in (ann, bob, eve):
+            assert sorted(each for each in shown(program) if absence in each) == sorted(said), program.lines
             assert not unexpected(program.errors)
-        print(f"chat: {3 * restarts} restarts; {len(sent)} messages, none lost, {len(shown)} shown")
