@@ -5,6 +5,7 @@ import functools
 import io
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -64,3 +65,15 @@ def test_a_program_with_sockets_or_a_daemon_runs(name: str, daemon: Path, monkey
     here = Path(sys.executable).parent  # `dep2p` of this environment, for readers who have it on their path
     monkeypatch.setenv("PATH", f"{here}{os.pathsep}{os.environ.get('PATH', '')}")
     run(PROGRAMS[name])
+
+
+@pytest.mark.real
+@pytest.mark.timeout(300)
+def test_the_first_programs_that_a_user_copies_pass_pyright(tmp_path: Path) -> None:
+    for name, program in PROGRAMS.items():
+        if name.startswith(("README", "ten-lines")):
+            (tmp_path / f"{name}.py").write_text(program)
+    (tmp_path / "pyrightconfig.json").write_text("{}")
+    command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

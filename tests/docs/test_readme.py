@@ -26,7 +26,8 @@ def test_the_first_two_commands_are_make_targets() -> None:
 
 def test_its_commands_are_those_of_the_walk() -> None:
     shown = re.findall(r"(?:^|&& )(dep2p .*?)(?= +[&#])", README, re.MULTILINE)
-    assert shown and all(command in TWO_PEOPLE for command in shown)
+    walked = TWO_PEOPLE + (ROOT / "docs/howto/traces.md").read_text()
+    assert shown and all(command in walked for command in shown)
 
 
 def test_its_links_lead_somewhere() -> None:

@@ -1,4 +1,4 @@
-"""Makes the moving picture of the README from the live scene of the tests: ``make tour``."""
+"""Makes the moving picture of the dashboard from the live scene of the tests: ``make tour``."""
 
 import io
 from pathlib import Path
