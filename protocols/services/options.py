@@ -37,18 +37,20 @@ class AnyOptions(TypedDict, total=False):
 
 
 class StreamOptions(TypedDict, total=False):
-    """The timeouts of one stream, as keyword arguments. With ``math.inf`` it waits as long as the peer is alive."""
+    """The timeouts of one stream, as its opener gave them."""
+
+    idle_timeout_s: float | None
+    open_timeout_s: float | None
+
+
+class AnyStreamOptions(TypedDict, total=False):
+    """The options of a stream to any member, as keyword arguments. A timeout of ``math.inf`` is no limit."""
 
     idle_timeout_s: float | None
     """Seconds that either side waits for an item while nothing moves. None (the default) leaves that to each node's
     limits: 10 for the first item, and 60 for later ones."""
     open_timeout_s: float | None
     """Seconds to wait for a free handler. None (the default) for 30, or for ``idle_timeout_s`` if that is longer."""
-
-
-class AnyStreamOptions(StreamOptions, total=False):
-    """The options of a stream to any member, as keyword arguments."""
-
     idempotent: bool
     """Whether to try another member when one is lost during the opening, although its handler may have begun."""
     headers: Mapping[str, object] | None
