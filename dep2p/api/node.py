@@ -49,8 +49,14 @@ from dep2p.gossipsub.topic_types import (
     check_retain,
 )
 from dep2p.protocols.messaging.answers import GatherOptions
-from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request, RequestOptions, SendOptions
-from dep2p.protocols.messaging.stream_timeouts import check_timeouts
+from dep2p.protocols.messaging.incoming import (
+    IncomingRequest,
+    Notification,
+    Request,
+    RequestOptions,
+    SendOptions,
+    check_timeouts,
+)
 from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions, ServiceOptions, StreamOptions
 from dep2p.types import Headers, PeerId
 

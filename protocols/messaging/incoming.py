@@ -7,6 +7,7 @@ from typing import Generic, TypedDict
 import msgspec
 
 from dep2p.base.aliases.hooks import has_old_names
+from dep2p.base.arguments import check_number
 from dep2p.base.encoding.bodies import BodyT, Payload
 from dep2p.base.encoding.responses import (
     encode_answer,
@@ -134,3 +135,15 @@ class IncomingRequest:
         errors as :meth:`respond`.
         """
         await self._answer(b"", text if app_code is None else str(HandlerError(text, app_code=app_code)))
+
+
+def check_timeouts(open_timeout_s: float | None, idle_timeout_s: float | None) -> None:
+    """Check the arguments of a call that opens a stream. Raises ``TypeError`` or ``ValueError``."""
+    if open_timeout_s is not None:
+        check_number(open_timeout_s, "open_timeout_s")
+        if open_timeout_s < 0:
+            raise ValueError(f"open_timeout_s is {open_timeout_s}: it cannot be negative")
+    if idle_timeout_s is not None:
+        check_number(idle_timeout_s, "idle_timeout_s")
+        if idle_timeout_s <= 0:
+            raise ValueError(f"idle_timeout_s is {idle_timeout_s}: give more than 0, or math.inf for no limit")

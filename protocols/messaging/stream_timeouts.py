@@ -5,8 +5,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dep2p.base.arguments import check_number
 from dep2p.base.limits import Limits
+from dep2p.protocols.messaging.incoming import check_timeouts
 from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, header_uint
 from dep2p.protocols.wire.payload import TIMEOUT_MS_MAX
 
@@ -26,18 +26,6 @@ class StreamTimeouts(Struct, frozen=True):
 
 
 NO_OWN_TIMEOUTS: Final = StreamTimeouts()
-
-
-def check_timeouts(open_timeout_s: float | None, idle_timeout_s: float | None) -> None:
-    """Check the arguments of a call that opens a stream. Raises ``TypeError`` or ``ValueError``."""
-    if open_timeout_s is not None:
-        check_number(open_timeout_s, "open_timeout_s")
-        if open_timeout_s < 0:
-            raise ValueError(f"open_timeout_s is {open_timeout_s}: it cannot be negative")
-    if idle_timeout_s is not None:
-        check_number(idle_timeout_s, "idle_timeout_s")
-        if idle_timeout_s <= 0:
-            raise ValueError(f"idle_timeout_s is {idle_timeout_s}: give more than 0, or math.inf for no limit")
 
 
 def handler_wait_s(open_timeout_s: float | None, idle_timeout_s: float | None, limits: Limits) -> float:

@@ -180,7 +180,7 @@ def test_messages_are_printed_each_on_a_line(cli: Cli, fake: Any) -> None:
     assert "[#1] chat from 12D3KooW…RMuD  14 B" in done.err and "[#2] chat  2 B" in done.err
     assert "lagged: 17 messages" in done.err
     options = {"on_full": "pause", "group": None, "realm": None, "public": False, "buffer_items": 9}
-    options |= {"retained": False, "last": False, "since_s": None, "durable": None}
+    options |= {"retained": False, "last": False, "since_s": None, "durable": None, "caught_up": False}
     assert fake.calls == [("subscribe", ("chat", options))]
     assert cli("subscribe", "chat", "--raw", "-q").out_bytes == b"lunch is ready\xff\x00"
     assert cli("subscribe", "chat", "-0").out_bytes == b"lunch is ready\0\xff\x00\0"

@@ -30,7 +30,7 @@ async def main() -> None:
         print([each.topic for each in ann.topics()])  # ['chat']
         print(ann.topic_peers("chat").peers == (bob.peer_id,))  # True
         async with ann.watch_topic_peers("chat") as changes:
-            print(await anext(changes) == {bob.peer_id})  # True
+            print(bob.peer_id in await anext(changes))  # True
         await topic.leave()
 
 
