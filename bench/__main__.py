@@ -27,6 +27,7 @@ from bench.harness.report import Report, Result
 from bench.history.daemons import history
 from bench.history.repair import repair
 from bench.hostile.benchmark import SCENARIOS, hostile
+from bench.hub.benchmark import hub
 from bench.log.benchmark import log
 from bench.messaging.delivery import delivery
 from bench.messaging.dialing import dial
@@ -56,6 +57,7 @@ from dep2p.base.concurrency.exception_groups import leaves
 BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "apps": (apps, "requests, publishes and a queue from asyncio and blocking programs, against nats-py"),
     "log": (log, "acknowledged publishes into a capture, against JetStream and mosquitto; a large backlog"),
+    "hub": (hub, "lone readings of 100 leaves, against JetStream; a history of 30 million, against one of 3 million"),
     "subjects": (subjects, "one pattern over 10, 1,000 and 100,000 topics, against nats-py"),
     "last-values": (last_values, "the last values of 10,000 topics for a late joiner, against mosquitto"),
     "repair": (repair, "finding 100 missing messages among 100,000 and a million; filling an empty copy"),

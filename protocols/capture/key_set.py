@@ -1,147 +1,385 @@
-"""An ordered set of keys of one size, which gives the fingerprint of any range cheaply. Pure.
+"""An ordered set of keys of one size, which gives the fingerprint of any range cheaply, and may live on disk. Pure.
 
-Keys are packed into blocks of bytes, because a million Python objects would take five times the memory. A block is
-deflated by columns when it is full: consecutive seqnos of one author then take a tenth of their size.
+It is a B-tree. Each node knows the count of the keys below it, the sum of their hashes, and bounds of their values, so
+a rank or a fingerprint costs one descent. A leaf packs its keys into bytes, because Python objects would take five
+times the memory. A full leaf is deflated by columns: consecutive seqnos of one author then take a tenth of their size.
+
+An owner with a disk stores the `snapshot`s, and calls `evict`. Any method may then raise `PageNeededError`, and has
+changed nothing if it does: the owner loads the page, and calls it again. Invariant: a node is out of memory only if its
+stored page is current. It holds because each change marks its whole path, and `evict` spares marked nodes.
 """
 
 import zlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from hashlib import blake2b
-from itertools import accumulate
-from typing import Final
+from itertools import pairwise
+from operator import attrgetter
+from typing import Final, NamedTuple
 
-_BLOCK_KEYS: Final = 128
-_DEFLATE_BITS: Final = -12
-"""A raw stream with a window of one block, which is quick to set up."""
+from msgspec import Struct, msgpack
+
+from dep2p.base.encoding.planes import from_planes, to_planes
+
+_LEAF_KEYS: Final = 256
+_CHILDREN: Final = 32
+_DEFLATE_BITS: Final = -13
+"""A raw stream with a window of one leaf, which is quick to set up."""
 _VALUE_BYTES: Final = 7
+_VALUE_END: Final = 1 << 8 * _VALUE_BYTES
 _FINGERPRINT_MASK: Final = 2**64 - 1
+_SPARE_PAGES: Final = 512
+"""So many pages may be loaded or stored between two evictions."""
+PAGE_BITS: Final = 37
+_CHANGING: Final = 1 << PAGE_BITS - 1
+"""Added to the numbers of pages that will soon be replaced, which then leave no holes among the lasting ones."""
+_LOW: Final = attrgetter("low")
 
 
 def _hash(key: bytes) -> int:
     return int.from_bytes(blake2b(key, digest_size=8).digest())
 
 
+class NodeLink(NamedTuple):
+    """What a stored page says of a child; see `_Node`."""
+
+    low: bytes
+    is_leaf: bool
+    size: int
+    total: int
+    least: int
+    most: int
+    page: int
+
+
+class StoredKeys(NamedTuple):
+    """All that it takes to open a stored set."""
+
+    root: NodeLink
+    last_page: int
+
+
+_LINKS: Final = msgpack.Decoder(list[NodeLink])
+
+
+class _Node(Struct, eq=False, gc=False):
+    low: bytes = b""
+    """A bound that is above all keys of earlier siblings, and above none of its own. A first child's is unused."""
+    is_leaf: bool = True
+    size: int = 0
+    total: int = 0
+    """The sum of the keys' hashes."""
+    least: int = _VALUE_END
+    most: int = 0
+    """Bounds of the values. A removal does not narrow them."""
+    page: int = 0
+    """0 until its first snapshot."""
+    content: "bytes | list[_Node] | None" = None
+    """A leaf's entries, which are deflated if they are shorter than its size says; the children; or None if on disk."""
+    changed: int = 0
+    """The number of the first snapshot that has its present content."""
+    is_used: bool = True
+
+    def link(self) -> NodeLink:
+        return NodeLink(
+            self.low, self.is_leaf, self.size, self.total & _FINGERPRINT_MASK, self.least, self.most, self.page
+        )
+
+
+class PageNeededError(Exception):
+    """A call needs a page that is not in memory."""
+
+    def __init__(self, keys: "KeySet", node: _Node) -> None:
+        self.keys: KeySet = keys
+        self.page: int = node.page
+        self._node = node
+        self._changed = node.changed
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is still needed. Another task may have loaded it, and even changed it."""
+        return self._node.content is None and self._node.changed == self._changed
+
+    def supply(self, page: bytes) -> None:
+        """Bring the page into memory."""
+        assert self.is_open
+        self._node.content = page if self._node.is_leaf else [_Node(*each) for each in _LINKS.decode(page)]
+        self.keys.spare_pages += 1
+
+
+class KeySnapshot(NamedTuple):
+    """The changes of a set since its last stored snapshot."""
+
+    number: int
+    head: StoredKeys
+    pages: dict[int, bytes | None]
+    """None removes a page."""
+
+
 class KeySet:
     """Keys in the order of their bytes. Each has a local value below 2**56, which fingerprints do not include."""
 
-    def __init__(self, key_bytes: int) -> None:
+    def __init__(self, key_bytes: int, stored: StoredKeys | None = None) -> None:
         self.key_bytes: Final = key_bytes
+        self.spare_pages: int = 0
         self._width = key_bytes + _VALUE_BYTES
-        self._blocks = [b""]
-        self._sizes = [0]
-        """A block that is shorter than its size is deflated."""
-        self._lows = [b""]
-        """For each block, a bound that is above all keys of earlier blocks, and above none of its own."""
-        self._sums = [0]
-        self._count = 0
-        self._totals: tuple[list[int], list[int]] | None = None
+        self._next_snapshot = 1
+        self._stored_snapshot = 0
+        self._root = self._new_node(b"", b"") if stored is None else _Node(*stored.root)
+        self._last_page = 0 if stored is None else stored.last_page
+        self._freed: list[int] = []
 
     def __len__(self) -> int:
-        return self._count
+        return self._root.size
 
     def __contains__(self, key: bytes) -> bool:
         return self.get(key) is not None
 
     def get(self, key: bytes) -> int | None:
         """Return the value of a key, or None."""
-        _, block, at = self._find(key)
-        entry = block[at : at + self._width]
+        _, entries, at = self._find(key)
+        entry = entries[at : at + self._width]
         return int.from_bytes(entry[self.key_bytes :]) if entry and entry[: self.key_bytes] == key else None
+
+    # Changes
 
     def add(self, key: bytes, value: int = 0) -> bool:
         """Add a key, and return whether it is new. A known key keeps its value."""
         if len(key) != self.key_bytes:
             raise ValueError(f"a key has {len(key)} bytes instead of {self.key_bytes}")
-        index, block, at = self._find(key)
-        if block.startswith(key, at):
+        path, entries, at = self._find(key)
+        if entries.startswith(key, at):
             return False
-        block = self._blocks[index] = b"".join((block[:at], key, value.to_bytes(_VALUE_BYTES), block[at:]))
-        self._sums[index] += _hash(key)
-        self._sizes[index] = len(block)
-        self._count += 1
-        self._totals = None
-        if len(block) > _BLOCK_KEYS * self._width:
-            # Keys mostly come in rising order, and a split at the new key then leaves full blocks behind.
-            cut = max(at, _BLOCK_KEYS // 2 * self._width)
-            moved = self._sum(block[cut:])
-            columns = b"".join([block[each : cut : self._width] for each in range(self._width)])
-            packed = min(block[:cut], zlib.compress(columns, 1, _DEFLATE_BITS), key=len)
-            self._blocks[index : index + 1] = packed, block[cut:]
-            self._sizes[index : index + 1] = cut, len(block) - cut
-            self._sums[index : index + 1] = self._sums[index] - moved, moved
-            self._lows.insert(index + 1, block[cut : cut + self.key_bytes])
+        path[-1].content = b"".join((entries[:at], key, value.to_bytes(_VALUE_BYTES), entries[at:]))
+        hashed = _hash(key)
+        for node in path:
+            node.size += 1
+            node.total += hashed
+            node.changed = self._next_snapshot
+            if not node.least <= value <= node.most:
+                node.least, node.most = min(node.least, value), max(node.most, value)
+        if path[-1].size > _LEAF_KEYS:
+            self._split(path, at)
         return True
+
+    def _split(self, path: list[_Node], at: int) -> None:
+        """Keys mostly come in rising order, and a split at the new key then leaves full nodes behind."""
+        full = path.pop()
+        entries, cut = self._entries(full), max(at, _LEAF_KEYS // 2 * self._width)
+        left = self._new_node(full.low, entries[:cut])
+        left.content = self._deflated(entries[:cut])
+        right = self._new_node(entries[cut : cut + self.key_bytes], entries[cut:])
+        while path:
+            self._free(full)
+            children = self._children(path[-1])
+            at = children.index(full)
+            children[at : at + 1] = left, right
+            if len(children) <= _CHILDREN:
+                return
+            full, cut = path.pop(), max(at + 1, _CHILDREN // 2)
+            left, right = self._new_node(full.low, children[:cut]), self._new_node(children[cut].low, children[cut:])
+        self._free(full)
+        self._root = self._new_node(b"", [left, right])
+
+    def _new_node(self, low: bytes, content: bytes | list[_Node]) -> _Node:
+        node = _Node(low, isinstance(content, bytes), content=content, changed=self._next_snapshot)
+        if isinstance(content, bytes):
+            values = [value for _, value in self._decoded(content, 0)]
+            node.size, node.total = len(values), self._sum(content)
+            node.least, node.most = min(values, default=_VALUE_END), max(values, default=0)
+        else:
+            node.size, node.total = sum([each.size for each in content]), sum([each.total for each in content])
+            node.least, node.most = min([each.least for each in content]), max([each.most for each in content])
+        return node
 
     def discard(self, key: bytes) -> None:
         """Remove a key if it is there."""
-        index, block, at = self._find(key)
-        if not key or block[at : at + self.key_bytes] != key:
-            return
-        self._blocks[index] = block[:at] + block[at + self._width :]
-        self._sums[index] -= _hash(key)
-        self._sizes[index] -= self._width
-        self._count -= 1
-        self._totals = None
-        if index and not self._blocks[index]:
-            del self._blocks[index], self._sizes[index], self._sums[index], self._lows[index]
+        self.discard_all([key])
+
+    def discard_all(self, keys: Sequence[bytes]) -> None:
+        """Remove those of some rising keys that are there. In a stored set, read them all just before."""
+        done = 0
+        while done < len(keys):
+            path, entries, start = self._find(keys[done])
+            end = start
+            while done < len(keys) and end < len(entries) and entries[end : end + self.key_bytes] == keys[done]:
+                end += self._width
+                done += 1
+            if end == start:
+                done += 1
+            else:
+                path[-1].content = entries[:start] + entries[end:]
+                self._subtract(path, entries[start:end])
+
+    def _subtract(self, path: list[_Node], removed: bytes) -> None:
+        total = self._sum(removed) if path[-1].content else path[-1].total
+        for node in path:
+            node.size -= len(removed) // self._width
+            node.total -= total
+            node.changed = self._next_snapshot
+        while path and not path[-1].size:
+            self._free(empty := path.pop())
+            if path:
+                self._children(path[-1]).remove(empty)
+            else:
+                self._root = self._new_node(b"", b"")
+
+    def _free(self, node: _Node) -> None:
+        if node.page:
+            self._freed.append(node.page)
+
+    # Ranges
 
     def items(self, low: bytes = b"") -> Iterator[tuple[bytes, int]]:
         """Yield the keys from a bound on, with their values. The set must not change meanwhile."""
-        first, _, start = self._find(low)
-        for index in range(first, len(self._blocks)):
-            block = self._block(index)
-            for at in range(start if index == first else 0, len(block), self._width):
-                yield block[at : at + self.key_bytes], int.from_bytes(block[at + self.key_bytes : at + self._width])
+        for entries in self._leaves(self._root, low, range(_VALUE_END)):
+            yield from self._decoded(entries, self._offset(entries, low))
+
+    def with_values(self, values: range, low: bytes = b"") -> Iterator[tuple[bytes, int]]:
+        """Yield those `items` whose values are in a range. It is cheap if neighbouring keys have similar values."""
+        for entries in self._leaves(self._root, low, values):
+            yield from [each for each in self._decoded(entries, self._offset(entries, low)) if each[1] in values]
+
+    def _leaves(self, node: _Node, low: bytes, values: range) -> Iterator[bytes]:
+        if node.most < values.start or node.least >= values.stop:
+            return
+        if node.is_leaf:
+            yield self._entries(node)
+        else:
+            children = self._children(node)
+            for child in children[bisect_right(children, low, 1, key=_LOW) - 1 :]:
+                yield from self._leaves(child, low, values)
 
     def rank(self, bound: bytes) -> int:
         """Return the number of keys below a bound."""
-        index, _, at = self._find(bound)
-        return (self._before()[0][index] + at) // self._width
+        if not bound:  # so the summary of a whole set needs no page
+            return 0
+        path, _, at = self._find(bound)
+        rank = at // self._width
+        for parent, child in pairwise(path):
+            children = self._children(parent)
+            rank += sum([each.size for each in children[: children.index(child)]])
+        return rank
 
     def key_at(self, rank: int) -> bytes:
         """Return the key that has so many keys below it."""
-        index, at = self._place(rank)
-        return self._block(index)[at : at + self.key_bytes]
+        leaf, at, _ = self._place(rank)
+        return self._entries(leaf)[at : at + self.key_bytes]
 
     def fingerprint(self, start: int, end: int) -> int:
         """Return the sum of the hashes of the keys from one rank to before another."""
         return (self._sum_below(end) - self._sum_below(start)) & _FINGERPRINT_MASK
 
     def _sum_below(self, rank: int) -> int:
-        index, at = self._place(rank)
-        block, sums = self._block(index), self._before()[1]
-        return sums[index] + self._sum(block[:at]) if at * 2 < len(block) else sums[index + 1] - self._sum(block[at:])
+        if not 0 < rank < len(self):
+            return self._root.total if rank else 0
+        leaf, at, before = self._place(rank)
+        entries = self._entries(leaf)
+        if at * 2 < len(entries):
+            return before + self._sum(entries[:at])
+        return before + leaf.total - self._sum(entries[at:])
+
+    def _place(self, rank: int) -> tuple[_Node, int, int]:
+        """Return the leaf of a rank, its offset there, and the sum of the hashes before the leaf."""
+        node, before = self._root, 0
+        while not node.is_leaf:
+            children, at = self._children(node), 0
+            while rank >= children[at].size and at < len(children) - 1:
+                rank -= children[at].size
+                before += children[at].total
+                at += 1
+            node = children[at]
+        return node, rank * self._width, before
+
+    def _find(self, bound: bytes) -> tuple[list[_Node], bytes, int]:
+        """Return the path to a leaf, its entries, and the offset at which a key would be inserted."""
+        node = self._root
+        path = [node]
+        while not node.is_leaf:
+            children = self._children(node)
+            node = children[bisect_right(children, bound, 1, key=_LOW) - 1]
+            path.append(node)
+        entries = self._entries(node)
+        return path, entries, self._offset(entries, bound)
+
+    # The content of nodes
+
+    def _children(self, node: _Node) -> list[_Node]:
+        node.is_used = True
+        if not isinstance(node.content, list):
+            raise PageNeededError(self, node)
+        return node.content
+
+    def _entries(self, leaf: _Node) -> bytes:
+        leaf.is_used = True
+        if not isinstance(leaf.content, bytes):
+            raise PageNeededError(self, leaf)
+        if len(leaf.content) == leaf.size * self._width:
+            return leaf.content
+        return from_planes(zlib.decompress(leaf.content, _DEFLATE_BITS), self._width)
+
+    def _deflated(self, entries: bytes) -> bytes:
+        return min(entries, zlib.compress(to_planes(entries, self._width), 1, _DEFLATE_BITS), key=len)
+
+    def _decoded(self, entries: bytes, start: int) -> Iterator[tuple[bytes, int]]:
+        size, width = self.key_bytes, self._width
+        for at in range(start, len(entries), width):
+            yield entries[at : at + size], int.from_bytes(entries[at + size : at + width])
+
+    def _offset(self, entries: bytes, bound: bytes) -> int:
+        size, width = self.key_bytes, self._width
+        if entries[-width:-_VALUE_BYTES] < bound:
+            return len(entries)
+        return width * bisect_left(range(0, len(entries), width), bound, key=lambda at: entries[at : at + size])
 
     def _sum(self, entries: bytes) -> int:
         return sum([_hash(entries[at : at + self.key_bytes]) for at in range(0, len(entries), self._width)])
 
-    def _before(self) -> tuple[list[int], list[int]]:
-        """Return the bytes, and the sum of hashes, before each block and in all."""
-        if self._totals is None:
-            self._totals = list(accumulate(self._sizes, initial=0)), list(accumulate(self._sums, initial=0))
-        return self._totals
+    # On disk
 
-    def _place(self, rank: int) -> tuple[int, int]:
-        sizes = self._before()[0]
-        index = min(bisect_right(sizes, rank * self._width), len(self._blocks)) - 1
-        return index, rank * self._width - sizes[index]
+    def snapshot(self) -> KeySnapshot:
+        """Return what to write. Until it is `stored`, later snapshots include its changes."""
+        pages: dict[int, bytes | None] = dict.fromkeys(self._freed)
+        root = self._encode(self._root, pages)
+        self._next_snapshot += 1
+        return KeySnapshot(self._next_snapshot - 1, StoredKeys(root, self._last_page), pages)
 
-    def _block(self, index: int) -> bytes:
-        block = self._blocks[index]
-        if len(block) == self._sizes[index]:
-            return block
-        columns, count = zlib.decompress(block, _DEFLATE_BITS), self._sizes[index] // self._width
-        return b"".join([columns[each::count] for each in range(count)])
+    def _encode(self, node: _Node, pages: dict[int, bytes | None]) -> NodeLink:
+        if node.changed > self._stored_snapshot:
+            assert node.content is not None
+            # A new page each time: the store then writes neighbouring rows, and the bytes of none change in place.
+            if node.page:
+                pages[node.page] = None
+                self._free(node)
+            self._last_page += 1
+            node.page = self._last_page | _CHANGING
+            if isinstance(node.content, list):
+                pages[node.page] = msgpack.encode([self._encode(each, pages) for each in node.content])
+            elif len(node.content) == node.size * self._width:
+                pages[node.page] = self._deflated(node.content)
+            else:
+                node.page = self._last_page
+                pages[node.page] = node.content
+        return node.link()
 
-    def _find(self, bound: bytes) -> tuple[int, bytes, int]:
-        """Return the index of the block, its entries, and the offset at which a key would be inserted."""
-        index = bisect_right(self._lows, bound) - 1
-        block, size, width = self._block(index), self.key_bytes, self._width
-        if block[-width:-_VALUE_BYTES] < bound:
-            return index, block, len(block)
-        return (
-            index,
-            block,
-            width * bisect_left(range(0, len(block), width), bound, key=lambda at: block[at : at + size]),
-        )
+    def stored(self, snapshot: KeySnapshot) -> None:
+        """Note that the last snapshot is committed."""
+        assert snapshot.number == self._next_snapshot - 1
+        self._stored_snapshot = snapshot.number
+        self._freed = [page for page in self._freed if snapshot.pages.get(page, b"") is not None]
+        self.spare_pages += len(snapshot.pages)
+
+    def evict(self) -> None:
+        """If many pages have come into memory, drop those that are stored, and were not used since the last time."""
+        if self.spare_pages > _SPARE_PAGES:
+            self.spare_pages = 0
+            self._evict(self._root)
+
+    def _evict(self, node: _Node) -> None:
+        if not node.is_used and node.changed <= self._stored_snapshot:
+            node.content = None
+        elif isinstance(node.content, list):
+            for child in node.content:
+                if child.content is not None:
+                    self._evict(child)
+        node.is_used = False

@@ -1,29 +1,34 @@
 """Which messages a copy has, by author and seqno, and what it has removed. Pure.
 
 A *stream* is the reliable messages of one author, or its plain ones. It has the name of its mark in a position.
+If the index is stored, its methods raise `PageNeededError`, and may then be called again.
 """
 
 from array import array
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, takewhile
-from typing import Final
+from operator import itemgetter
+from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from dep2p.protocols.capture.key_set import KeySet
+from dep2p.protocols.capture.key_set import KeySet, StoredKeys
 from dep2p.protocols.capture.position import RUN_SEQNOS
 from dep2p.protocols.capture.wire import KEY_BYTES, Place
 
 _PREFIX_BYTES: Final = KEY_BYTES - 8
-_SEQ_BITS: Final = 40
-_SEQ_MASK: Final = (1 << _SEQ_BITS) - 1
+_SEQ_BYTES: Final = 5
+_PLACE_BYTES: Final = _SEQ_BYTES + 16 + 8
 _TOPICS_MAX: Final = (1 << 15) - 1
-_LATE: Final = 1 << 55
-"""A key's value has the message's number in the log, the number of its topic, and this bit if it was overtaken."""
+_LATE: Final = 1 << 15
+_SEQ_SHIFT: Final = 16
+"""A key's value has the message's number in the log, a bit if it was overtaken, and the number of its topic."""
+_REMOVED_RUNS_MAX: Final = 20_000
 _REMOVED_TOPICS_MAX: Final = 4_096
 _FLOORS_MAX: Final = 16_384
 _STEP_KEYS: Final = 1_024
+_PRUNED_KEYS: Final = 256
 
 
 def key_of(stream: bytes, seqno: int) -> bytes:
@@ -62,72 +67,154 @@ class Removals(Struct):
     highest: int = 0
     forgotten_us: int = 0
     """Messages that were first stored before this Unix time may have been removed without raising a floor."""
+    runs: dict[bytes, list[tuple[int, int]]] = {}
+    """By reliable stream: its last removed seqnos, as ranges. Unlike a floor, they prove that a message is a repeat."""
+
+
+class RepairedRun(Struct, array_like=True):
+    """Consecutive repaired messages that were first stored at about the same time."""
+
+    low: int
+    high: int
+    period: int
+    stored_us: int
+
+
+class PruneStep(NamedTuple):
+    """The outcome of `LogIndex.prune_stream`."""
+
+    kept: int
+    """The keys that it has looked at in vain."""
+    goes_on_at: int | None
+
+
+class IndexTables(Struct):
+    """The parts of an index that grow with its authors and topics, and not with its messages."""
+
+    highest: dict[bytes, int] = {}
+    """By stream: a seqno above which it has no key."""
+    topics: list[str] = field(default_factory=lambda: [""])
+    """By number. 0 stands for all topics beyond the limit; any other empty one is free."""
+    topic_ends: list[int] = field(default_factory=lambda: [0])
+    """The last message of each."""
+
+
+def _extend_runs(runs: list[tuple[int, int]], seqnos: Iterable[int]) -> None:
+    for seqno in seqnos:
+        at = bisect_right(runs, seqno, key=itemgetter(0))
+        if not at or seqno > runs[at - 1][1] + 1:
+            runs.insert(at, (seqno, seqno))
+        elif seqno > runs[at - 1][1]:
+            runs[at - 1] = (runs[at - 1][0], seqno)
+
+
+def _place_key(seq: int, stream: bytes = b"", seqno: int = 0) -> bytes:
+    return seq.to_bytes(_SEQ_BYTES) + stream + seqno.to_bytes(8)
 
 
 class LogIndex:
-    """The index of one log. Messages are added in the order of the log."""
+    """The index of one log. Messages are added in the order of the log, and adding one again changes nothing."""
 
-    def __init__(self, removals: Removals) -> None:
-        self.keys: KeySet = KeySet(KEY_BYTES)
+    def __init__(
+        self,
+        removals: Removals,
+        tables: IndexTables | None = None,
+        keys: StoredKeys | None = None,
+        overtakers: StoredKeys | None = None,
+        *,
+        has_blocks: bool = False,
+    ) -> None:
+        """``has_blocks``: the store finds the messages of a topic, and the queue may keep no ids of its own."""
+        self.keys: KeySet = KeySet(KEY_BYTES, keys)
+        self.overtaking: KeySet = KeySet(_PLACE_BYTES, overtakers)
         self.removals = removals
-        self._highest: dict[bytes, int] = {}
-        self._topic_numbers: dict[str, int] = {"": 0}
-        self._topics = [""]
-        self._seqs = [array("I")]
-        """The numbers of each topic's messages. The first has those of all topics beyond the limit."""
-        self._overtakers: list[Place] = []
+        self.tables: IndexTables = tables or IndexTables()
+        self._has_blocks = has_blocks
+        self._highest = self.tables.highest
+        self._topics = self.tables.topics
+        self._topic_numbers = {topic: number for number, topic in enumerate(self._topics) if topic}
+        self._free_numbers = [number for number, topic in enumerate(self._topics) if number and not topic]
+        self._seqs: dict[int, array[int]] = {}
+        """Without blocks: the numbers of each topic's messages."""
 
     def seq_of(self, key: bytes) -> int:
         """Return a message's number in the log; 0 if it is not there."""
-        return (self.keys.get(key) or 0) & _SEQ_MASK
+        return (self.keys.get(key) or 0) >> _SEQ_SHIFT
+
+    def keys_at(self, seqs: range, low: bytes) -> Iterator[tuple[bytes, int]]:
+        """Yield the keys of a part of the log from a bound on, with their numbers."""
+        for key, value in self.keys.with_values(range(seqs.start << _SEQ_SHIFT, seqs.stop << _SEQ_SHIFT), low):
+            yield key, value >> _SEQ_SHIFT
 
     def has(self, stream: bytes, seqno: int) -> bool:
         """Return whether a message is indexed."""
         return seqno <= self._highest.get(stream, -1) and key_of(stream, seqno) in self.keys
 
+    def has_had(self, stream: bytes, seqno: int) -> bool:
+        """Return whether a message is indexed, or is known to have been."""
+        runs = self.removals.runs.get(stream)
+        if runs and (at := bisect_right(runs, seqno, key=itemgetter(0))) and seqno <= runs[at - 1][1]:
+            return True
+        return self.has(stream, seqno)
+
     def has_earlier(self, stream: bytes, seqno: int) -> bool:
         """Return whether an earlier message of a stream is indexed."""
         return next(self._stream(stream, 0), (seqno,))[0] < seqno
 
-    def add(self, place: Place, topic: str, *, is_repaired: bool) -> None:
+    def add(self, place: Place, topic: str, is_repaired: bool) -> None:
         """Index the next message."""
         seq, stream, seqno = place
-        key, numbers = key_of(stream, seqno), self._topic_numbers
-        if topic not in numbers and len(numbers) <= _TOPICS_MAX:
-            numbers[topic] = len(self._topics)
-            self._topics.append(topic)
-            self._seqs.append(array("I"))
-        seqs = self._seqs[numbers.get(topic, 0)]
-        if seq >> 32 and seqs.typecode == "I":
-            seqs = self._seqs[numbers.get(topic, 0)] = array("Q", seqs)
-        if not seqs or seqs[-1] < seq:
-            seqs.append(seq)
-        value = seq | numbers.get(topic, 0) << _SEQ_BITS
+        key, value = key_of(stream, seqno), seq << _SEQ_SHIFT | self._note_topic(topic, seq)
         if seqno >= self._highest.get(stream, 0):
-            self._highest[stream] = seqno
             self.keys.add(key, value)
-        elif self.keys.add(key, value | _LATE) and (is_repaired or stream.endswith(b"r")):
-            for later, its_value in islice(self._stream(stream, seqno), 1, 2):
-                found, known = (its_value & _SEQ_MASK, stream, later), self._overtakers
-                at = bisect_left(known, found)
+            self._highest[stream] = seqno
+            return
+        if is_repaired or stream.endswith(b"r"):
+            for later, its_value in islice(self._stream(stream, seqno), 1):
                 # A much lower seqno that the author brings itself is of a later run with a wrong clock.
-                if (is_repaired or later - seqno < RUN_SEQNOS) and known[at : at + 1] != [found]:
-                    insort(known, found)
+                if later > seqno and (is_repaired or later - seqno < RUN_SEQNOS):
+                    self.overtaking.add(_place_key(its_value >> _SEQ_SHIFT, stream, later))
+        self.keys.add(key, value | _LATE)
+
+    # Topics
+
+    def _note_topic(self, topic: str, seq: int) -> int:
+        """Note a message of a topic, and return the topic's number."""
+        number = self._topic_numbers.get(topic) or self._new_number(topic)
+        if self.tables.topic_ends[number] < seq:
+            self.tables.topic_ends[number] = seq
+            if not self._has_blocks:
+                self._seqs.setdefault(number, array("Q")).append(seq)
+        return number
+
+    def _new_number(self, topic: str) -> int:
+        if not topic or len(self._topic_numbers) >= _TOPICS_MAX:
+            return 0
+        if not self._free_numbers:
+            self._free_numbers.append(len(self._topics))
+            self._topics.append("")
+            self.tables.topic_ends.append(0)
+        number = self._topic_numbers[topic] = self._free_numbers.pop()
+        self._topics[number] = topic
+        return number
 
     def candidates(self, wanted: str | Callable[[str], object], after: int, most: int, count: int) -> list[int] | None:
         """Return the next ``count`` numbers that may be of a topic, or of those that pass a test. Return None if more
         than ``most`` follow, so that a scan of the log is cheaper."""
+        assert not self._has_blocks
         if isinstance(wanted, str):
             numbers: Iterable[int] = [self._topic_numbers.get(wanted, 0)]
         else:
             numbers = (number for number, topic in enumerate(self._topics) if not number or wanted(topic))
         found: list[int] = []
-        for seqs in map(self._seqs.__getitem__, numbers):
+        for seqs in filter(None, map(self._seqs.get, numbers)):
             start = bisect_right(seqs, after)
             if (most := most - len(seqs) + start) < 0:
                 return None
             found += seqs[start : start + count]
         return sorted(found)[:count]
+
+    # Order
 
     def _stream(self, stream: bytes, seqno: int) -> Iterator[tuple[int, int]]:
         """Yield a stream's seqnos from one on, with their values."""
@@ -137,56 +224,88 @@ class LogIndex:
 
     def overtakers(self, after: int, end: int) -> list[Place]:
         """Return the messages of a part of the log that are followed by earlier ones of their streams."""
-        known = self._overtakers
-        low, high = (bisect_left(known, (seq + 1, b"", 0)) for seq in (after, end))
-        return known[low:high]
+        return list(self._overtakers(after, end)) if self.overtaking and after < end else []
+
+    def _overtakers(self, after: int, end: int) -> Iterator[Place]:
+        for key, _ in self.overtaking.items(_place_key(after + 1)):
+            if (seq := int.from_bytes(key[:_SEQ_BYTES])) > end:
+                return
+            yield seq, key[_SEQ_BYTES:-8], int.from_bytes(key[-8:])
 
     def overtaken(self, by: Place, start: int) -> tuple[list[int], int]:
         """Return the numbers of messages that one has overtaken, from a seqno on; and the seqno at which to go on."""
         seq, stream, end = by
         found = list(takewhile(lambda each: each[0] < end, islice(self._stream(stream, start), _STEP_KEYS)))
-        seqs = [value & _SEQ_MASK for _, value in found if value & _SEQ_MASK > seq]
+        seqs = [value >> _SEQ_SHIFT for _, value in found if value >> _SEQ_SHIFT > seq]
         return seqs, found[-1][0] + 1 if len(found) == _STEP_KEYS else end
 
-    def prune(self, is_gone: Callable[[int], bool], trimmed: int, *, are_replaced: bool) -> Iterator[int]:
-        """Forget removed messages, in steps that each yield their number of keys.
+    # Removed messages
+
+    def prune_stream(self, stream: bytes, start: int, is_gone: Callable[[int], bool], are_replaced: bool) -> PruneStep:
+        """Forget some removed messages of a stream, from a seqno on.
 
         ``are_replaced``: they are last values, which leave from anywhere in the log. Else a log loses its start.
         """
-        for stream in list(self._highest):
-            start = 0
-            while True:
-                rest = islice(self._stream(stream, start), _STEP_KEYS)
-                step = list(
-                    takewhile(lambda each: are_replaced or each[1] & _LATE or is_gone(each[1] & _SEQ_MASK), rest)
-                )
-                for seqno, value in step:
-                    if is_gone(value & _SEQ_MASK):
-                        self.keys.discard(key_of(stream, seqno))
-                        if not are_replaced:
-                            topic = self._topics[value >> _SEQ_BITS & _TOPICS_MAX]
-                            self._note_removed((value & _SEQ_MASK, stream, seqno), topic)
-                yield len(step)
-                if len(step) < _STEP_KEYS or step[-1][0] >= self._highest[stream]:
-                    break
-                start = step[-1][0] + 1
-            if next(self._stream(stream, 0), None) is None:
-                del self._highest[stream]
-        self._overtakers = [each for each in self._overtakers if not is_gone(each[0])]
+        gone: dict[int, int] = {}
+        kept, goes_on_at = 0, None
+        for seqno, value in self._stream(stream, start):
+            if len(gone) + kept == _PRUNED_KEYS:
+                goes_on_at = seqno
+                break
+            if is_gone(value >> _SEQ_SHIFT):
+                gone[seqno] = value
+                continue
+            kept += 1
+            if not are_replaced and not value & _LATE:
+                break
+        self.keys.discard_all([key_of(stream, seqno) for seqno in gone])
+        if gone and not are_replaced:
+            self._note_removed(stream, gone)
+        return PruneStep(kept, goes_on_at)
+
+    def forget_if_empty(self, stream: bytes) -> None:
+        """Forget a stream that has no message left."""
+        if next(self._stream(stream, 0), None) is None:
+            del self._highest[stream]
+
+    def prune_overtakers(self, low: int, high: int) -> bool:
+        """Forget some overtakers among numbers that are gone; return whether there were any."""
+        gone = [_place_key(*each) for each in islice(self._overtakers(low - 1, high), _STEP_KEYS)]
+        self.overtaking.discard_all(gone)
+        return bool(gone)
+
+    def prune_topics(self, is_gone: Callable[[int], bool], trimmed: int) -> Iterator[int]:
+        """End a pruning of all streams, in steps that each yield their number of messages."""
         self.removals.trimmed = trimmed
-        if sum(map(len, self._seqs)) > 1.25 * len(self.keys):
-            for seqs in self._seqs:
+        if self._has_blocks:  # no start builds this index again, so it must reuse the numbers of past topics
+            for topic, number in list(self._topic_numbers.items()):
+                if self.tables.topic_ends[number] <= trimmed:
+                    self._topics[number] = ""
+                    self._free_numbers.append(self._topic_numbers.pop(topic))
+        lists = list(self._seqs.values())
+        if sum(map(len, lists)) > 1.25 * len(self.keys):
+            for seqs in lists:
                 del seqs[: bisect_right(seqs, trimmed)]
-        if sum(map(len, self._seqs)) > 2 * len(self.keys):  # they have left from the middle of the log
-            for seqs in filter(None, self._seqs):
-                seqs[:] = array(seqs.typecode, [seq for seq in seqs if not is_gone(seq)])
+        if sum(map(len, lists)) > 2 * len(self.keys):  # they have left from the middle of the log
+            for seqs in filter(None, lists):
+                seqs[:] = array("Q", [seq for seq in seqs if not is_gone(seq)])
                 yield len(seqs)
 
-    def _note_removed(self, place: Place, topic: str) -> None:
+    def _note_removed(self, stream: bytes, gone: dict[int, int]) -> None:
+        """``gone``: the values of keys, by their rising seqnos."""
         removals = self.removals
-        removals.floors.raise_to(key_of(*place[1:]))
-        removals.highest = max(removals.highest, place[0])
-        removals.topics[topic] = max(removals.topics.pop(topic, place), place)
-        if not topic or len(removals.topics) > _REMOVED_TOPICS_MAX:
-            forgotten = removals.topics.pop(topic and next(iter(removals.topics)))
-            removals.unknown_until = max(removals.unknown_until, forgotten[0])
+        removals.floors.raise_to(key_of(stream, max(gone)))
+        last_of_topic = {gone[seqno] & _TOPICS_MAX: seqno for seqno in sorted(gone, key=gone.__getitem__)}
+        for number, seqno in last_of_topic.items():
+            topic, place = self._topics[number], (gone[seqno] >> _SEQ_SHIFT, stream, seqno)
+            removals.highest = max(removals.highest, place[0])
+            removals.topics[topic] = max(removals.topics.pop(topic, place), place)
+            if not topic or len(removals.topics) > _REMOVED_TOPICS_MAX:
+                forgotten = removals.topics.pop(topic and next(iter(removals.topics)))
+                removals.unknown_until = max(removals.unknown_until, forgotten[0])
+        if self._has_blocks and stream.endswith(b"r"):
+            runs = removals.runs.pop(stream, [])
+            _extend_runs(runs, gone)
+            removals.runs[stream] = runs[-max(1, _REMOVED_RUNS_MAX // (len(removals.runs) + 8)) :]
+            if len(removals.runs) > _FLOORS_MAX:
+                del removals.runs[next(iter(removals.runs))]

@@ -54,6 +54,11 @@ def summary(keys: "KeySet", low: bytes = b"", high: bytes = b"") -> RangeSummary
     return RangeSummary(low, high, end - start, keys.fingerprint(start, end))
 
 
+def bounds_of(parts: Sequence[RangeSummary], key_bytes: int) -> list[bytes]:
+    """Return most of the places at which `Reconciliation.take` will look, so that a stored set can load them first."""
+    return [bound for each in parts for bound in (each.low, each.keys[-key_bytes:] or each.high)]
+
+
 def answer(keys: "KeySet", question: Sequence[RangeSummary]) -> list[RangeSummary]:
     """Return the details of the ranges in which this set may have keys that the asker lacks."""
     parts: list[RangeSummary] = []
@@ -97,8 +102,11 @@ class Reconciliation:
         return [summary(self._keys, each.low, each.high) for each in islice(self._pending, RANGES_MAX) if not each.keys]
 
     def take(self, parts: Sequence[RangeSummary]) -> list[bytes]:
-        """Take the answer to `question`, and return the next missing keys. Raises ProtocolError."""
-        pending, size = self._pending, self._keys.key_bytes
+        """Take the answer to `question`, and return the next missing keys. Raises ProtocolError.
+
+        Nothing has changed if it raises, as when the set needs a page.
+        """
+        pending, size = self._pending.copy(), self._keys.key_bytes
         front = [pending.popleft() for _ in range(min(len(pending), RANGES_MAX))]
         is_stuck = any(not each.keys and (each.low, each.high) == (front[0].low, front[0].high) for each in parts)
         if is_stuck or len(parts) + len(pending) > _PENDING_MAX or any(len(each.keys) % size for each in parts):
@@ -109,6 +117,7 @@ class Reconciliation:
         while pending and pending[0].keys:
             listed = pending.popleft().keys
             missing += [key for at in range(0, len(listed), size) if (key := listed[at : at + size]) not in self._keys]
+        self._pending = pending
         return missing
 
     def _differs(self, part: RangeSummary) -> bool:

@@ -185,9 +185,11 @@ class Compare(HistoryRequest, frozen=True, kw_only=True, tag="compare"):
 
     ranges: Ranges
     of_positions: bool = False
+    listed_after: Number | None = None
+    """Also list the messages behind this number, if they are few. dep2p 0.5 ignores it."""
 
 
-class Compared(Struct, frozen=True):
+class Compared(Struct, frozen=True, omit_defaults=True):
     """The reply to `Compare`, with summaries of the whole copy."""
 
     parts: list[RangeSummary]
@@ -197,6 +199,8 @@ class Compared(Struct, frozen=True):
     run: Number
     end: Number
     now_us: Number
+    listed: dict[bytes, Number] | None = None
+    """The keys and numbers of all messages from ``listed_after`` to ``end``."""
 
 
 class FetchPositions(HistoryRequest, frozen=True, kw_only=True, tag="positions"):

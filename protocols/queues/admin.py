@@ -168,6 +168,9 @@ class QueueInfo(QueueSummary, frozen=True, kw_only=True):
     """The other members that capture the same topics."""
     readers: tuple[ReaderLag, ...] = ()
     """The named jobs that read the queue by offset."""
+    history_fits_s: float | None = None
+    """For a capture in SQLite: the seconds of history that its disk and its bounds have room for, at the rate of the
+    last hour. None if nothing has arrived in that time, or since its node started."""
 
     def max_attempts_of(self, channel: str) -> int:
         """Return the limit on deliveries of a message in that channel, which need not exist yet; 0: no limit."""

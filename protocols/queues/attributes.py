@@ -1,6 +1,7 @@
 """The attributes of a message: key, tags, priority, headers; their form on the wire and in stores. Pure."""
 
 import re
+import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from dataclasses import field as dataclass_field
@@ -28,6 +29,8 @@ ENVELOPE_FIRST: Final = re.compile(
     re.DOTALL,
 )
 """That start, a CBOR map of up to 23 headers, and the size of the envelope in one or two bytes."""
+ENVELOPE_FRONT: Final = struct.Struct(">38s8s64sHH")
+"""An envelope's author, seqno, signature, and the sizes of proof and topic. Proof, topic and encoded headers follow."""
 _TAGS_MAX: Final = 32
 _DEDUP_ID_CHARS: Final = 255
 _HEADERS_MAX: Final = 64

@@ -3,12 +3,22 @@
 from dataclasses import replace
 from typing import Final
 
+from dep2p.protocols.queues.aging.retention import kept_bounds, retains
 from dep2p.protocols.queues.options import QueueOptions
 
 _USUAL: Final = QueueOptions()
 _RETENTION_S: Final = 7 * 86_400.0
 _DEDUP_WINDOW_S: Final = 30 * 86_400.0
 _DEDUP_ITEMS: Final = 20_000
+_SOON_S: Final = 3_600.0
+_FEW_BYTES: Final = 64 << 20
+
+
+def may_remove_soon(options: QueueOptions) -> bool:
+    """Whether a captured message may leave the log before its author has learnt that it is stored."""
+    items_max, bytes_max = kept_bounds(options, has_blocks=True)
+    is_brief = 0 < options.retention_s < _SOON_S or 0 < options.ttl_s < _SOON_S
+    return is_brief or not retains(options) or items_max < _DEDUP_ITEMS or bytes_max < _FEW_BYTES
 
 
 def with_capture_dedup(options: QueueOptions) -> QueueOptions:

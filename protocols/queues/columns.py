@@ -1,12 +1,14 @@
 """Packs messages into columns that Arrow can use without copying. Pure."""
 
 import struct
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from dep2p.base.encoding.planes import from_planes
 from dep2p.errors import ProtocolError, SealedContentError
 from dep2p.protocols.queues.admin import ANSWER_BYTES
 from dep2p.protocols.queues.attributes import CAPTURED_HEADER, ENVELOPE_FIRST, Attributes, readable_attributes
@@ -26,6 +28,19 @@ _NO_ENVELOPE: Final = b"\x40"
 """Empty bytes in CBOR."""
 
 
+class ColumnRun(NamedTuple):
+    """Messages with numbers in a row that are in columns already, as those of a block are."""
+
+    seqs: range
+    times: bytes
+    """The first `TIMES_BYTES` of each meta."""
+    bodies: bytes
+    body_bounds: Sequence[int]
+    label_indexes: Sequence[int]
+    meta_of: Callable[[int], bytes]
+    """Returns a meta with the attributes of a label."""
+
+
 class ColumnPage:
     """Collects the messages of one reply."""
 
@@ -34,7 +49,10 @@ class ColumnPage:
         self.after: int = after
         self.room_bytes: int = ANSWER_BYTES
         self._replayed = 0
-        self._messages: list[MessageRow] = []
+        self._offsets: list[int] = []
+        self._times: list[bytes] = []
+        self._bodies: list[bytes] = []
+        self._bounds = [0]
         self._indexes: list[int] = []
         self._attributes: dict[tuple[bytes, bool], int] = {}
         self._shapes: dict[bytes, tuple[int, dict[bytes, int]]] = {}
@@ -42,11 +60,54 @@ class ColumnPage:
 
     def add(self, rows: Iterable[MessageRow], last: int) -> bool:
         """Add the stored messages up to the offset ``last``; return whether all of them fit."""
-        shapes, taken, indexes = self._shapes, self._messages, self._indexes
+        taken: list[MessageRow] = []
+        has_all = self._take(rows, last, taken)
+        bodies = list(map(_identity, taken)) if self._identify else [each.body for each in taken]
+        self._offsets += [each.seq for each in taken]
+        self._times += [each.meta[7::-1] for each in taken]  # a meta begins with it, big-endian
+        self._bodies += bodies
+        self._bounds[-1:] = accumulate(map(len, bodies), initial=self._bounds[-1])
+        return has_all
+
+    def add_run(self, run: ColumnRun, low: int, high: int) -> bool:
+        """Add a part of a run, with no work for each message but copying; return whether all of it fits.
+
+        It ends before a replayed dead letter, which is left to `add`.
+        """
+        assert not self._identify
+        start, bounds = low - run.seqs.start, run.body_bounds
+
+        def size_up_to(end: int) -> int:
+            return bounds[end] - bounds[start] + (end - start) * _ROW_BYTES
+
+        ends = range(start + 1, start + high - low + 2)
+        indexes: dict[int, int] = {}
+        at = start
+        for label in dict.fromkeys(run.label_indexes[start : ends[-1]]):
+            at, row = run.label_indexes.index(label, at), MessageRow(0, 0, run.meta_of(label), b"")
+            if size_up_to(at + 1) > self.room_bytes or decode_row(row).only_channel:
+                ends = range(ends.start, at + 1)
+                break
+            index = self._index_of(row)
+            assert index is not None
+            indexes[label] = index
+        count = bisect_right(ends, self.room_bytes, key=size_up_to)
+        end, shift = start + count, self._bounds[-1] - bounds[start]
+        self._offsets += run.seqs[start:end]
+        self._indexes += map(indexes.__getitem__, run.label_indexes[start:end])
+        planes = [run.times[start * TIMES_BYTES + byte : end * TIMES_BYTES : TIMES_BYTES] for byte in range(7, -1, -1)]
+        self._times.append(from_planes(b"".join(planes), 8))
+        self._bodies.append(run.bodies[bounds[start] : bounds[end]])
+        self._bounds += map(shift.__add__, bounds[start + 1 : end + 1])
+        self.after, self.room_bytes = low + count - 1, self.room_bytes - size_up_to(end)
+        return self.after == high
+
+    def _take(self, rows: Iterable[MessageRow], last: int, taken: list[MessageRow]) -> bool:
+        shapes, indexes = self._shapes, self._indexes
         room, identify = self.room_bytes, self._identify
         for row in rows:
             room -= (IDENTITY.size if identify else len(row.body)) + _ROW_BYTES
-            if room < 0 and taken:
+            if room < 0 and indexes:
                 self.after = row.seq - 1
                 return False
             meta = row.meta
@@ -86,14 +147,13 @@ class ColumnPage:
 
     def packed(self) -> MessageColumns:
         """Return the reply."""
-        bodies = list(map(_identity, self._messages)) if self._identify else [each.body for each in self._messages]
         return MessageColumns(
             after=self.after,
-            count=len(bodies) + self._replayed,
-            offsets=_packed([each.seq for each in self._messages]),
-            published_us=b"".join([each.meta[7::-1] for each in self._messages]),  # a meta begins with it, big-endian
-            bodies=b"".join(bodies),
-            body_bounds=_bounds(bodies),
+            count=len(self._offsets) + self._replayed,
+            offsets=_packed(self._offsets),
+            published_us=b"".join(self._times),
+            bodies=b"".join(self._bodies),
+            body_bounds=_packed(self._bounds),
             attributes=tuple(raw for raw, _ in self._attributes),
             from_others=tuple(is_other for _, is_other in self._attributes),
             attribute_indexes=_packed(self._indexes),

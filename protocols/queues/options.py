@@ -76,7 +76,8 @@ class QueueOptions:
     bytes."""
     capture: str = ""
     """A topic or pattern in the queue's realm whose messages the queue stores. Without a channel they count as finished
-    at once, and are kept for the retention period: 7 days, unless a retention option is set."""
+    at once, and are kept for the retention period: 7 days, unless a retention option is set. In SQLite, the disk bounds
+    them instead of the default ``items_max`` and ``bytes_max``."""
     capture_last: bool = False
     """Whether the queue keeps only the last message of each captured topic. By default that message is kept forever."""
 

@@ -208,6 +208,16 @@ class PartitionLog:
         """Return the parts of a range that have messages."""
         return self.gaps.outside(max(low, self.trimmed + 1), high)
 
+    def count(self, low: int, high: int) -> int:
+        """Return the number of messages in a range."""
+        return sum([last - first + 1 for first, last in self.stored(low, high)])
+
+    def coarsen_sizes(self) -> None:
+        """Keep only mean sizes of older messages, so that a long history takes no memory."""
+        if (seqs := self._sizes.oldest_of_many) and seqs.stop <= self.visible:
+            parts = [*self.kept.inside(seqs[0], seqs[-1]), *self.unfinished(seqs[0], seqs[-1])]
+            self._sizes.coarsen(sorted(parts), self.trimmed)
+
     def unfinished(self, low: int, high: int) -> list[tuple[int, int]]:
         """Return the parts of a range with messages that some channel has not finished."""
         return [part for stored in self.stored(low, high) for part in self.kept.outside(*stored)]

@@ -17,7 +17,7 @@ from dep2p.errors import (
     QueueIsDistributedError,
 )
 from dep2p.protocols.queues.aging.dedup_window import DedupWindow
-from dep2p.protocols.queues.aging.retention import Retention, retains
+from dep2p.protocols.queues.aging.retention import LogRange, Retention, retains
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.deduplication import OnDone, PendingPublish, ProducerDeduplication
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel, ExclusiveRegistry
@@ -49,6 +49,8 @@ class QueueRegistryView(ExclusiveRegistry, Protocol):
     """The registry of all queues, as a queue uses it."""
 
     cache: LogCache
+    has_blocks: bool
+    """Whether the store keeps the history of captures in blocks."""
     trimmable: dict["Queue", None]
     """Queues with finished messages that may have to leave the log."""
     aging: dict["Queue", None]
@@ -154,6 +156,14 @@ class Queue:
         self.notes: dict[str, bytes] = {}
         """Small stored values, such as the positions of a capturing queue's subscribers."""
         self.unknown_fields: UnknownFields | None = None
+        self.on_shown: Callable[[int], None] | None = None
+        """Called with the last number before newly committed messages, while they are still in memory."""
+
+    @property
+    def has_blocks(self) -> bool:
+        """Whether it is a capture whose history is stored in blocks."""
+        is_history = bool(self.options.capture) and not self.options.capture_last
+        return is_history and self.registry.has_blocks and not self.is_ephemeral
 
     @property
     def routes(self) -> RouteTable:
@@ -475,8 +485,12 @@ class Queue:
             for low, high in log.unused.inside(0, seq):
                 self._record_gap(log, low, high)
             log.unused.drop_up_to(seq)
+            if self.on_shown is not None:
+                self.on_shown(before)
             if self.options.capture and not self.channels:
                 self.finished(log, [(before + 1, seq)])
+            if self.has_blocks:
+                log.coarsen_sizes()
 
     def missing(self, log: PartitionLog, low: int, high: int) -> None:
         """Act on a range of numbers for which the store has no messages."""
@@ -641,7 +655,8 @@ class Queue:
     def trim(self) -> None:
         """Remove finished messages that the retention does not keep; of very many, a part with each batch."""
         items_left, ranges_left = _GAP_ITEMS, _GAP_RANGES
-        for partition, low, high in self.retention.due(self.options, self.logs, self.registry.wall_us):
+        due = self.retention.due(self.options, self.logs, self.registry.wall_us, has_blocks=self.has_blocks)
+        for partition, low, high in due:
             log = self.logs[partition]
             if low == log.trimmed + 1 or log.gaps.around(low - 1) == (log.trimmed + 1, low - 1):
                 self._trim(log, high)
@@ -655,6 +670,11 @@ class Queue:
             if items_left <= 0 or not ranges_left:
                 self.registry.trimmable[self] = None
                 return
+
+    def shed(self, oldest: LogRange) -> None:
+        """Remove the finished messages of a range with the next batches, because the disk is nearly full."""
+        self.retention.crowded_out.append(oldest)
+        self.registry.trimmable[self] = None
 
     def _trim(self, log: PartitionLog, up_to: int) -> None:
         for channel in self.channels.values():

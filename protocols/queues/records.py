@@ -161,9 +161,13 @@ class StoreBatch:
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to write."""
+        return not self.appends and self.has_only_appends
+
+    @property
+    def has_only_appends(self) -> bool:
+        """Whether there is nothing else to write."""
         return not (
             self.definitions
-            or self.appends
             or self.cursors
             or self.dead_added
             or self.dead_removed

@@ -19,6 +19,7 @@ _TIMEOUT_S = 400
 _FIGURES = {"value", "peer_value", "ratio"}
 _ALWAYS = {"name", "unit", "peer", *_FIGURES}
 _DETAILS = {"p50_ms", "p99_ms", "cpu_us", "fsyncs", "target", "is_reached", "grown_mb", "site_kb", "hub_kb", "readings"}
+_DETAILS |= {"sent_per_s"}
 _MAY_BE_ZERO = ("memory/peer", "growth/hub/idle/10")
 """Two peers can fit in memory that the process had already, and a tiny run into one tick of its CPU time."""
 
@@ -31,6 +32,8 @@ NAMES = {
     | {f"apps/readings/{work}" for work in ("burst", "typed", "gateway", "awaited", "devices", "readers", "nodes")},
     "log": {f"log/{work}/{tasks}" for work in ("captured", "accepted") for tasks in (1, 64)}
     | {"log/mqtt-captured", "log/backlog-memory", "log/backlog-start", "log/lost"},
+    "hub": {f"hub/{each}" for each in ("readings", "written", "stored", "growth")}
+    | {f"hub/growth/{each}" for each in ("start", "memory", "rare")},
     "subjects": {"subjects/10"},
     "last-values": {
         f"last-values/{case}" for case in ("batch", "single", "retained-batch", "retained-single", "retained-kept")

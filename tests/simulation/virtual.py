@@ -31,6 +31,7 @@ from dep2p.daemon.settings import gossip_params
 from dep2p.embedded.links import TaskLink
 from dep2p.protocols.rights.sealing import SealedNames
 from dep2p.testing.virtual_time import VirtualClocks, machine, on_machine
+from tests.pubsub.capture.small_blocks import small_blocks
 from tests.simulation.bounds import shrunk
 from tests.simulation.history import History
 from tests.simulation.network import PlannedHost, PlannedNetwork
@@ -61,6 +62,8 @@ def simulate(plan, echo=None, traces=None):
     gc.disable()  # its finalizers start tasks, at moments that depend on earlier runs
     try:
         with shrunk(plan.bounds, history.reached_bounds), contextlib.ExitStack() as patches:
+            if plan.seed % 2:
+                patches.enter_context(small_blocks())
             for package in packages:
                 patches.enter_context(patch(f"{package}.daemon.recent_counts.WINDOW_MINUTES", RECENT_MINUTES))
             run_in_folder(main, plan.seed, clocks)

@@ -321,6 +321,8 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
         f"options     {_options(found.options)}\n"
         f"access      {_access(found.access)}"
     )
+    if found.history_fits_s is not None:
+        run.print(f"history     {found.history_fits_s / 86_400:,.1f} days fit at the present rate")
     for copy in found.copies:
         aligned = "not caught up yet" if copy.aligned_age_s is None else f"caught up {copy.aligned_age_s:,.0f} s ago"
         state = "; ".join(filter(None, (f"{copy.behind:,} messages to fetch", aligned, copy.problem)))

@@ -23,6 +23,7 @@ from dep2p.protocols.queues.attributes import (
     CAPTURE_HEADERS,
     CAPTURED_HEADER,
     ENVELOPE_FIRST,
+    ENVELOPE_FRONT,
     HEADERS_FIRST,
     REPAIRED_KEY,
     SENDER_HEADER,
@@ -34,8 +35,6 @@ from dep2p.protocols.queues.wire.frames import ATTRIBUTES_BYTES_MAX
 from dep2p.protocols.wire.cbor import encode_canonical
 from dep2p.types import peer_id_from_bytes
 
-_FRONT: Final = struct.Struct(">38s8s64sHH")
-"""Author, seqno, signature, and the sizes of proof and topic. Proof, topic and encoded headers follow."""
 _SENDER_KEY: Final = encode_text(SENDER_HEADER)
 _ENVELOPE_KEY: Final = encode_text(CAPTURED_HEADER)
 _CHECKED_TOGETHER: Final = 128
@@ -49,24 +48,24 @@ sender_of: Final = lru_cache(maxsize=4_096)(peer_id_from_bytes)
 def envelope_of(message: RpcMessage) -> bytes:
     """Return the envelope of a message that has its signature and its own proof."""
     topic = message.topic.encode()
-    front = _FRONT.pack(message.author, message.seqno, message.signature, len(message.proof), len(topic))
+    front = ENVELOPE_FRONT.pack(message.author, message.seqno, message.signature, len(message.proof), len(topic))
     return b"".join((front, message.proof, topic, message.headers.encoded))
 
 
 def describe(envelope: bytes) -> tuple[str, bytes, int]:
     """Return the topic, author and seqno of an envelope from `envelope_in`."""
-    author, seqno, _signature, proof_size, topic_size = _FRONT.unpack_from(envelope)
-    start = _FRONT.size + proof_size
+    author, seqno, _signature, proof_size, topic_size = ENVELOPE_FRONT.unpack_from(envelope)
+    start = ENVELOPE_FRONT.size + proof_size
     return envelope[start : start + topic_size].decode(errors="replace"), author, int.from_bytes(seqno)
 
 
 def message_of(envelope: bytes, data: bytes) -> RpcMessage:
     """Return the message, ready for the check of its signature. Raises ProtocolError."""
     try:
-        author, seqno, signature, proof_size, topic_size = _FRONT.unpack_from(envelope)
-        start = _FRONT.size + proof_size
+        author, seqno, signature, proof_size, topic_size = ENVELOPE_FRONT.unpack_from(envelope)
+        start = ENVELOPE_FRONT.size + proof_size
         end = start + topic_size
-        topic, proof = envelope[start:end].decode(), envelope[_FRONT.size : start]
+        topic, proof = envelope[start:end].decode(), envelope[ENVELOPE_FRONT.size : start]
     except (struct.error, UnicodeDecodeError):
         raise ProtocolError("a captured message is malformed") from None
     if end > len(envelope) or not author.startswith(AUTHOR_PREFIX) or (proof and not is_proof(proof)):
@@ -127,7 +126,7 @@ def _leading_envelope(attributes: bytes) -> bytes:
 def envelope_in(attributes: bytes) -> bytes:
     """Return the envelope in the attributes of a stored message; empty if it was not captured."""
     envelope: object = _leading_envelope(attributes) or readable_attributes(attributes).headers.get(CAPTURED_HEADER)
-    return envelope if isinstance(envelope, bytes) and len(envelope) > _FRONT.size else b""
+    return envelope if isinstance(envelope, bytes) and len(envelope) > ENVELOPE_FRONT.size else b""
 
 
 def captured_envelope(message: QueuedMessage) -> bytes:
@@ -159,7 +158,7 @@ def identify(envelope: bytes) -> tuple[bytes, int, str]:
 def headers_in(envelope: bytes) -> MessageHeaders:
     """Return the headers of an envelope from `envelope_in`; none if they are malformed."""
     try:
-        return decoded_chained_headers(envelope[_FRONT.size + sum(_FRONT.unpack_from(envelope)[3:]) :])
+        return decoded_chained_headers(envelope[ENVELOPE_FRONT.size + sum(ENVELOPE_FRONT.unpack_from(envelope)[3:]) :])
     except ProtocolError:
         return NO_HEADERS
 

@@ -1,11 +1,13 @@
 """Serves the log of a capturing queue to subscribers, and keeps a queue of last values compact."""
 
+import math
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import accumulate
+from functools import cache
+from itertools import accumulate, groupby
 from typing import Final
 
 import trio
@@ -16,6 +18,7 @@ from dep2p.errors import QueueNotFoundError, StoreError
 from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.protocols.capture.reconcile import answer, summary
 from dep2p.protocols.capture.wire import (
+    Compare,
     Compared,
     CopyRequest,
     FetchPositions,
@@ -30,15 +33,19 @@ from dep2p.protocols.capture.wire import (
     Save,
     Saved,
 )
-from dep2p.protocols.queues.aging.retention import ShortHistory
+from dep2p.protocols.queues.aging.retention import DISK, ShortHistory
 from dep2p.protocols.queues.attributes import repaired_us
-from dep2p.protocols.queues.message import QueuedMessage
+from dep2p.protocols.queues.message import QueuedMessage, is_damaged
 from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.recent import RecentMessages
+from dep2p.pubsub.capture.damage import LogDamage
 from dep2p.pubsub.capture.durable_names import DurableNames
 from dep2p.pubsub.capture.envelope import captured_envelope, describe, first_stored_us, headers_in
-from dep2p.pubsub.capture.last_values import CapturedVersion, LastOfHistory, LastValues
+from dep2p.pubsub.capture.index_file import IndexFile, PageKind
+from dep2p.pubsub.capture.last_values import CapturedVersion, LastOfHistory, LastValues, StoredLastValues
 from dep2p.pubsub.capture.log_copy import LogCopy
 from dep2p.pubsub.capture.saved_positions import PositionOwner, SavedPositions
+from dep2p.pubsub.capture.upkeep import Upkeep
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.inspector import readable
 from dep2p.queues.broker.log_reader import LogReader
@@ -53,6 +60,11 @@ _RARE: Final = 8
 _TICK_S: Final = 1.0
 _REPLACED_S: Final = 5.0
 """A replaced value is kept this long, so that live subscribers get every message."""
+_LISTED_KEYS_MAX: Final = 16_384
+_LISTED_KEY_BYTES: Final = 28
+_FOLLOWED_TOPICS_MAX: Final = 100_000
+"""The last values of a stored history are kept ready for so many topics. More are indexed when a reader asks."""
+_UNSAVED_PER_TOPIC: Final = 16
 _LOG_NOTE: Final = "log"
 
 
@@ -68,7 +80,9 @@ class _Waiter:
 class History:
     """The readers' side of one loaded capturing queue. Its calls raise StoreError."""
 
-    def __init__(self, engine: QueueEngine, queue: Queue, counts: Counter[str], message_bytes_max: int) -> None:
+    def __init__(
+        self, engine: QueueEngine, queue: Queue, counts: Counter[str], message_bytes_max: int, file: IndexFile | None
+    ) -> None:
         self._engine = engine
         self._queue = queue
         self._log = queue.logs[queue.partition_ids[0]]
@@ -79,7 +93,13 @@ class History:
             engine.changed()
         self._id = int.from_bytes(queue.notes[_LOG_NOTE])
         self.positions: SavedPositions = SavedPositions(queue)
-        self.copy: LogCopy = LogCopy(engine, queue, self._scan)
+        self.copy: LogCopy = LogCopy(engine, queue, self._scan, file)
+        self.damage: LogDamage = LogDamage(engine, queue, self.copy)
+        self.upkeep: Upkeep | None = None if file is None else Upkeep(engine, queue, self.copy, file.blocks)
+        self._file = file
+        self._recent = RecentMessages(self._log.visible)
+        queue.on_shown = self._shown
+        self._last_saved = 0
         self.names: DurableNames = DurableNames(engine, queue, self.positions, self._id, self.copy)
         self._last = LastValues(CapturedVersion.is_earlier) if queue.options.capture_last else LastOfHistory()
         self._indexing = trio.Lock()
@@ -93,8 +113,17 @@ class History:
         self.shortfall: ShortHistory | None = None
         """Set while a bound keeps the history shorter than its retention period."""
 
-    def stored(self) -> None:
-        """Note that new messages are committed."""
+    def _shown(self, after: int) -> None:
+        """Take the messages that a commit has added behind a number."""
+        log = self._log
+        cached = [log.rows.get(seq) for low, high in log.stored(after + 1, log.visible) for seq in range(low, high + 1)]
+        messages = [each for each in cached if each is not None]
+        if len(messages) == len(cached):
+            self._recent.add(messages)
+        else:
+            self._recent = RecentMessages(log.visible)
+        if self.upkeep is not None:
+            self.upkeep.stored(len(cached), sum([len(each.body) for each in messages]))
         self._stored.set()
 
     def drain(self) -> None:
@@ -107,10 +136,13 @@ class History:
         """Serve until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow)
+            if self.upkeep is not None:
+                nursery.start_soon(self.upkeep.run)
+                nursery.start_soon(self._keep_last_values)
             if self._queue.options.capture_last:
                 nursery.start_soon(self._compact)
             while True:
-                with trio.move_on_after(_TICK_S):  # an import adds messages, too
+                with trio.move_on_after(_TICK_S):  # a read may have failed
                     await self._stored.wait()
                 self._stored = trio.Event()
                 with suppress(StoreError):  # the engine reports a store that fails
@@ -125,14 +157,15 @@ class History:
 
     async def _shortfall(self) -> ShortHistory | None:
         queue, log = self._queue, self._log
-        if not queue.retention.cut_by or not queue.options.retention_s:
+        cut_by = queue.retention.cut_by
+        if not cut_by or not (queue.options.retention_s or cut_by == DISK):
             return None
         oldest = await self._engine.inspector.page(log, next(iter(log.kept))[0], 1, 1) if log.kept else []
         age_s = (self._engine.wall_us() - oldest[0].published_us) / 1e6 if oldest else 0.0
-        if age_s >= queue.options.retention_s:
+        if age_s >= (queue.options.retention_s or math.inf):
             queue.retention.cut_by = ""
             return None
-        return ShortHistory(queue.name, queue.retention.cut_by, log.kept.items, age_s, queue.options.retention_s)
+        return ShortHistory(queue.name, cut_by, log.kept.items, age_s, queue.options.retention_s)
 
     # Other copies
 
@@ -141,13 +174,23 @@ class History:
         copy, positions = self.copy, self.positions
         await copy.update()
         if isinstance(request, Locate):
-            return FoundSeqs(list(map(copy.seq_of, request.keys)))
+            return FoundSeqs([await copy.paged(copy.seq_of, key) for key in request.keys])
         if isinstance(request, FetchPositions):
             notes = list(map(positions.exported, request.keys))
             return PositionNotes(notes[: max(1, bisect_right(list(accumulate(map(len, notes))), self._page_bytes))])
-        parts = answer(positions.keys if request.of_positions else copy.index.keys, request.ranges)
-        summaries = summary(copy.index.keys), summary(positions.keys)
-        return Compared(parts, *summaries, self._id, copy.run, copy.indexed, self._engine.wall_us())
+        return await self._compare(request)
+
+    async def _compare(self, request: Compare) -> Compared:
+        copy, after, listed = self.copy, request.listed_after, None
+        keys = self.positions.keys if request.of_positions else copy.index.keys
+        end, summaries = copy.indexed, (summary(copy.index.keys), summary(self.positions.keys))
+        for asked in request.ranges if copy.is_saved else ():  # each missing page then repeats only one range
+            await copy.paged(answer, keys, [asked])
+        parts = await copy.paged(answer, keys, request.ranges)
+        most = min(_LISTED_KEYS_MAX, self._page_bytes // _LISTED_KEY_BYTES)
+        if after is not None and self._log.count(after + 1, end) <= most:
+            listed = await copy.keys_at(range(after + 1, end + 1))
+        return Compared(parts, *summaries, self._id, copy.run, end, self._engine.wall_us(), listed)
 
     async def merge_positions(self, notes: Iterable[tuple[bytes, bytes]]) -> None:
         """Commit the later ones of another copy's positions. Raises ProtocolError."""
@@ -208,7 +251,13 @@ class History:
             messages, end = await self._search(request.topic, after)
             if self._queue.options.capture_last:
                 messages = await self._without_outdated(messages)
+            # Damage gets a page of its own, so that the reader's gap is in the right place.
+            first = list(next(groupby(messages, is_damaged))[1]) if messages else []
+            if len(first) < len(messages):
+                messages, end = first, first[-1].seq
             page = await self._annotated(self._page(request, messages, end), request.topic, after)
+            if first and is_damaged(first[0]) and await self.damage.is_lost([each.seq for each in first]):
+                page = replace(page, is_cut=True, removed=[])
             if await self._has_removed_values(request.topic, after, page.after):
                 return replace(page, lacks_replaced=True)
             is_late = page.is_end and (self._is_draining or trio.current_time() >= deadline_s)
@@ -223,7 +272,8 @@ class History:
         await self.copy.update_if_repaired()
         end = page.after + page.is_partial
         is_cut, removed = await self.copy.removed(after, end, self._filter(topic) or bool)
-        return replace(page, is_cut=is_cut, removed=removed, overtakers=self.copy.index.overtakers(after, end))
+        overtakers = await self.copy.paged(self.copy.index.overtakers, after, end)
+        return replace(page, is_cut=is_cut, removed=removed, overtakers=overtakers)
 
     async def _without_outdated(self, messages: list[QueuedMessage]) -> list[QueuedMessage]:
         """Leave out the replaced values that repair has brought, which a subscriber would take for new ones."""
@@ -258,11 +308,27 @@ class History:
     async def _search(self, topic: str, after: int) -> tuple[list[QueuedMessage], int]:
         """Do `_scan`, but skip the messages of other topics if they are most of a long backlog."""
         index, end, is_wanted = self.copy.index, self.copy.indexed, self._filter(topic)
+        if is_wanted is not None and self._file is not None:
+            return await self._search_blocks(self._file, topic, is_wanted, max(after, self._log.trimmed))
         if is_wanted is not None and (backlog := min(end - after, len(index.keys))) > _PAGE_ITEMS:
             wanted = is_wanted if has_wildcard(topic) else topic
             seqs = index.candidates(wanted, max(after, self._log.trimmed), backlog // _RARE, _PAGE_ITEMS)
             if seqs is not None:
                 end = seqs[-1] if len(seqs) == _PAGE_ITEMS else end
+                return await self._get([seq for seq in seqs if not self._log.is_gone(seq)], end)
+        return await self._scan(after)
+
+    async def _search_blocks(
+        self, file: IndexFile, topic: str, is_wanted: Callable[[str], object], after: int
+    ) -> tuple[list[QueuedMessage], int]:
+        @cache
+        def matches(name: bytes) -> object:
+            return is_wanted(name.decode(errors="replace"))
+
+        if after < self._recent.after:
+            test = matches if has_wildcard(topic) else topic.encode().__eq__
+            seqs, end = await self._engine.call(file.blocks.search, self._log.id, after, test, _PAGE_ITEMS)
+            if after < end <= self._log.visible:
                 return await self._get([seq for seq in seqs if not self._log.is_gone(seq)], end)
         return await self._scan(after)
 
@@ -318,6 +384,9 @@ class History:
         if after >= end:
             await trio.lowlevel.checkpoint()
             return [], end
+        if after >= self._recent.after and (recent := self._recent.page(after, _PAGE_ITEMS)):
+            await trio.lowlevel.checkpoint()
+            return [each for each in recent if not log.is_gone(each.seq)], recent[-1].seq
         messages = await self._engine.inspector.page(log, max(after, log.trimmed) + 1, _PAGE_ITEMS, self._page_bytes)
         return messages, messages[-1].seq if messages else end
 
@@ -357,12 +426,36 @@ class History:
 
     # Last values
 
-    async def _index(self) -> None:
+    async def _keep_last_values(self) -> None:
+        """Follow and store the last values of a long history, which a reader could not wait to have searched."""
+        last, file, log = self._last, self._file, self._log
+        assert isinstance(last, LastOfHistory)
+        assert file is not None
+        while True:
+            await trio.sleep(_TICK_S)
+            with suppress(StoreError):
+                if self.copy.is_saved and self.copy.backlog < _PAGE_ITEMS and last.after < log.visible:
+                    await self._index(_FOLLOWED_TOPICS_MAX)
+                unsaved = log.count(self._last_saved + 1, after := last.after)
+                if self.copy.is_saved and unsaved >= file.blocks.block_items + _UNSAVED_PER_TOPIC * last.topic_count:
+                    await file.write(PageKind.LAST_VALUES, last.for_storing())
+                    self._last_saved = after
+
+    async def _restore_last_values(self) -> None:
+        if self._file is not None and isinstance(self._last, LastOfHistory):
+            stored = await self._file.read(PageKind.LAST_VALUES, StoredLastValues)
+            if stored is not None and stored.after <= self._loaded_until:
+                self._last.restore(stored)
+                self._last_saved = stored.after
+
+    async def _index(self, topics_max: float = math.inf) -> None:
         """Bring the index up to date. A cancelled call keeps its progress."""
         last, until = self._last, self._log.visible
         async with self._indexing:
+            if not last.after:
+                await self._restore_last_values()
             last.trim(self._log.trimmed)
-            while last.after < until:
+            while last.after < until and last.topic_count < topics_max:
                 messages, end = await self._scan(last.after)
                 due_s = trio.current_time() + _REPLACED_S
                 for message in messages:

@@ -4,6 +4,8 @@ from bisect import bisect_right, insort
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from msgspec import Struct
+
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.protocols.capture.position import RUN_SEQNOS
@@ -55,7 +57,7 @@ class CapturedVersion(NamedTuple):
         signed_us = dated if type(dated) is int else 0  # only a reliable publish has it, and only that can be late
         at_us = signed_us if 0 < signed_us < stored_us + _AHEAD_MAX_US else stored_us
         ends_us = stored_us + 1_000 * life_ms(body, headers) if stamp else NEVER_MS
-        return cls(at_us, seqno, author, stamp, bool(signed_us), ends_us)
+        return cls(at_us, seqno, author, min(stamp, NEVER_MS), bool(signed_us), min(max(0, ends_us), NEVER_MS))
 
     def is_earlier(self, other: "CapturedVersion") -> bool:
         """Return whether this message does not replace another. Times count only where nothing else gives an order."""
@@ -82,6 +84,11 @@ class LastValues(Generic[V]):
         """The highest number among each topic's removed messages."""
         self.unknown_until: int = 0
         """Up to this number, messages may have been removed whose topics are not known."""
+
+    @property
+    def topic_count(self) -> int:
+        """The number of indexed topics."""
+        return len(self._by_topic)
 
     def has_room(self, topic: str) -> bool:
         """Return whether the topic is indexed, or can be."""
@@ -149,6 +156,14 @@ class LastValues(Generic[V]):
         return found, until if start + count >= end else seqs[-1]
 
 
+class StoredLastValues(Struct):
+    """The fields of `LastOfHistory` from which the others follow."""
+
+    after: int
+    by_topic: dict[str, tuple[int, CapturedVersion]]
+    latest: dict[str, dict[bytes, tuple[CapturedVersion, int]]]
+
+
 class LastOfHistory(LastValues[CapturedVersion]):
     """The last values of a log that keeps replaced messages.
 
@@ -161,6 +176,17 @@ class LastOfHistory(LastValues[CapturedVersion]):
         self._latest: dict[str, dict[bytes, tuple[CapturedVersion, int]]] = {}
         """Only for topics with several authors."""
         self._trimmed = 0
+
+    def for_storing(self) -> StoredLastValues:
+        """Return its state, which is not copied."""
+        return StoredLastValues(self.after, self._by_topic, self._latest)
+
+    def restore(self, stored: StoredLastValues) -> None:
+        """Begin with a stored state."""
+        assert not self.after
+        self.after, self._by_topic, self._latest = stored.after, stored.by_topic, stored.latest
+        self._topics = {seq: topic for topic, (seq, _) in stored.by_topic.items()}
+        self._order = sorted(self._topics)
 
     def add(self, seq: int, topic: str, version: CapturedVersion) -> int:
         before_seq, before = self._by_topic.get(topic, (0, version))

@@ -1,22 +1,30 @@
 """A capturing queue as one copy among several: its index, the runs of its log, and the expiry of repaired messages."""
 
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar, TypeVarTuple
 
 import trio
 from msgspec import Struct
 
 from dep2p.base.seams import entropy
-from dep2p.errors import ProtocolError
+from dep2p.errors import Dep2pError, ProtocolError, StoreError
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.protocols.capture.log_index import Floors, LogIndex, Removals
+from dep2p.protocols.capture.key_set import PageNeededError
+from dep2p.protocols.capture.log_index import Floors, LogIndex, Removals, RepairedRun
 from dep2p.protocols.capture.wire import Place, S, decode, encode
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.envelope import captured_envelope, identify, stream_of
+from dep2p.pubsub.capture.index_file import IndexFile, IndexProgress
 from dep2p.queues.broker.engine import QueueEngine
+
+_logger = logging.getLogger("dep2p.queues")
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 _REMOVALS_NOTE: Final = "removals"
 _RUNS_NOTE: Final = "runs"
@@ -28,6 +36,9 @@ _NOTE_BYTES_PER_S: Final = 16_384
 """A large index is pruned less often."""
 _PERIODS: Final = 64
 _EXPIRED_PER_TICK: Final = 8_192
+_UNSAVED_BLOCKS: Final = 2
+_UNSAVED_PER_STREAM: Final = 16
+"""The index is saved after so many blocks, or messages for each stream: a save writes some pages for each."""
 
 Scan = Callable[[int], Awaitable[tuple[list[QueuedMessage], int]]]
 
@@ -38,25 +49,25 @@ class _Runs(Struct):
     starts: list[tuple[int, int]] = []
 
 
-class _Repaired(Struct):
-    """Consecutive repaired messages that were first stored at about the same time."""
-
-    low: int
-    high: int
-    period: int
-    stored_us: int
-
-
 class LogCopy:
     """The state of one loaded capturing queue that repair needs. Its calls raise StoreError."""
 
-    def __init__(self, engine: QueueEngine, queue: Queue, scan: Scan) -> None:
+    def __init__(self, engine: QueueEngine, queue: Queue, scan: Scan, file: IndexFile | None) -> None:
         self._engine = engine
         self._queue = queue
         self._scan = scan
         log = self._log = queue.logs[queue.partition_ids[0]]
         removals = self._note(_REMOVALS_NOTE, Removals(Floors()))
-        self.index: LogIndex = LogIndex(removals)
+        self._file = file
+        self.index: LogIndex = LogIndex(removals, has_blocks=file is not None)
+        """Call its methods through `paged`."""
+        self.is_saved: bool = False
+        """Whether the store has some version of this index."""
+        self._unsaved = 0
+        progress = IndexProgress(indexed=0, sealed=0, pruned=(log.trimmed, log.gaps.items), repaired=[])
+        if file is not None and (head := file.head) and head.progress.indexed <= log.visible:
+            self.index = LogIndex(removals, head.tables, head.keys, head.overtakers, has_blocks=True)
+            progress, self.is_saved = head.progress, True
         self._aligned_until = log.trimmed
         if _RUNS_NOTE not in queue.notes:  # it is new, or from dep2p 0.3, which kept no record of removals
             for channel in (None, *queue.channels.values()):
@@ -64,21 +75,26 @@ class LogCopy:
             if log.trimmed or (queue.channels and log.gaps.items):
                 removals.forgotten_us = engine.wall_us()
                 self._note_unknown_removals()
-        if removals.trimmed < log.trimmed:
+        if max(removals.trimmed, progress.indexed) < log.trimmed:
             removals.trimmed = log.trimmed
             self._note_unknown_removals()
         self.run: int = 1 + entropy.randbits(47)
         self._starts = [*self._note(_RUNS_NOTE, _Runs()).starts[-_RUNS_MAX:], (self.run, log.visible)]
         queue.set_note(_RUNS_NOTE, encode(_Runs(self._starts)))
         engine.changed()
-        self.indexed: int = log.trimmed
+        self.indexed: int = max(log.trimmed, progress.indexed)
         """The number up to which the log is indexed."""
+        self.sealed: int = progress.sealed
+        """The number up to which the log needs no more sealing."""
         self.covered: dict[int, int] = {}
         """See `Page.covered`. Repair replaces it, and never changes it."""
         self._lock = trio.Lock()
-        self._pruned = (log.trimmed, log.gaps.items)
+        self._pruning = trio.Lock()
+        self._saving = trio.Lock()
+        self._pruned = progress.pruned
+        self._has_new_removals = False
         self._prune_at_s = 0.0
-        self._repaired: list[_Repaired] = []
+        self._repaired = progress.repaired
 
     def _note(self, name: str, default: S) -> S:
         with suppress(KeyError, ProtocolError):
@@ -111,6 +127,11 @@ class LogCopy:
         options = self._queue.options
         return min(filter(None, (options.retention_s, options.ttl_s)), default=0.0)
 
+    @property
+    def backlog(self) -> int:
+        """The messages that are not indexed yet."""
+        return self._log.count(self.indexed + 1, self._log.visible)
+
     def run_ends(self) -> dict[int, int]:
         """Return the last number that the log has kept of each run that it knows."""
         ends = [*(end for _, end in self._starts[1:]), self._log.visible]
@@ -123,26 +144,87 @@ class LogCopy:
 
     def stored(self, first_seq: int, messages: Sequence[RpcMessage]) -> None:
         """Index messages from their authors that were just committed, which saves reading them back."""
-        if first_seq == self.indexed + 1:
-            for seq, each in enumerate(messages, first_seq):
-                self.index.add((seq, stream_of(each), int.from_bytes(each.seqno)), each.topic, is_repaired=False)
-            self.indexed += len(messages)
+        with suppress(PageNeededError):  # then `update` does the rest
+            for each in messages if first_seq == self.indexed + 1 else ():
+                self.index.add((self.indexed + 1, stream_of(each), int.from_bytes(each.seqno)), each.topic, False)
+                self.indexed += 1
+                self._unsaved += 1
 
-    def has(self, message: RpcMessage) -> bool:
-        """Return whether a message is in the index."""
-        return self.index.has(stream_of(message), int.from_bytes(message.seqno))
+    async def keys_at(self, seqs: range) -> dict[bytes, int]:
+        """Return the keys of the messages in a short part of the log, with their numbers."""
+        found: dict[bytes, int] = {}
+        await self.paged(lambda: found.update(self.index.keys_at(seqs, next(reversed(found), b""))))
+        return {key: seq for key, seq in found.items() if not self._log.is_gone(seq)}
 
     async def update(self) -> None:
         """Index what the log has now. A cancelled call keeps its progress."""
         until = self._log.visible
         while self.indexed < until:
             async with self._lock:
+                index = self.index
                 messages, end = await self._scan(self.indexed)
+                if index is not self.index:
+                    continue
                 if self._log.trimmed > self.indexed:
                     self._note_unknown_removals()
                 for message in messages:
-                    self._add(message)
+                    await self.paged(self._add, message)
                 self.indexed = max(self.indexed, end)
+
+    # The stored index
+
+    async def paged(self, use: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """Call a function that uses the index, as often as it lacks a page. It waits only if one is missing."""
+        while True:
+            try:
+                return use(*arguments)
+            except PageNeededError as needed:
+                assert self._file is not None
+                index = self.index
+                is_current = needed.keys is index.keys or needed.keys is index.overtaking
+                if is_current and not await self._file.load(index, needed) and index is self.index:
+                    self._start_over()
+                if not is_current or index is not self.index:
+                    raise StoreError(f"the index of the queue {self._queue.name!r} is being built again") from None
+
+    def _start_over(self) -> None:
+        if not self._queue.is_deleted:
+            _logger.error("the index of the queue %r is damaged, and is built again. Check the disk", self._queue.name)
+        if self.index.removals.trimmed < self._log.trimmed:
+            self._note_unknown_removals()
+        self.index = LogIndex(self.index.removals, has_blocks=True)
+        self.indexed, self.is_saved, self._repaired = self._log.trimmed, False, []
+
+    async def save_if_due(self) -> None:
+        """Save the index, if a start would have much to read without that."""
+        assert self._file is not None
+        streams, block_items = len(self.index.tables.highest), self._file.blocks.block_items
+        is_first = self.sealed > self._log.trimmed and not self.is_saved
+        if is_first or self._unsaved >= max(_UNSAVED_BLOCKS * block_items, _UNSAVED_PER_STREAM * streams):
+            await self._save(self._file)
+        self.index.keys.evict()
+        self.index.overtaking.evict()
+
+    async def _save(self, file: IndexFile) -> None:
+        async with self._saving:
+            self._store_removals()
+            index, unsaved = self.index, self._unsaved
+            progress = IndexProgress(
+                indexed=self.indexed, sealed=self.sealed, pruned=self._pruned, repaired=self._repaired
+            )
+            await file.save(index, progress, is_new=not self.is_saved)
+            self._unsaved -= unsaved
+            self.is_saved = index is self.index
+
+    async def finish(self) -> None:
+        """Store what the next start should know."""
+        with suppress(Dep2pError):
+            if self._file is not None and self.is_saved:
+                await self._save(self._file)
+            else:
+                await self.prune()
+
+    # Repaired and removed messages
 
     async def note_repair(self) -> None:
         """Commit that the log is about to get messages from another copy."""
@@ -159,14 +241,15 @@ class LogCopy:
         if not (envelope := captured_envelope(message)):
             return
         (stream, seqno, topic), seq, stored_us = identify(envelope), message.seq, repaired_us(message.attributes)
-        self.index.add((seq, stream, seqno), topic, is_repaired=bool(stored_us))
+        self.index.add((seq, stream, seqno), topic, bool(stored_us))
+        self._unsaved += 1
         period_us = self.age_max_s * 1e6 / _PERIODS
         if stored_us and 0 < period_us < message.published_us - stored_us:
             period, last = int(stored_us // period_us), self._repaired[-1] if self._repaired else None
             if last is not None and (last.high + 1, last.period) == (seq, period):
                 last.high, last.stored_us = seq, max(last.stored_us, stored_us)
             else:
-                self._repaired.append(_Repaired(seq, seq, period, stored_us))
+                self._repaired.append(RepairedRun(seq, seq, period, stored_us))
 
     async def tick(self) -> None:
         """Follow the log."""
@@ -190,21 +273,40 @@ class LogCopy:
     async def prune(self) -> None:
         """Take removed messages out of the index, and store that they must not come back."""
         log, queue = self._log, self._queue
-        async with self._lock:
+        async with self._pruning:
             if (state := (log.trimmed, log.gaps.items)) == self._pruned:
                 return
-            keys, are_replaced = len(self.index.keys), queue.options.capture_last and log.trimmed < log.visible
-            walked = 0
-            for count in self.index.prune(log.is_gone, log.trimmed, are_replaced=are_replaced):
-                walked += count + 1
-                if count:
+            index, trimmed, keys = self.index, log.trimmed, len(self.index.keys)
+            are_replaced = queue.options.capture_last and trimmed < log.visible
+            in_vain = 0
+            for stream in list(index.tables.highest):
+                start: int | None = 0
+                while start is not None:
+                    kept, start = await self.paged(index.prune_stream, stream, start, log.is_gone, are_replaced)
+                    self._has_new_removals |= not are_replaced
+                    in_vain += kept
                     await trio.lowlevel.checkpoint()
-            self._pruned, pause_s = state, (walked - keys + len(self.index.keys)) / _PRUNED_KEYS_PER_S
-            if not are_replaced and not queue.is_deleted:
-                queue.set_note(_REMOVALS_NOTE, raw := encode(self.index.removals))
-                self._engine.changed()
-                pause_s += len(raw) / _NOTE_BYTES_PER_S
+                await self.paged(index.forget_if_empty, stream)
+            for low, high in [(0, trimmed), *log.gaps] if index.overtaking else ():
+                while await self.paged(index.prune_overtakers, low, high):
+                    await trio.lowlevel.checkpoint()
+            for count in index.prune_topics(log.is_gone, trimmed):
+                in_vain += count
+                await trio.lowlevel.checkpoint()
+            self._pruned = state
+            self._unsaved += max(0, keys - len(index.keys))
+            self._has_new_removals |= not are_replaced
+            pause_s = in_vain / _PRUNED_KEYS_PER_S + self._store_removals() / _NOTE_BYTES_PER_S
             self._prune_at_s = trio.current_time() + pause_s
+
+    def _store_removals(self) -> int:
+        """Put new removals into the next commit; return the bytes that this writes."""
+        if not self._has_new_removals or self._queue.is_deleted:
+            return 0
+        self._has_new_removals = False
+        self._queue.set_note(_REMOVALS_NOTE, raw := encode(self.index.removals))
+        self._engine.changed()
+        return len(raw)
 
     async def removed(self, after: int, end: int, is_wanted: Callable[[str], object]) -> tuple[bool, list[Place]]:
         """Return whether wanted messages may have left a part of the log, and the last of each topic if known."""

@@ -1,20 +1,34 @@
-"""Writes the messages of a topic or pattern into a queue."""
+"""Writes the messages of a topic or pattern into a queue.
+
+Invariant: the log gets each message once. It holds because writes take turns, and each begins by looking its messages
+up in an index that has all earlier ones. While the outcome of a write is unknown, no other begins.
+"""
 
 import logging
 from collections import Counter, deque
 from collections.abc import Sequence
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 import trio
 
 from dep2p.base.token_bucket import TokenBucket
-from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError, RateLimitedError
+from dep2p.errors import (
+    Dep2pError,
+    MessageTooLargeError,
+    QueueFullError,
+    RateLimitedError,
+    StoreError,
+    StreamClosedError,
+)
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.capture.commit_pace import TICK_S, CommitPace
+from dep2p.protocols.queues.capturing import may_remove_soon
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.chain import is_brought_to
-from dep2p.pubsub.capture.envelope import attributes_of, sender_of
+from dep2p.pubsub.capture.envelope import attributes_of, sender_of, stream_of
 from dep2p.pubsub.capture.history import History
 from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
@@ -33,6 +47,29 @@ _ROOM_WAIT_S: Final = 5.0
 _STALLED_S: Final = 20.0
 """Once a write takes this long, the queue stops pausing pub/sub until a write succeeds."""
 _LINES_PER_S: Final = 1 / 60
+_RECENT_IDS: Final = 8_192
+_LIVE_BACKLOG_MAX: Final = 32_768
+
+
+class _Entry(NamedTuple):
+    """A message that is ready to be written."""
+
+    message: RpcMessage
+    attributes: bytes
+    stored_us: int
+    """For a message from another copy, when it was first stored."""
+
+
+@dataclass(slots=True, eq=False)
+class _Brought:
+    """The messages of one call of `Recorder.store`."""
+
+    entries: list[_Entry] = field(default_factory=list[_Entry])
+    errors: dict[bytes, Dep2pError] = field(default_factory=dict[bytes, Dep2pError])
+    done: trio.Event = field(default_factory=trio.Event)
+
+    def fail(self, error: Dep2pError, start: int = 0) -> None:
+        self.errors.update({each.message.id: error for each in self.entries[start:]})
 
 
 class Recorder:
@@ -52,7 +89,6 @@ class Recorder:
         self._pubsub = pubsub
         self._mark = mark_of(own)
         self._counts = counts
-        self._history = history
         self._copy = history.copy
         self._waiting: deque[RpcMessage] = deque()
         self._bytes = 0
@@ -60,6 +96,17 @@ class Recorder:
         self._came = trio.Event()
         self._is_stalled = False
         self._lines = TokenBucket(_LINES_PER_S, burst=4)
+        self._log = queue.logs[queue.partition_ids[0]]
+        self._turn = trio.StrictFIFOLock()
+        self._doubtful_until = self._log.last_seq
+        """The last number that a write may have taken which has ended without an outcome."""
+        self._recent_ids: deque[bytes] = deque(maxlen=_RECENT_IDS)
+        self._brought: list[_Brought] = []
+        self._brought_items = 0
+        self._was_brought = trio.Event()
+        self._is_urgent = trio.Event()
+        self._pace = CommitPace()
+        self._is_closed = False
 
     @property
     def is_idle(self) -> bool:
@@ -82,34 +129,49 @@ class Recorder:
         self._came.set()
 
     async def run(self) -> None:
-        """Write what pub/sub brings, until cancelled."""
+        """Write until cancelled."""
         try:
-            while True:
-                if not self._waiting:
-                    self._came = trio.Event()
-                    await self._came.wait()
-                await self._write_batch()
-                if self._is_stalled or self._bytes * 2 <= _HOLD_BYTES:
-                    self._pubsub.release(self)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._write_brought)
+                await self._write_published()
         finally:
             self._pubsub.release(self)
+            self._is_closed = True
+            for each in self._brought:
+                each.fail(self._closed())
+                each.done.set()
+
+    def _closed(self) -> StreamClosedError:
+        return StreamClosedError(f"the queue {self._queue.name!r} has stopped capturing")
+
+    # From pub/sub
+
+    async def _write_published(self) -> None:
+        while True:
+            if not self._waiting:
+                self._came = trio.Event()
+                await self._came.wait()
+            await self._write_batch()
+            if self._is_stalled or self._bytes * 2 <= _HOLD_BYTES:
+                self._pubsub.release(self)
+            if not self._pace.is_urgent(b"", len(self._waiting), trio.current_time()):  # no author waits for these
+                await trio.sleep(TICK_S if self._queue.has_blocks else 0)
 
     async def _write_batch(self) -> None:
-        batch: list[NewMessage] = []
-        messages: list[RpcMessage] = []
+        entries: list[_Entry] = []
         size = 0
-        while self._waiting and size < _BATCH_BYTES and len(batch) < self._queue.options.items_max:
+        while self._waiting and size < _BATCH_BYTES and len(entries) < self._queue.options.items_max:
             message = self._waiting.popleft()
             size += len(message.data) + _MESSAGE_BYTES
             try:
-                if not self._copy.has(message):
-                    batch.append(self._for_queue(message))
-                    messages.append(message)
+                entries.append(self._entry(message))
             except MessageTooLargeError as error:
                 self._dropped([message], str(error))
+        messages = [each.message for each in entries]
         with trio.move_on_after(_STALLED_S) as writing:
             try:
-                await self._write(batch, messages)
+                await self._write(entries, is_live=True)
+                self._recent_ids += [each.id for each in messages]
             except Dep2pError as error:
                 self._dropped(messages, str(error))
         self._is_stalled = writing.cancelled_caught
@@ -117,43 +179,92 @@ class Recorder:
             self._dropped(messages, f"the store has not answered for {_STALLED_S:g} s")
         self._bytes -= size
 
+    def has(self, message_id: bytes) -> bool:
+        """Return whether a message that pub/sub has brought lately is committed."""
+        return message_id in self._recent_ids
+
+    # From their authors
+
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
-        """Commit messages that their author has brought, in order; return the errors by id. Raises StoreError."""
-        await self._copy.update()  # after a crash, the author repeats what was not confirmed
-        errors: dict[bytes, Dep2pError] = {}
-        batch, new = list[NewMessage](), list[RpcMessage]()
+        """Commit messages that their author has brought, in order; return the errors by id."""
+        if self._is_closed:
+            return {each.id: self._closed() for each in messages}
+        brought = _Brought()
         for message in messages:
             try:
-                if not self._copy.has(message):
-                    batch.append(self._for_queue(message))
-                    new.append(message)
+                brought.entries.append(self._entry(message))
             except MessageTooLargeError as error:
-                errors[message.id] = error
+                brought.errors[message.id] = error
+        self._brought.append(brought)
+        self._brought_items += len(messages)
+        self._was_brought.set()
+        if self._pace.is_urgent(messages[0].author, self._brought_items, trio.current_time()):
+            self._is_urgent.set()
+        await brought.done.wait()
+        return brought.errors
+
+    async def _write_brought(self) -> None:
+        while True:
+            await self._was_brought.wait()
+            if self._queue.has_blocks and not self._is_urgent.is_set():
+                with trio.move_on_at(self._pace.next_s):
+                    await self._is_urgent.wait()
+            calls = self._next_calls()
+            entries = [entry for each in calls for entry in each.entries]
+            await self._write_calls(calls, entries)
+            self._pace.committed([each.message.author for each in entries], trio.current_time())
+            del self._brought[: len(calls)]
+            for each in calls:
+                each.done.set()
+
+    def _next_calls(self) -> list[_Brought]:
+        size = 0
+        for count, each in enumerate(self._brought):
+            if size >= _BATCH_BYTES:
+                self._is_urgent.set()
+                return self._brought[:count]
+            size += sum([len(entry.message.data) + _MESSAGE_BYTES for entry in each.entries])
+        self._was_brought, self._is_urgent, self._brought_items = trio.Event(), trio.Event(), 0
+        return list(self._brought)
+
+    async def _write_calls(self, calls: list[_Brought], entries: list[_Entry]) -> None:
+        """Write the messages of all calls together. A refusal is only for the call that causes it."""
+        try:
+            await self._write(entries)
+        except Dep2pError as error:
+            for each in calls:
+                if isinstance(error, StoreError) and not error.is_about_batch:
+                    each.fail(error)
+                else:
+                    await self._write_what_fits(each)
+
+    async def _write_what_fits(self, call: _Brought) -> None:
         start, step = 0, self._queue.options.items_max
-        while part := batch[start : start + step]:
+        while part := call.entries[start : start + step]:
             try:
-                await self._write(part, new[start : start + step])
+                await self._write(part)
                 start += len(part)
-            except (QueueFullError, RateLimitedError, MessageTooLargeError) as error:
-                if len(part) == 1:
-                    return errors | {message.id: error for message in new[start:]}
+            except Dep2pError as error:
+                if len(part) == 1 or not isinstance(error, QueueFullError | RateLimitedError | MessageTooLargeError):
+                    call.fail(error, start)
+                    return
                 step = len(part) // 2
-        return errors
+
+    # From other copies
 
     async def store_repaired(self, messages: Sequence[tuple[RpcMessage, int]]) -> None:
-        """Commit messages from another copy, each with the time when it was first stored. Raises as `store`."""
-        batch: list[NewMessage] = []
+        """Commit messages from another copy, each with the time when it was first stored. Raises Dep2pError."""
+        entries: list[_Entry] = []
         for message, stored_us in messages:
             try:
-                if not self._copy.has(message):
-                    batch.append(self._for_queue(message, stored_us))
-                    self._trace_repair(message, stored_us)
+                entries.append(self._entry(message, stored_us))
             except MessageTooLargeError as error:
                 self._dropped([message], str(error))
-        for at in range(0, len(batch), most := self._queue.options.items_max):
+        for at in range(0, len(entries), most := self._queue.options.items_max):
             await self._copy.note_repair()
-            await self._write(batch[at : at + most], ())
-        self._counts["messages_repaired"] += len(batch)
+            for each in await self._write(entries[at : at + most]):
+                self._counts["messages_repaired"] += 1
+                self._trace_repair(each.message, each.stored_us)
         await self._copy.update()
 
     def _trace_repair(self, message: RpcMessage, stored_us: int) -> None:
@@ -163,37 +274,61 @@ class Recorder:
             author, now = sender_of(message.author), trio.current_time()
             trace.delivered_directly(message.id, message.topic, message.data, author, now)
 
-    def has(self, message_id: bytes) -> bool:
-        """Return whether a recent message is committed."""
-        probe = [NewMessage(b"", dedup_id=message_id.hex())]
-        try:
-            return not self._queue.dedup_window.new_of(probe, self._engine.wall_us())
-        except QueueFullError:  # it is being written
-            return False
+    # Writing
 
-    def _for_queue(self, message: RpcMessage, stored_us: int = 0) -> NewMessage:
+    def _entry(self, message: RpcMessage, stored_us: int = 0) -> _Entry:
         most = self._queue.options.message_bytes_max
         if len(message.data) > most:
             raise MessageTooLargeError(f"a message has {len(message.data)} bytes: the queue accepts at most {most}")
         self._pubsub.complete(message)
-        return NewMessage(message.data, attributes_of(message, stored_us), message.topic, dedup_id=message.id.hex())
+        return _Entry(message, attributes_of(message, stored_us), stored_us)
 
-    async def _write(self, batch: Sequence[NewMessage], direct: Sequence[RpcMessage]) -> None:
-        """``direct``: the batch's messages if they came from their authors."""
-        if not batch:
-            await trio.lowlevel.checkpoint()
-            return
-        engine, queue, size = self._engine, self._queue, sum([len(each.body) for each in batch])
+    async def _write(self, entries: Sequence[_Entry], *, is_live: bool = False) -> list[_Entry]:
+        """Commit the messages that are no repeats, and return those.
+
+        ``is_live``: nobody would bring them again, so they do not wait while the index of a long log is built.
+        """
+        copy, log = self._copy, self._log
+        if not is_live:
+            await copy.update()
+        async with self._turn:
+            if self._doubtful_until > log.visible and log.stored(log.visible + 1, self._doubtful_until):
+                raise StoreError(f"the store has not yet answered an earlier write of the queue {self._queue.name!r}")
+            if not is_live or copy.backlog <= _LIVE_BACKLOG_MAX:
+                await copy.update()
+            new: dict[bytes, _Entry] = {}
+            for each in entries:
+                message = each.message
+                if not await copy.paged(copy.index.has_had, stream_of(message), int.from_bytes(message.seqno)):
+                    new.setdefault(message.id, each)
+            if new:
+                await self._publish(list(new.values()))
+            return list(new.values())
+
+    async def _publish(self, entries: list[_Entry]) -> None:
+        engine, queue = self._engine, self._queue
+        # A message that leaves the log just before a crash is in no index, so such a queue also stores ids.
+        has_ids = not queue.has_blocks or may_remove_soon(queue.options)
+        batch = [
+            NewMessage(message.data, attributes, message.topic, dedup_id=message.id.hex() if has_ids else "")
+            for message, attributes, _ in entries
+        ]
+        size = sum([len(each.body) for each in batch])
         if (realm := engine.realms.get(queue.namespace)) is not None:
             realm.admit_bytes(queue.name, size)
         # A queue may stay full for days, and must not block the realm's topics.
         is_limited = queue.is_full(len(batch), size) or queue.pace.limits.publish_per_s
-        points = await engine.publish(queue.namespace, queue.name, batch, timeout_s=0.0 if is_limited else _ROOM_WAIT_S)
+        try:
+            points = await engine.publish(
+                queue.namespace, queue.name, batch, timeout_s=0.0 if is_limited else _ROOM_WAIT_S
+            )
+        except (StoreError, trio.Cancelled):
+            self._doubtful_until = self._log.last_seq
+            raise
         self._counts["messages_stored"] += len(batch)
         seqs = [seq for _, seq in points]
-        if seqs == list(range(seqs[0], seqs[0] + len(direct))):
-            self._copy.stored(seqs[0], direct)
-        self._history.stored()
+        if not entries[0].stored_us and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
+            self._copy.stored(seqs[0], [each.message for each in entries])
 
     def _dropped(self, messages: Sequence[RpcMessage], why: str) -> None:
         count = len(messages)

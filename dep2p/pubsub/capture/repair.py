@@ -2,6 +2,9 @@
 
 A round with one member compares keys, asks where the missing messages are in that member's log, and reads them in the
 order of that log. A new copy therefore gets its history in the order of time, and not author by author.
+
+Long copies always differ at both ends of every stream, where a comparison is dearest. So after a complete round, they
+ask only for the keys that the other log has gained since.
 """
 
 import logging
@@ -19,8 +22,9 @@ from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.patterns import matcher
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.log_index import Floors, key_of
-from dep2p.protocols.capture.reconcile import RangeSummary, Reconciliation, summary
+from dep2p.protocols.capture.reconcile import RangeSummary, Reconciliation, bounds_of, summary
 from dep2p.protocols.capture.wire import (
+    KEY_BYTES,
     LISTED_MAX,
     Capture,
     Compare,
@@ -35,6 +39,7 @@ from dep2p.protocols.capture.wire import (
 from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.range_set import Ranges
 from dep2p.pubsub.capture.chain import exact_previous
+from dep2p.pubsub.capture.damage import Replacement
 from dep2p.pubsub.capture.envelope import authentic, sender_of, stream_of
 from dep2p.pubsub.capture.history import History
 from dep2p.pubsub.capture.recorder import Recorder
@@ -54,6 +59,7 @@ _RETRIED_KEYS_PER_S: Final = 20_000
 _MISSING_MAX: Final = 2_000_000
 _BUCKET_SEQS: Final = 1 << 13
 _ROWS_PER_STEP: Final = 256
+_MENDED_BYTES: Final = 8 << 20
 
 
 @dataclass(slots=True)
@@ -78,6 +84,8 @@ class _Other:
     passed: Ranges = field(default_factory=Ranges)
     """Numbers in its log that were read, so that refused messages are not fetched in each round."""
     expired: Floors = field(default_factory=Floors)
+    findings: int = 0
+    """The last of `LogDamage.findings` that it was asked about."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +116,8 @@ class Repair:
         self._ended = trio.lowlevel.ParkingLot()
         self._filling = trio.Lock()
         self._impatient_until_s = 0.0
+        self._damage = history.damage
+        self._damage.is_sought = self._seek_damaged
 
     def copies(self) -> tuple[CopyInfo, ...]:
         """Say how far this copy is behind each other one."""
@@ -151,11 +161,13 @@ class Repair:
         """Try briefly to fetch the author's earlier messages first, which keeps the log in the author's order."""
         if not self._others or self._capture.is_last_only or trio.current_time() < self._impatient_until_s:
             return
-        previous = key_of(stream_of(message), exact_previous(message.headers, self._capture.pattern))
+        copy, previous = self._copy, (stream_of(message), exact_previous(message.headers, self._capture.pattern))
+        if await copy.paged(copy.index.has, *previous):
+            return
         began = self._round
         with trio.move_on_after(_BEFORE_STORE_S) as waiting:
             await self._copy.update()
-            while previous not in self._copy.index.keys and any(
+            while not await copy.paged(copy.index.has, *previous) and any(
                 each.finished <= began for _, each in self._reachable()
             ):
                 self._wanted.set()
@@ -179,10 +191,17 @@ class Repair:
         self._ended.unpark_all()
 
     async def _compare(
-        self, source: CaptureSource, ranges: list[RangeSummary], *, of_positions: bool = False
+        self,
+        source: CaptureSource,
+        ranges: list[RangeSummary],
+        *,
+        of_positions: bool = False,
+        listed_after: int | None = None,
     ) -> Compared:
         capture = self._capture
-        request = Compare(capture=capture, topic=capture.pattern, ranges=ranges, of_positions=of_positions)
+        request = Compare(
+            capture=capture, topic=capture.pattern, ranges=ranges, of_positions=of_positions, listed_after=listed_after
+        )
         return await self._sources.ask(source, request, Compared)
 
     async def _align(self, source: CaptureSource, other: _Other) -> None:
@@ -194,6 +213,13 @@ class Repair:
             other.run, other.retry_s, other.expired = state.run, 0.0, Floors()
         if trio.current_time() >= other.retry_s:
             other.retry_s, other.taken, other.passed = trio.current_time() + _REFUSED_AGAIN_S, {}, Ranges()
+            other.findings = 0
+        self._damage.collect()
+        if other.findings < (findings := self._damage.findings):
+            async with self._filling:
+                for part in self._damage.parts():
+                    await self._mend(source, state, part, clock)
+            other.findings = findings
         if state.positions not in (other.taken.get(True), summary(self._positions.keys)):
             await self._fetch_positions(source)
             other.taken[True] = state.positions
@@ -207,7 +233,7 @@ class Repair:
                     await self._fetch(source, other, state, seqs, clock)
             if not is_all:
                 return
-            other.taken[False] = state.messages
+        other.taken[False] = state.messages
         other.covered, other.covered_us = (state.run, state.end), asked_us
         self._copy.note_aligned(min((each.covered_us for each in self._others.values()), default=0))
         self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
@@ -229,21 +255,71 @@ class Repair:
         def is_unwanted(low: bytes, high: bytes) -> bool:
             return self._copy.index.removals.floors.covers(low, high) or other.expired.covers(low, high)
 
-        comparison, capture = Reconciliation(self._copy.index.keys, is_unwanted), self._capture
+        def note_missing(seqs: list[int]) -> int:
+            wanted = [seq for seq in seqs if 0 < seq <= state.end and seq not in other.passed]
+            for seq in wanted:
+                buckets.setdefault(seq - seq % _BUCKET_SEQS, array("H")).append(seq % _BUCKET_SEQS)
+            return len(wanted)
+
+        copy, own = self._copy, self._copy.index.keys
         buckets: dict[int, array[int]] = {}
-        found = 0
-        while found < _MISSING_MAX and (question := comparison.question()):
-            missing = comparison.take((await self._compare(source, question)).parts)
-            keys = [key for key in missing if not is_unwanted(key, key)]
-            for at in range(0, len(keys), LISTED_MAX):
-                request = Locate(capture=capture, topic=capture.pattern, keys=keys[at : at + LISTED_MAX])
-                for seq in (await self._sources.ask(source, request, FoundSeqs)).seqs:
-                    if 0 < seq <= state.end and seq not in other.passed:
-                        buckets.setdefault(seq - seq % _BUCKET_SEQS, array("H")).append(seq % _BUCKET_SEQS)
-                        found += 1
+        if (gained := await self._gained(source, other, state)) is not None:
+            missing = [key for key in gained if await copy.paged(own.get, key) is None]
+            other.behind = note_missing([gained[key] for key in missing if not is_unwanted(key, key)])
+            return buckets
+        comparison, found = Reconciliation(own, is_unwanted), 0
+        while found < _MISSING_MAX and (question := await copy.paged(comparison.question)):
+            parts = (await self._compare(source, question)).parts
+            for bound in bounds_of(parts, KEY_BYTES) if copy.is_saved else ():
+                await copy.paged(own.get, bound)
+            missing = await copy.paged(comparison.take, parts)
+            found += note_missing(await self._locate(source, [key for key in missing if not is_unwanted(key, key)]))
             other.behind = max(other.behind, found)
         other.behind = found
         return buckets
+
+    async def _gained(self, source: CaptureSource, other: _Other, state: Compared) -> dict[bytes, int] | None:
+        """Return the keys and numbers that the other log has gained since the last round; None for a comparison."""
+        if not self._copy.is_saved or other.covered is None or False not in other.taken:
+            return None
+        run, end = other.covered
+        reply = await self._compare(source, [], listed_after=end)
+        return reply.listed if reply.run == state.run == run else None
+
+    async def _locate(self, source: CaptureSource, keys: list[bytes]) -> list[int]:
+        seqs: list[int] = []
+        for at in range(0, len(keys), LISTED_MAX):
+            request = Locate(capture=self._capture, topic=self._capture.pattern, keys=keys[at : at + LISTED_MAX])
+            seqs += (await self._sources.ask(source, request, FoundSeqs)).seqs
+        return seqs
+
+    def _seek_damaged(self) -> bool:
+        """Ask for a round if some copy has not been asked about the last damage, and return whether that is so."""
+        self._reachable()
+        if is_sought := any(each.findings < self._damage.findings for each in self._others.values()):
+            self._wanted.set()
+        return is_sought
+
+    async def _mend(self, source: CaptureSource, state: Compared, part: range, clock: CopyClock) -> None:
+        """Replace damaged messages with another copy's. They were admitted before, so only a signature counts."""
+        capture, is_captured = self._capture, matcher(self._capture.pattern)
+        places = await self._copy.keys_at(part)
+        seqs = sorted(filter(None, await self._locate(source, list(places))))
+        request = ReadLog(capture=capture, topic=capture.pattern, log=state.log, run=state.run, after=0)
+        found: dict[int, Replacement] = {}
+        while seqs:
+            page, count = await read_listed(self._sources, source, request, seqs)
+            del seqs[:count]
+            for row, message in authentic(page.rows, self._context.pubsub.check_signature):
+                if message is None or not is_captured(message.topic):
+                    continue
+                if seq := places.get(key_of(stream_of(message), int.from_bytes(message.seqno))):
+                    found[seq] = Replacement(seq, message, max(1, clock.local_us(row[1])))
+            if found and (not seqs or sum([len(each.message.data) for each in found.values()]) > _MENDED_BYTES):
+                await self._damage.mend(part, [found[seq] for seq in sorted(found)])
+                self._context.counts["messages_repaired"] += len(found)
+                _logger.warning("repaired %d damaged messages of %r from %s", len(found), capture.pattern, source.peer)
+                found = {}
 
     async def _fetch(
         self, source: CaptureSource, other: _Other, state: Compared, seqs: list[int], clock: CopyClock
@@ -270,7 +346,8 @@ class Repair:
         context.counts["repairs_refused"] += len(rows) - len(signed)
         for message, theirs_us in signed:
             stored_us = max(1, min(now_us, clock.local_us(theirs_us)))
-            if 0 < age_max_us < now_us - stored_us or self._copy.may_have_removed(message, stored_us):
+            is_expired = 0 < age_max_us < now_us - stored_us
+            if is_expired or await self._copy.paged(self._copy.may_have_removed, message, stored_us):
                 other.expired.raise_to(key_of(stream_of(message), int.from_bytes(message.seqno)))
             elif self._sources.may_have_published(message, stored_us / 1e6):
                 accepted.append((message, stored_us))

@@ -177,7 +177,7 @@ class Captures:
             running.history.drain()
         async with trio.open_nursery() as nursery:
             for running in self._running.values():
-                nursery.start_soon(running.history.copy.prune)
+                nursery.start_soon(running.history.copy.finish)
             for reader in self._readers:
                 nursery.start_soon(reader.save)
             while not all(each.recorder.is_idle for each in self._running.values()):  # noqa: ASYNC110  (once in a life)
@@ -194,6 +194,11 @@ class Captures:
     def copies_of(self, name: str) -> "tuple[CopyInfo, ...]":
         """Say how far a queue of this node is behind the other copies of its capture."""
         return next((each.repair.copies() for queue, each in self._running.items() if queue.name == name), ())
+
+    def history_fits_s(self, name: str) -> float | None:
+        """Say for how long a queue of this node has room, if that is known."""
+        upkeep = next((each.history.upkeep for queue, each in self._running.items() if queue.name == name), None)
+        return None if upkeep is None else upkeep.fits_s()
 
     def lagging(self) -> "list[tuple[str, CopyInfo]]":
         """Return the queues that stay behind a copy on a member that is up, with that copy."""
@@ -271,14 +276,18 @@ class Captures:
 
     async def _start(self, queue: "Queue") -> None:
         from dep2p.pubsub.capture.history import History
+        from dep2p.pubsub.capture.index_file import IndexFile
         from dep2p.pubsub.capture.recorder import Recorder
         from dep2p.pubsub.capture.repair import Repair, RepairContext
 
         await self.look_up()
         engine = self._store.engine
-        if engine is None or await engine.loaded(queue.namespace, queue.name) is not queue or self._nursery is None:
+        if engine is None or await engine.loaded(queue.namespace, queue.name) is not queue:
             return
-        history = History(engine, queue, self._counts, self._limits.message_bytes_max)
+        file = await IndexFile.open(engine, queue)
+        if queue.is_deleted or self._nursery is None:
+            return
+        history = History(engine, queue, self._counts, self._limits.message_bytes_max, file)
         recorder = Recorder(engine, queue, self._pubsub, self._own, self._counts, history)
         context = RepairContext(self, self._pubsub, self._counts, self._other_copies, engine.wall_us)
         running = _Running(recorder, history, Repair(context, _capture_of(queue), history, recorder))
@@ -417,7 +426,7 @@ class Captures:
         if isinstance(request, Save):
             return await history.save(request, self._owner(peer, queue))
         if isinstance(request, FindOvertaken):
-            return FoundSeqs(*history.copy.index.overtaken(request.by, request.start))
+            return FoundSeqs(*await history.copy.paged(history.copy.index.overtaken, request.by, request.start))
         if isinstance(request, CopyRequest):
             if not self._may_capture(request.capture.pattern, peer):
                 raise AccessDeniedError(f"only a member that may capture {request.capture.pattern!r} can copy it")

@@ -58,6 +58,8 @@ from dep2p.queues.own_consumers import OwnConsumers
 from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.queue_commit import QueueCommit
 from dep2p.storage.queue_store import QueueStore
+from dep2p.storage.sqlite.history import BlockHistory
+from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.tracing.event_log import PROGRAM, TraceLog
 
 T = TypeVar("T")
@@ -102,6 +104,9 @@ class QueueEngine:
     ) -> None:
         self.store = store
         self.registry: QueueRegistry = registry or QueueRegistry()
+        self.blocks: BlockHistory | None = store.history if isinstance(store, SqliteStore) else None
+        """The history of captures, if the store keeps it in blocks."""
+        self.registry.has_blocks = self.blocks is not None
         self.defaults: QueueOptions = defaults or QueueOptions()
         """Options of queues whose maker sets none."""
         self.is_held: Callable[[], bool] = lambda: True

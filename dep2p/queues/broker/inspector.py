@@ -86,6 +86,7 @@ class QueueInspector:
             channels=channels,
             limits=queue.pace.limits,
             copies=copies,
+            history_fits_s=None if captures is None else captures.history_fits_s(name),
             readers=reader_lags(queue),
         )
 

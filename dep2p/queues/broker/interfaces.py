@@ -186,6 +186,10 @@ class CaptureHost(Protocol):
         """Say how far a queue is behind the other copies of its capture."""
         ...
 
+    def history_fits_s(self, name: str) -> float | None:
+        """See `QueueInfo.history_fits_s`."""
+        ...
+
     async def review(self) -> None:
         """Start and stop capturing, to match the queues of the store."""
         ...

@@ -3,8 +3,10 @@
 from typing import Final
 
 from dep2p.base.seams import entropy
-from dep2p.protocols.queues.columns import ColumnPage
+from dep2p.protocols.queues.blocks import MessageBlock
+from dep2p.protocols.queues.columns import ColumnPage, ColumnRun
 from dep2p.protocols.queues.operations.offsets import FindOffsets, MessageColumns, OffsetRange, ReadColumns
+from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import ReadMarks
 from dep2p.queues.broker.engine import QueueEngine
@@ -32,6 +34,8 @@ async def read_columns(engine: QueueEngine, queue: Queue, request: ReadColumns) 
     """Read a page. Raises ``ValueError`` for an unknown partition, StoreError."""
     log, until = queue.logs[queue.partition_at(request.partition)], request.until.offset
     page = ColumnPage(request.after if ReadMarks(queue, log).knows(request.until) else until, identify=request.identify)
+    if queue.has_blocks and not request.identify and await _add_blocks(engine, log, page, until):
+        return page.packed()
     used_bytes = 0
     for _ in range(_SCANS_MAX):
         room_bytes = page.room_bytes
@@ -45,3 +49,25 @@ async def read_columns(engine: QueueEngine, queue: Queue, request: ReadColumns) 
             break
         used_bytes = room_bytes - page.room_bytes
     return page.packed()
+
+
+async def _add_blocks(engine: QueueEngine, log: PartitionLog, page: ColumnPage, until: int) -> bool:
+    """Fill a page from the blocks with which its range begins, and return whether there were any."""
+    assert engine.blocks is not None
+    began = page.after
+    while rest := log.stored(page.after + 1, min(until, log.visible)):
+        block = await engine.call(engine.blocks.block_after, log.id, rest[0][0] - 1)
+        if block is None or rest[0][0] not in block.seqs:
+            break
+        run, room_bytes = _run_of(block), page.room_bytes
+        has_all = all(page.add_run(run, *each) for each in log.stored(rest[0][0], min(until, block.seqs[-1])))
+        if not has_all or 2 * page.room_bytes < room_bytes:  # a block that fits only in part is read twice
+            break
+    return page.after > began
+
+
+def _run_of(block: MessageBlock) -> ColumnRun:
+    def meta_of(label: int) -> bytes:
+        return block.labels[label].blank_meta()
+
+    return ColumnRun(block.seqs, block.times, block.bodies, block.body_bounds, block.label_indexes, meta_of)

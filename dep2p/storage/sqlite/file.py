@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.base.files.checksums import row_sum
-from dep2p.base.files.formats import QUEUES_SQLITE
+from dep2p.base.files.formats import QUEUES_HISTORY, QUEUES_SQLITE
 from dep2p.base.system.files import rename_new, sync_directory
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError, StoreUnknownError
 from dep2p.storage.sqlite.connection import connect, lock_for_writing
@@ -157,7 +157,7 @@ def _expected_columns() -> set[tuple[object, ...]]:
 
 def _damage_of_schema(db: sqlite3.Connection, version: int) -> str | None:
     """A damaged definition of a table may still parse. Without its ``integer primary key``, no message is found."""
-    if version == SCHEMA_VERSION and not _expected_columns() <= _columns(db):
+    if version in (SCHEMA_VERSION, QUEUES_HISTORY.version) and not _expected_columns() <= _columns(db):
         return "the definition of a table is not as it was written"
     return None
 

@@ -54,6 +54,8 @@ class Reserve:
         """Refill the reserve, which must be complete before the store takes messages. Raises StoreError."""
         while not self.is_whole:
             self.is_whole = not self.with_room(lambda: self._change(self._grow), may_spend=False)
+            with self._explained():  # or its zeros would take up half of the log
+                self._db.execute("pragma wal_checkpoint").fetchall()
 
     def with_room(self, commit: Callable[[], T], *, may_spend: bool) -> T:
         """Run a transaction that calls `cover`. On a full disk, restart the log, and then spend the reserve in parts.

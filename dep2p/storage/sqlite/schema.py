@@ -3,9 +3,11 @@
 SQLite finds damage of its pages, not of their contents, so the rows have checksums.
 """
 
+import sqlite3
 from typing import Final
 
-from dep2p.base.files.formats import QUEUES_SQLITE
+from dep2p.base.files.formats import QUEUES_HISTORY, QUEUES_SQLITE
+from dep2p.storage.sqlite.versions import write_version
 
 SCHEMA_1: Final = """
 create table definitions(key text primary key, value blob not null) without rowid;
@@ -49,4 +51,24 @@ _SCHEMA_5: Final = "create table reserve(id integer primary key, data blob not n
 """Adds rows that only hold pages, for the time when the disk is full (reserve.py)."""
 MIGRATIONS: Final = (SCHEMA_1, SCHEMA_2, SCHEMA_3, _SCHEMA_4, _SCHEMA_5)
 """Statements that lead from version n to n + 1."""
+_HISTORY: Final = (
+    "create table index_pages(id integer primary key, sum integer not null, data blob not null)",
+    "create table block_topics(id integer primary key, data blob not null)",
+    "create trigger block_removed after delete on segments when old.sum >= 1 << 32 "
+    "begin delete from block_topics where id = old.id; end",
+)
 SCHEMA_VERSION: Final = QUEUES_SQLITE.version
+
+
+def has_history(db: sqlite3.Connection) -> bool:
+    """Whether a file may have blocks, an index, and uncounted commits. Raises ``sqlite3.Error``."""
+    return db.execute("select 1 from sqlite_master where name = 'index_pages'").fetchone() is not None
+
+
+def add_history(db: sqlite3.Connection) -> None:
+    """Allow them, in the caller's transaction. Only a capture does, so earlier releases still open all other files."""
+    if not has_history(db):
+        for statement in _HISTORY:
+            db.execute(statement)
+        if db.execute("pragma user_version").fetchone()[0] < QUEUES_HISTORY.version:
+            write_version(db, QUEUES_HISTORY)

@@ -1,7 +1,10 @@
 """Messages in a queues' file: those with numbers in a row that were published together are one row, a segment. A row
 for each message costs three times as much to write, and again to remove.
+
+A row of a capture may instead be a block (block_rows.py). It has the same numbers, and its ``sum`` tells it apart.
 """
 
+import sqlite3
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -9,6 +12,7 @@ from typing import Final, NamedTuple
 
 import zstandard
 
+from dep2p.protocols.queues.blocks import BLOCK_ITEMS, BLOCK_MARK, MessageBlock
 from dep2p.protocols.queues.records import MessageRow
 from dep2p.storage.compression import BodyCodec
 from dep2p.storage.queue_store import DAMAGED_META
@@ -29,6 +33,9 @@ _ENTRY: Final = struct.Struct(">5I")
 _ENTRIES: Final = [struct.Struct(f">{5 * items}I") for items in range(SEGMENT_ITEMS + 1)]
 _FIELDS: Final = 5
 
+_BLOCK_SUM: Final = 0x5A5A5A5A << 32
+"""Added to the ``sum`` of a block."""
+UNCOUNT: Final = "update partitions set items = max(0, items - ?), bytes = max(0, bytes - ?) where partition = ?"
 INSERT: Final = "insert into segments values(?,?,?,?,?)"
 NUMBERS_OF: Final = "select id, items, bytes, sum from segments where id between ? and ? order by id limit ?"
 """The query of `span` and `last_of`; it reads no data."""
@@ -58,9 +65,39 @@ def segment_ids(partition: int, from_seq: int, to_seq: int) -> tuple[int, int]:
     return segment_id(partition, from_seq), segment_id(partition, to_seq)
 
 
+def first_id(db: sqlite3.Connection, partition: int, seq: int) -> int:
+    """Return the lowest key of the rows that may have a message, or later ones. Raises ``sqlite3.Error``."""
+    holds = db.execute(
+        "select max(id) from segments where id between ? and ?", segment_ids(partition, 0, seq)
+    ).fetchone()
+    return segment_id(partition, seq) if holds[0] is None else int(holds[0])
+
+
+def numbers_around(db: sqlite3.Connection, partition: int, low: int, high: int, most: int = -1) -> list[Sequence[int]]:
+    """Return the `NUMBERS_OF` the first rows that may have messages of a range. Raises ``sqlite3.Error``."""
+    rows = db.execute(NUMBERS_OF, (first_id(db, partition, low), segment_id(partition, high), most))
+    return [row for row in rows if last_of(row) >= low]
+
+
+def is_block(row: Sequence[int]) -> bool:
+    """Whether a row has the sound numbers of a block."""
+    return type(row[3]) is int and row[3] >= _BLOCK_SUM and span(*row[:4]) is not None
+
+
+def block_row(partition: int, block: MessageBlock, body_bytes: int) -> Segment:
+    """Return the row of a block."""
+    numbers = segment_id(partition, block.seqs.start), len(block.seqs), body_bytes
+    return Segment(*numbers, _sum(*numbers) + _BLOCK_SUM, block.data)
+
+
+def seqs_of(row: Sequence[int]) -> range:
+    """Return the numbers of a row's messages."""
+    return range(row[0] & SEQ_MASK, last_of(row) + 1)
+
+
 def last_of(row: Sequence[int]) -> int:
     """Return the last number of a segment; of a damaged one the last that it may have."""
-    known = span(*row)
+    known = span(*row[:4])
     return (row[0] & SEQ_MASK) + (SEGMENT_ITEMS if known is None else known[0]) - 1
 
 
@@ -68,9 +105,11 @@ def span(row_id: object, items: object, size: object, total: object) -> tuple[in
     """Return messages and their bytes of a row with these numbers; None when they are damaged."""
     if not isinstance(row_id, int) or not isinstance(items, int) or not isinstance(size, int):
         return None
-    if not 0 < items <= SEGMENT_ITEMS or not 0 <= size < 1 << 63 or total != _sum(row_id, items, size):
+    if not 0 < items <= BLOCK_ITEMS or not 0 <= size < 1 << 63:
         return None
-    return items, size
+    expected = _sum(row_id, items, size)
+    is_segment = total == expected and items <= SEGMENT_ITEMS
+    return (items, size) if is_segment or total == expected + _BLOCK_SUM else None
 
 
 def _sum(row_id: int, items: int, size: int) -> int:
@@ -79,6 +118,12 @@ def _sum(row_id: int, items: int, size: int) -> int:
 
 Kept = tuple[int, int, int, int, int, int, bytes]
 """A message in its stored form: its number, the five numbers of its index entry, and meta and stored body joined."""
+
+
+def as_kept(row: MessageRow) -> Kept:
+    """Return a message without compression. A damaged one gets a wrong checksum, so that it stays known as damaged."""
+    joined = row.meta + row.body
+    return row.seq, len(row.meta), len(row.body), len(row.body), 0, zlib.crc32(joined) ^ (not row.meta), joined
 
 
 def segments_of(partition: int, messages: Iterable[Kept]) -> Iterator[Segment]:
@@ -162,8 +207,10 @@ class Bodies:
         if index is None or not isinstance(data, bytes) or not isinstance(total, int):
             known = span(row_id, items, size, total)
             most = SEGMENT_ITEMS if known is None else known[0]
+            if known is None and isinstance(data, bytes) and data.startswith(BLOCK_MARK):
+                most = BLOCK_ITEMS
             for seq in range(max(first, from_seq), min(end_seq, first + most)):
-                yield self._damaged(partition, seq)
+                yield self.damaged_row(partition, seq)
             return
         at = _HEAD.size + _ENTRY.size * (len(index) // _FIELDS)
         fields, crc32 = iter(index), zlib.crc32
@@ -175,20 +222,21 @@ class Bodies:
             if seq >= from_seq:
                 meta, body = data[at:middle], data[middle:end]
                 if crc != crc32(body, crc32(meta)):
-                    yield self._damaged(partition, seq)
+                    yield self.damaged_row(partition, seq)
                 elif flags:
                     yield self._whole(partition, seq, meta, body, flags)
                 else:
                     yield MessageRow(partition, seq, meta, body)
             at = end
 
-    def _damaged(self, partition: int, seq: int) -> MessageRow:
+    def damaged_row(self, partition: int, seq: int) -> MessageRow:
+        """Note a damaged message, and return what stands for it."""
         self.damaged.append((partition, seq))
         return MessageRow(partition, seq, DAMAGED_META, b"")
 
     def _whole(self, partition: int, seq: int, meta: bytes, body: bytes, flags: int) -> MessageRow:
         whole = self.codec.restore(body, _BODY_BYTES_MAX) if flags & _COMPRESSED else body
-        return self._damaged(partition, seq) if whole is None else MessageRow(partition, seq, meta, whole)
+        return self.damaged_row(partition, seq) if whole is None else MessageRow(partition, seq, meta, whole)
 
 
 def index_of(row: Sequence[object]) -> tuple[int, ...] | None:

@@ -11,13 +11,14 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import chain, groupby, islice
 from operator import attrgetter
 from pathlib import Path
-from typing import Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.checksums import row_sum
 from dep2p.base.seams import time
 from dep2p.base.system.files import sync_file
 from dep2p.errors import StoreError, StoreFullError
+from dep2p.protocols.queues.range_set import as_ranges, joined
 from dep2p.protocols.queues.records import (
     Cursor,
     CursorChange,
@@ -32,18 +33,25 @@ from dep2p.storage.damage import DEAD, QUEUED, DamageReport, expendable_of_queue
 from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.queue_store import DAMAGED_META, GAPS_CHANNEL, no_wait
 from dep2p.storage.sequence_check import check_numbers
+from dep2p.storage.sqlite.block_rows import BlockRows, sum_in_blocks
 from dep2p.storage.sqlite.deletion import DeletionWatch
 from dep2p.storage.sqlite.file import damaged, explain, open_backup, open_file
+from dep2p.storage.sqlite.history import BlockHistory, remove_index
 from dep2p.storage.sqlite.integrity import copy_in_steps
 from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
+from dep2p.storage.sqlite.schema import add_history, has_history
 from dep2p.storage.sqlite.segments import (
     INSERT,
     NUMBERS_OF,
-    SEGMENT_ITEMS,
+    SEQ_BITS,
     SEQ_MASK,
+    UNCOUNT,
     Bodies,
     Segment,
+    first_id,
+    is_block,
     last_of,
+    numbers_around,
     segment_id,
     segment_ids,
     size_up_to,
@@ -51,6 +59,7 @@ from dep2p.storage.sqlite.segments import (
     without,
 )
 from dep2p.storage.sqlite.tally import Tally
+from dep2p.storage.sqlite.uncounted import COMMITS_MAX, Uncounted, find_uncounted
 from dep2p.storage.sqlite.wal import log_of
 
 T = TypeVar("T")
@@ -67,11 +76,15 @@ _TRIM_ROWS: Final = 4_000
 _TRIM_ROWS_IDLE: Final = 1_000
 """The same between commits, when a reader may come at any moment."""
 _FORGET_DONE: Final = "delete from done where channel = ? and partition = ? and low <= ?"
-_UNCOUNT: Final = "update partitions set items = max(0, items - ?), bytes = max(0, bytes - ?) where partition = ?"
 _LAST_MARK: Final = (
     "select max(coalesce((select max(low) from done where channel = ? and partition = ?), 0), "
     "coalesce((select max(seq) from states where channel = ? and partition = ?), 0))"
 )
+_ROWS: Final = (
+    "select id, items, bytes, sum, case when sum < 1 << 32 then data end from segments "
+    "where id between ? and ? order by id"
+)
+"""Leaves out the data of blocks, which may be decoded already."""
 _SPACE_S: Final = 5.0
 """The delay between a trim and the check of the file's free space."""
 _FREE_PAGES_MIN: Final = 2_048
@@ -96,6 +109,9 @@ class SqliteStore:
         self.path = path
         self._db: sqlite3.Connection | None = None
         self._bodies = Bodies(compress_bytes_min)
+        self._blocks = BlockRows(self._bodies)
+        self.history: BlockHistory = BlockHistory(self)
+        self._uncounted: dict[int, Uncounted] = {}
         self._last: dict[int, int] = {}
         """The highest number ever assigned, by partition."""
         self._trimmed: dict[int, int] = {}
@@ -141,6 +157,9 @@ class SqliteStore:
             if isinstance(error, sqlite3.Error):
                 raise explain(self.path, error) from error
             raise
+        if self._uncounted:
+            with contextlib.suppress(StoreError):  # then the first commit counts them
+                self._step_with_room(lambda _db: None, may_spend=True)
         self._tally.begin(self._db)
         self.start, self._is_backup = self._tally.start, False
         self._deletion = DeletionWatch(self.path, self.contents, lambda loss: self.on_loss(loss))
@@ -169,10 +188,13 @@ class SqliteStore:
         ):
             self._check_sum(total, (partition, last_seq, trimmed))
             self._last[partition], self._trimmed[partition] = last_seq, trimmed
+        self._blocks.forget()
+        self._uncounted = find_uncounted(db)
+        self._last.update({partition: each.last_seq for partition, each in self._uncounted.items()})
         for partition, trimmed in self._trimmed.items():
             # Resume a trim that the end of an earlier run interrupted.
             oldest = db.execute(NUMBERS_OF, (*segment_ids(partition, 0, trimmed), 1)).fetchone()
-            if oldest is not None and last_of(oldest) <= trimmed:
+            if trimmed == SEQ_MASK or (oldest is not None and last_of(oldest) <= trimmed):
                 self._trims[partition] = trimmed
         self._space_s = time.monotonic() + _SPACE_S
 
@@ -193,6 +215,20 @@ class SqliteStore:
     def _report_damaged_messages(self) -> None:
         found, self._bodies.damaged = self._bodies.damaged, []
         self._damage.add(self.contents, found)
+        partition = found[0][0]  # a read is of one partition
+        if (watched := self.history.damaged.get(partition)) is not None:
+            watched.extend(as_ranges(sorted([seq for _, seq in found])))
+
+    @contextlib.contextmanager
+    def reading_rows(self) -> Generator[sqlite3.Connection, None, None]:
+        """Yield the connection for a read, and report the damaged messages that it meets. Raises StoreError."""
+        try:
+            yield self._open_db
+        except sqlite3.Error as error:
+            raise explain(self.path, error) from error
+        finally:
+            if self._bodies.damaged:
+                self._report_damaged_messages()
 
     @property
     def _open_db(self) -> sqlite3.Connection:
@@ -235,18 +271,18 @@ class SqliteStore:
 
     def load_partition(self, partition: int) -> PartitionRecord:
         """All of a partition but its messages."""
-        from dep2p.protocols.queues.range_set import joined
-
         db = self._open_db
         if self._trims.get(partition) == SEQ_MASK:  # the partition was removed, though some of it is still in the file
             return PartitionRecord()
         try:
             row = db.execute("select items, bytes from partitions where partition = ?", (partition,)).fetchone()
             record = PartitionRecord(self._last.get(partition, 0), self._trimmed.get(partition, 0), *(row or ()))
-            count, size = self._sum(db, partition, record.trimmed)  # also those in segments that stay
-            record.messages = max(0, record.messages - count)
-            record.bytes = max(0, record.bytes - size)
+            uncounted = self._uncounted.get(partition, Uncounted())
             record.gaps = joined(self._done(db, GAPS_CHANNEL, partition))
+            removed = [self._sum(db, partition, record.trimmed)]  # these are still in the file
+            removed += [sum_in_blocks(db, partition, *gap) for gap in record.gaps] if has_history(db) else []
+            record.messages = max(0, record.messages + uncounted.items - sum([count for count, _ in removed]))
+            record.bytes = max(0, record.bytes + uncounted.body_bytes - sum([size for _, size in removed]))
             for channel, ack_floor, delivered_up_to, total in self._cursors(db, partition):
                 self._check_sum(total, (channel, partition, ack_floor, delivered_up_to))
                 record.cursors[channel] = Cursor(ack_floor, delivered_up_to)
@@ -294,27 +330,29 @@ class SqliteStore:
         from_seq = max(from_seq, self._trimmed.get(partition, 0) + 1)
         found: list[MessageRow] = []
         size = 0
-        try:
-            for row in islice(self._messages(self._open_db, partition, from_seq), max(1, items_max)):
+        with self.reading_rows() as db:
+            for row in islice(self.messages(db, partition, from_seq), max(1, items_max)):
                 size += len(row.body)
                 if found and size > bytes_max:
                     break
                 found.append(row)
-        except sqlite3.Error as error:
-            raise explain(self.path, error) from error
-        if self._bodies.damaged:
-            self._report_damaged_messages()
         return found
 
-    def _messages(self, db: sqlite3.Connection, partition: int, from_seq: int) -> Iterator[MessageRow]:
-        lowest, highest = segment_ids(partition, from_seq, SEQ_MASK)
-        holds = db.execute(
-            "select max(id) from segments where id between ? and ?", (segment_id(partition, 0), lowest)
-        ).fetchone()[0]
-        rows = db.execute(
-            "select * from segments where id between ? and ? order by id", (lowest if holds is None else holds, highest)
-        )
-        return chain.from_iterable(self._bodies.unpack(row, from_seq, self._end_of(db, partition, row)) for row in rows)
+    def messages(
+        self, db: sqlite3.Connection, partition: int, from_seq: int, to_seq: int = SEQ_MASK
+    ) -> Iterator[MessageRow]:
+        """Return the messages from a number on, of the rows that begin up to another. Raises ``sqlite3.Error``."""
+        rows = db.execute(_ROWS, (first_id(db, partition, from_seq), segment_id(partition, to_seq)))
+        return chain.from_iterable(self._unpack(db, partition, row, from_seq) for row in rows)
+
+    def _unpack(
+        self, db: sqlite3.Connection, partition: int, row: Sequence[Any], from_seq: int
+    ) -> Iterator[MessageRow]:
+        if is_block(row):
+            return self._blocks.unpack(db, row, from_seq)
+        if row[4] is None:  # its numbers are damaged
+            row = db.execute("select * from segments where id = ?", (row[0],)).fetchone() or row
+        return self._bodies.unpack(row, from_seq, self._end_of(db, partition, row))
 
     def _end_of(self, db: sqlite3.Connection, partition: int, row: Sequence[object]) -> int:
         """Return the number after the last one that a damaged row may hold."""
@@ -331,19 +369,15 @@ class SqliteStore:
         found: list[MessageRow] = []
         rows: Iterator[MessageRow] = iter(())
         row: MessageRow | None = None
-        try:
+        with self.reading_rows() as db:
             for seq in sorted(each for each in seqs if each > trimmed):
                 if row is None or seq > row.seq + _READ_ON_ITEMS:
-                    rows = self._messages(self._open_db, partition, seq)
+                    rows = self.messages(db, partition, seq)
                     row = next(rows, None)
                 while row is not None and row.seq < seq:
                     row = next(rows, None)
                 if row is not None and row.seq == seq:
                     found.append(row)
-        except sqlite3.Error as error:
-            raise explain(self.path, error) from error
-        if self._bodies.damaged:
-            self._report_damaged_messages()
         return found
 
     def scan_dead_letters(self, channel: int, after_id: int, *, items_max: int) -> list[DeadLetterRow]:
@@ -377,7 +411,9 @@ class SqliteStore:
         count = size = 0
         for row in db.execute(NUMBERS_OF, (*segment_ids(partition, 0, up_to), -1)).fetchall():
             items, of = span(*row) or (0, 0)
-            if last_of(row) > up_to:  # the last one
+            if last_of(row) > up_to and is_block(row):
+                items, of = sum_in_blocks(db, partition, row[0] & SEQ_MASK, up_to)
+            elif last_of(row) > up_to:  # the last one
                 items, of = size_up_to(db.execute("select * from segments where id = ?", (row[0],)).fetchone(), up_to)
             count += items
             size += of
@@ -388,7 +424,8 @@ class SqliteStore:
     def check(self, batch: StoreBatch) -> None:
         """Raises what `commit` would raise."""
         last = check_numbers(batch.appends, self._last)
-        self._step(lambda db: self._write(db, batch, last), keep=False)
+        segments = self._pack(batch)
+        self._step(lambda db: self._write(db, batch, segments, last), keep=False)
 
     def commit(self, batch: StoreBatch) -> None:
         """Write the batch in one transaction."""
@@ -397,7 +434,12 @@ class SqliteStore:
         self._deletion.check(has_messages=bool(batch.appends))
         if has_messages:
             self._reserve.fill()
-        trims = self._step_with_room(lambda db: self._write(db, batch, last), may_spend=not has_messages)
+        segments, trims = self._pack(batch), self._trims
+        if self._may_stay_uncounted(batch, segments):
+            self._append_uncounted(segments[0])
+        else:
+            trims = self._step_with_room(lambda db: self._write(db, batch, segments, last), may_spend=not has_messages)
+        self.history.note_appended(segments)
         if _is_counted(batch):
             self._tally.committed()
         self._last.update(last)
@@ -428,6 +470,31 @@ class SqliteStore:
                     self._fsync()
                 except StoreError as error:  # the batch is written, and `tidy` tries again
                     logger.error("%s", error)
+
+    def _may_stay_uncounted(self, batch: StoreBatch, segments: list[Segment]) -> bool:
+        if len(segments) != 1 or self._trims or not batch.has_only_appends:
+            return False
+        first = batch.appends[0]
+        is_capture, follows = self.history.is_watched(first.partition), self._last.get(first.partition) == first.seq - 1
+        return is_capture and follows and self._uncounted.get(first.partition, Uncounted()).commits < COMMITS_MAX
+
+    def _append_uncounted(self, segment: Segment) -> None:
+        def write(db: sqlite3.Connection) -> None:
+            if not self._uncounted:
+                add_history(db)
+            db.execute(INSERT, segment)
+
+        self._tally.expect(segment.items)
+        self._reserve.with_room(lambda: self._step(write, keep=True), may_spend=False)
+        partition, last_seq = segment.id >> SEQ_BITS, (segment.id & SEQ_MASK) + segment.items - 1
+        before = self._uncounted.get(partition, Uncounted())
+        self._uncounted[partition] = before.plus(last_seq, segment.items, segment.body_bytes)
+
+    def rewrite(self, partition: int, write: Callable[[sqlite3.Connection], None]) -> None:
+        """Commit a change of how a partition is stored, unless it has been removed. Raises StoreError."""
+        if self._last.get(partition, SEQ_MASK) != SEQ_MASK:
+            self._step_with_room(write, may_spend=False)
+            self._space_s = self._space_s or time.monotonic() + _SPACE_S
 
     def _set_trims(self, trims: dict[int, int]) -> None:
         before, self._trims = self._trims, trims
@@ -475,7 +542,15 @@ class SqliteStore:
             raise explain(self.path, error) from error
 
     def _step_with_room(self, write: Callable[[sqlite3.Connection], T], *, may_spend: bool) -> T:
-        return self._reserve.with_room(lambda: self._step(write, keep=True), may_spend=may_spend)
+        def count_and_write(db: sqlite3.Connection) -> T:
+            for partition, each in self._uncounted.items():
+                self._number(db, partition, each.last_seq, self._trimmed.get(partition, 0), each.items, each.body_bytes)
+                self._tally.catch_up(db)
+            return write(db)
+
+        result = self._reserve.with_room(lambda: self._step(count_and_write, keep=True), may_spend=may_spend)
+        self._uncounted = {}
+        return result
 
     def _step(self, write: Callable[[sqlite3.Connection], T], *, keep: bool) -> T:
         db = self._open_db
@@ -508,14 +583,16 @@ class SqliteStore:
         self._is_unsynced = False
         self._synced_s = time.monotonic()
 
-    def _write(self, db: sqlite3.Connection, batch: StoreBatch, last: dict[int, int]) -> dict[int, int]:
+    def _write(
+        self, db: sqlite3.Connection, batch: StoreBatch, segments: list[Segment], last: dict[int, int]
+    ) -> dict[int, int]:
         """Write a batch. ``last``: the new last numbers. Returns the trims that are not complete."""
         if _is_counted(batch):
             self._tally.count(db, len(batch.appends))
         if batch.definitions:
             self._define(db, batch.definitions)
         if batch.appends:
-            self._append(db, batch.appends, batch.compression)
+            self._append(db, segments, last)
         if batch.cursors:
             self._move(db, batch.cursors)
         for partition, gaps in batch.gaps.items():
@@ -569,16 +646,21 @@ class SqliteStore:
         if removed := [(key,) for key, value in definitions.items() if value is None]:
             db.executemany("delete from definitions where key = ?", removed)
 
-    def _append(self, db: sqlite3.Connection, appends: list[MessageRow], methods: dict[int, str]) -> None:
+    def _pack(self, batch: StoreBatch) -> list[Segment]:
+        """Return the rows of a batch's new messages, partition by partition."""
         by_partition: dict[int, list[MessageRow]] = {}
-        for partition, run in groupby(appends, attrgetter("partition")):
+        for partition, run in groupby(batch.appends, attrgetter("partition")):
             by_partition.setdefault(partition, []).extend(run)
         segments: list[Segment] = []
         for partition, rows in by_partition.items():
-            made = list(self._bodies.pack(partition, rows, methods.get(partition)))
-            size = sum([each.body_bytes for each in made])
-            self._number(db, partition, rows[-1].seq, self._trimmed.get(partition, 0), len(rows), size)
-            segments += made
+            segments += self._bodies.pack(partition, rows, batch.compression.get(partition))
+        return segments
+
+    def _append(self, db: sqlite3.Connection, segments: list[Segment], last: dict[int, int]) -> None:
+        for partition, group in groupby(segments, lambda each: each.id >> SEQ_BITS):
+            made = list(group)
+            items, size = sum([each.items for each in made]), sum([each.body_bytes for each in made])
+            self._number(db, partition, last[partition], self._trimmed.get(partition, 0), items, size)
         # Each statement releases and reacquires the GIL, for which the event loop competes.
         if len(segments) == 1:
             db.execute(INSERT, segments[0])
@@ -630,11 +712,10 @@ class SqliteStore:
         gone: list[tuple[int]] = []
         remaining: list[Segment] = []
         count = size = 0
-        ids = segment_ids(partition, max(0, low - SEGMENT_ITEMS), high)
-        for row in db.execute(NUMBERS_OF, (*ids, -1)).fetchall():
-            if last_of(row) < low:
-                continue
+        for row in numbers_around(db, partition, low, high):
             if row[0] & SEQ_MASK < low or last_of(row) > high:
+                if is_block(row):  # it stays until all of it is removed
+                    continue
                 parts = without(db.execute("select * from segments where id = ?", (row[0],)).fetchone(), low, high)
                 if parts is None:  # it stays, so that a reader reports its other messages as damaged
                     continue
@@ -647,7 +728,7 @@ class SqliteStore:
         db.executemany(INSERT, remaining)
         count -= sum([each.items for each in remaining])
         size -= sum([each.body_bytes for each in remaining])
-        db.execute(_UNCOUNT, (count, size, partition))
+        db.execute(UNCOUNT, (count, size, partition))
 
     def _trim(self, db: sqlite3.Connection, trims: dict[int, int], rows_max: int) -> dict[int, int]:
         """Remove up to about this many messages, by whole segments; return the trims that are not complete.
@@ -674,10 +755,13 @@ class SqliteStore:
                 size += of
             if passed:
                 db.execute("delete from segments where id between ? and ?", (passed[0][0], passed[-1][0]))
-                db.execute(_UNCOUNT, (count, size, partition))
+                db.execute(UNCOUNT, (count, size, partition))
                 left -= max(count, len(passed))
             if up_to == SEQ_MASK and partition not in unfinished:
-                db.execute("delete from partitions where partition = ?", (partition,))
+                if remove_index(db, partition):
+                    unfinished[partition] = up_to
+                else:
+                    db.execute("delete from partitions where partition = ?", (partition,))
         return unfinished
 
     # Watching

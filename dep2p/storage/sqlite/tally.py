@@ -4,6 +4,7 @@ While a store is open, its table ``tally`` has one row: a random number for this
 the run. Each commit that accepts something updates the row, and then writes the same numbers to ``NAME-tally`` beside
 the file. That write is not synced: after a power failure it may lag, but it is never ahead of a commit that was on
 disk. So a row that is behind it at the next start means lost commits, and the difference counts their messages.
+Commits that leave the row as it is (uncounted.py) are added to it before that comparison.
 
 The row is in the main file from the start of a run, and is deleted at a clean end. So a main file that was copied
 without its log and without ``NAME-tally`` still shows that it is incomplete. Earlier releases ignore both.
@@ -24,6 +25,7 @@ from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.checksums import row_sum
 from dep2p.base.seams import entropy
 from dep2p.base.system.files import open_descriptor, write_at
+from dep2p.storage.sqlite.uncounted import find_uncounted
 from dep2p.storage.sqlite.wal import has_log
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
@@ -102,6 +104,8 @@ class Tally:
         stored = _stored(db)
         if stored is None:
             return None
+        for each in find_uncounted(db).values():
+            stored = _Counts(stored.run, stored.commits + each.commits, stored.messages + each.items)
         cause = "its write-ahead log is " + ("cut or damaged" if self._had_log else "missing")
         if told is None or told.run != stored.run:
             return None if self._had_log else self._lost(cause, None)
@@ -136,10 +140,21 @@ class Tally:
 
     def count(self, db: sqlite3.Connection, messages: int) -> None:
         """Count the open transaction, and its new messages. Raises ``sqlite3.Error``."""
+        self.expect(messages)
+        self._write(db, self._pending)
+
+    def expect(self, messages: int) -> None:
+        """Do `count` for a transaction that leaves the row as it is."""
+        run, commits, before = self._counts
+        self._pending = _Counts(run, commits + 1, before + messages)
+
+    def catch_up(self, db: sqlite3.Connection) -> None:
+        """Add such transactions to the row. Raises ``sqlite3.Error``."""
+        self._write(db, self._counts)
+
+    def _write(self, db: sqlite3.Connection, counts: _Counts) -> None:
         if self._descriptor is not None:
-            run, commits, before = self._counts
-            self._pending = _Counts(run, commits + 1, before + messages)
-            db.execute("replace into tally values(1,?,?,?,?)", _summed(self._pending))
+            db.execute("replace into tally values(1,?,?,?,?)", _summed(counts))
 
     def committed(self) -> None:
         """Note that the transaction that was counted last is committed."""

@@ -18,6 +18,9 @@ finishes a moment later, and a trim costs the store less than a gap.
 """
 _PERIODS: Final = 64
 """The number of periods into which ``retention_s`` is divided. A message is kept at most one period too long."""
+DISK: Final = "the disk"
+_USUAL: Final = QueueOptions()
+_UNBOUNDED: Final = 1 << 62
 _RANGE: Final = struct.Struct(">QQQ")
 
 
@@ -46,6 +49,13 @@ def retains(options: QueueOptions) -> bool:
     return bool(options.retention_s or options.retention_items or options.retention_bytes)
 
 
+def kept_bounds(options: QueueOptions, *, has_blocks: bool) -> tuple[int, int]:
+    """Return how many finished messages a queue keeps, and how many bytes. In blocks, the defaults bound neither."""
+    items_max = _UNBOUNDED if has_blocks and options.items_max == _USUAL.items_max else options.items_max
+    bytes_max = _UNBOUNDED if has_blocks and options.bytes_max == _USUAL.bytes_max else options.bytes_max
+    return options.retention_items or items_max, options.retention_bytes or bytes_max
+
+
 def with_retention(options: QueueOptions, of: QueueOptions | SetRetention) -> QueueOptions:
     """Return options with another retention."""
     return replace(
@@ -71,6 +81,8 @@ class Retention:
         self._is_swept = False
         self.cut_by: str = ""
         """The bound that has last removed messages before their time; empty if none has."""
+        self.crowded_out: list[LogRange] = []
+        """Ranges whose finished messages have to go, because the disk is nearly full."""
 
     def restore(self, end_us: int, raw: bytes) -> None:
         """Restore a period from the store. Raises ``ValueError``."""
@@ -112,7 +124,9 @@ class Retention:
         if self._store is not None:
             self._store(f"{self._prefix}{end_us}", b"".join([_RANGE.pack(*each) for each in period]) or None)
 
-    def due(self, options: QueueOptions, logs: Mapping[int, PartitionLog], wall_us: int) -> Iterator[LogRange]:
+    def due(
+        self, options: QueueOptions, logs: Mapping[int, PartitionLog], wall_us: int, *, has_blocks: bool = False
+    ) -> Iterator[LogRange]:
         """Yield kept messages that have to go. The caller removes each range before it asks for the next, or stops."""
         if not retains(options):
             for log in logs.values():
@@ -125,10 +139,15 @@ class Retention:
                 if wall_us - self._seen_us.get(end_us, end_us) >= options.retention_s * 1e6:
                     yield from _kept_of(self._periods[end_us], logs)
                     self._set(end_us, [])
-            for each in _over_items(logs.values(), options.retention_items or options.items_max):
+            for each in _kept_of(self.crowded_out, logs):
+                self.cut_by = DISK
+                yield each
+            self.crowded_out = []
+            items_max, bytes_max = kept_bounds(options, has_blocks=has_blocks)
+            for each in _over_items(logs.values(), items_max):
                 self.cut_by = "retention_items" if options.retention_items else "items_max"
                 yield each
-            for each in _over_bytes(logs.values(), options.retention_bytes or options.bytes_max):
+            for each in _over_bytes(logs.values(), bytes_max):
                 self.cut_by = "retention_bytes" if options.retention_bytes else "bytes_max"
                 yield each
         self._is_swept = False

@@ -68,6 +68,7 @@ class QueueRegistry:
 
     def __init__(self, *, cache_bytes: int = CACHE_BYTES) -> None:
         self.queues: dict[QueueKey, Queue] = {}
+        self.has_blocks: bool = False
         self.capturing: dict[Queue, None] = {}
         """Those that capture topics."""
         self.value_refusals: int = 0

@@ -10,7 +10,7 @@ from dep2p.api.control.replies import StoreCheckSummary
 from dep2p.daemon.api.monitor.store_faults import StoreFault
 from dep2p.delivery.types import OutboxItem
 from dep2p.protocols.queues.admin import CopyInfo
-from dep2p.protocols.queues.aging.retention import ShortHistory
+from dep2p.protocols.queues.aging.retention import DISK, ShortHistory
 from dep2p.protocols.queues.hosts import HostedQueue
 
 _BEHIND_S: Final = 300.0
@@ -148,11 +148,15 @@ def _members(node: NodeCondition) -> Iterator[Attention]:
 
 
 def _short_history(history: ShortHistory) -> Attention:
-    text = (
-        f"The capturing queue {history.queue} keeps only {_age(history.age_s)} of its {_age(history.retention_s)} "
-        f"({_counted(history.items, 'message', 'messages')}): {history.cut_by} removes older ones"
+    period = f" of its {_age(history.retention_s)}" if history.retention_s else ""
+    left = f"{_age(history.age_s)}{period} ({_counted(history.items, 'message', 'messages')})"
+    text, shorten = (
+        f"The capturing queue {history.queue} keeps only {left}",
+        "shorten the period with `dep2p queue retain`",
     )
-    return _warn("drops", text, "Raise the bound or shorten the period with `dep2p queue retain`.", "queues")
+    if history.cut_by == DISK:
+        return _warn("drops", f"{text}: its disk is nearly full", f"Add disk space or {shorten}.", "queues")
+    return _warn("drops", f"{text}: {history.cut_by} removes older ones", f"Raise the bound or {shorten}.", "queues")
 
 
 def _messages(node: NodeCondition) -> Iterator[Attention]:

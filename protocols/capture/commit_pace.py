@@ -1,0 +1,33 @@
+"""When a capture commits, so that occasional senders share a commit. Pure.
+
+A commit writes at least a page and syncs the disk, whatever it holds. Invariant: a message waits at most `TICK_S`, and
+only for the messages of others. A sender on its own never waits: it is either back within a tick of its last commit,
+which marks it as one whose rate depends on its receipts, or a tick has passed.
+"""
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+TICK_S: Final = 0.02
+_FULL_ITEMS: Final = 64
+"""So many messages are worth a commit of their own."""
+
+
+class CommitPace:
+    """The pace of one capture."""
+
+    def __init__(self) -> None:
+        self.next_s: float = -math.inf
+        """Until then, messages wait unless one `is_urgent`."""
+        self._prompt_until: dict[bytes, float] = {}
+
+    def is_urgent(self, author: bytes, waiting_items: int, now_s: float) -> bool:
+        """Whether an author's new messages, and with them all that wait, are committed at once."""
+        return waiting_items >= _FULL_ITEMS or now_s <= self._prompt_until.get(author, -math.inf)
+
+    def committed(self, authors: Iterable[bytes], now_s: float) -> None:
+        """Note the end of a commit."""
+        self.next_s = now_s + TICK_S
+        self._prompt_until = {author: until for author, until in self._prompt_until.items() if until >= now_s}
+        self._prompt_until.update(dict.fromkeys(authors, self.next_s))

@@ -1,0 +1,23 @@
+"""Sizes at which a few messages reach all that a long history does: blocks, a deep index on disk, and evictions."""
+
+from contextlib import ExitStack, contextmanager
+from unittest.mock import patch
+
+SIZES = {
+    "storage.sqlite.history.BlockHistory.block_items": 8,
+    "protocols.capture.key_set._LEAF_KEYS": 6,
+    "protocols.capture.key_set._CHILDREN": 4,
+    "protocols.capture.key_set._SPARE_PAGES": 0,
+    "protocols.queues.recent._BYTES_MAX": 4_000,
+    "protocols.queues.body_sizes._COARSE_ITEMS": 16,
+    "pubsub.capture.log_copy._UNSAVED_PER_STREAM": 1,
+    "pubsub.capture.history._UNSAVED_PER_TOPIC": 1,
+}
+
+
+@contextmanager
+def small_blocks():
+    with ExitStack() as stack:
+        for name, size in SIZES.items():
+            stack.enter_context(patch(f"dep2p.{name}", size))
+        yield
