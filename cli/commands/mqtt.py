@@ -87,8 +87,10 @@ def import_settings(
         run.emit(found)
         return
     run.print(found.as_toml())
-    for remark in found.remarks:
+    for remark in [each for each in found.remarks if each not in found.fatal]:
         run.warn(one_line(remark))
+    for remark in found.fatal:
+        run.warn(one_line(f"FATAL, fix this before you switch over: {remark}"))
 
 
 def register(app: typer.Typer) -> None:

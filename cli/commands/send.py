@@ -189,7 +189,7 @@ def drop(
         list[str] | None, typer.Argument(help="Ids from `dep2p outbox ls`, whole or abbreviated.", metavar="[ID…]")
     ] = None,
     peer: Annotated[
-        str | None, typer.Option("--peer", help="Select all messages for this peer.", metavar="PEER")
+        str | None, typer.Option("--peer", help="Select all messages for this peer or bridge.", metavar="PEER")
     ] = None,
     everything: AllOption = False,
     failed: Annotated[
@@ -205,8 +205,11 @@ def drop(
         give_up = client.outbox.forget_lost if failed else client.outbox.drop
         if everything:
             dropped = await give_up(realm=realm)
+            left = () if failed or run.json else (await client.outbox.listing(realm=realm)).items
+            for bridge in dict.fromkeys(each.peer for each in left if each.peer.startswith("$bridge")):
+                run.warn(f"--all spares the messages of bridges: dep2p outbox drop --peer '{bridge}'")
         elif peer is not None:
-            dropped = await give_up(peer=await resolve_peer(client, peer), realm=realm)
+            dropped = await give_up(peer=await _receiver(client, peer), realm=realm)
         else:
             listed = [item.id for item in (await client.outbox.listing(failed=failed, realm=realm)).items]
             for found in dict.fromkeys([_find(given, listed, lost=failed) for given in ids or ()]):
@@ -229,7 +232,7 @@ def replay(
         typer.Argument(help="Ids from `dep2p outbox ls --failed`, whole or abbreviated.", metavar="[ID…]"),
     ] = None,
     peer: Annotated[
-        str | None, typer.Option("--peer", help="Select all messages for this peer.", metavar="PEER")
+        str | None, typer.Option("--peer", help="Select all messages for this peer or bridge.", metavar="PEER")
     ] = None,
     everything: AllOption = False,
     realm: RealmOption = None,
@@ -242,7 +245,7 @@ def replay(
         if everything:
             replayed = await client.outbox.replay(realm=realm)
         elif peer is not None:
-            replayed = await client.outbox.replay(peer=await resolve_peer(client, peer), realm=realm)
+            replayed = await client.outbox.replay(peer=await _receiver(client, peer), realm=realm)
         else:
             lost = [item.id for item in (await client.outbox.listing(failed=True, realm=realm)).items]
             for found in dict.fromkeys([_find(given, lost, lost=True) for given in ids or ()]):
@@ -256,6 +259,10 @@ def replay(
         return EXIT_OK if replayed else EXIT_FAILED
 
     return run.with_calls(body)
+
+
+async def _receiver(client: "Client", given: str) -> str:
+    return given if given.startswith("$bridge") else await resolve_peer(client, given)
 
 
 def _check_choice(ids: list[str] | None, peer: str | None, everything: bool, listing: str = "dep2p outbox ls") -> None:

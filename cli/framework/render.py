@@ -13,7 +13,7 @@ _BYTE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 def short_peer(peer: str) -> str:
     """Return a short form, ``12D3KooW…f3Qa``: enough to recognise a peer; commands accept it as an abbreviation."""
-    return peer if len(peer) <= 16 else f"{peer[:8]}…{peer[-4:]}"
+    return peer if len(peer) <= 16 or peer.startswith("$bridge") else f"{peer[:8]}…{peer[-4:]}"
 
 
 def address(addr: str) -> str:

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from msgspec import Struct, to_builtins
+
 from dep2p.base.encoding.shapes import is_sequence, is_text_map
 from dep2p.base.files.bounded_files import NotTextError, read_text
 from dep2p.base.limits import Limits
@@ -573,7 +575,7 @@ def _check_relations(config: Config) -> None:
         )
     check_origins(config.control.origins, "[control] origins")
     check_origins(config.mqtt.origins, "[mqtt] origins")
-    if config.mqtt.bridge and not config.mqtt.addresses:
+    if (config.mqtt.bridge or config.mqtt.bridges) and not config.mqtt.addresses:
         raise ConfigError('[mqtt] bridge needs a listener. Set listen = "127.0.0.1:1883".')
     own_files = {config.control.tls_cert_file == "auto", config.control.tls_key_file == "auto"}
     if len(own_files) == 2:
@@ -611,7 +613,7 @@ def _shown(value: object) -> object:
 
 def _plain(value: object) -> object:
     if is_sequence(value):
-        return [str(item) for item in value]
+        return [to_builtins(item) if isinstance(item, Struct) else str(item) for item in value]
     return str(value) if isinstance(value, Path) else value
 
 

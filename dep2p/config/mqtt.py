@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from dep2p.config.mqtt_tables import MqttBridgeConfig, MqttListenerConfig
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MqttConfig:
@@ -76,7 +78,7 @@ class MqttConfig:
     bridge_prefix: str = ""
     """What these topics start with on that broker only, such as "farm/"."""
     bridge_version: Literal["5", "3.1.1"] = "5"
-    """The bridge's version of MQTT. With "3.1.1", no topic can go both ways."""
+    """The bridge's version of MQTT."""
     bridge_client_id: str = ""
     """The bridge's client id; "" derives one from the peer id."""
     bridge_user: str = ""
@@ -91,6 +93,10 @@ class MqttConfig:
     """The bridge's client certificate in PEM."""
     bridge_key_file: str = ""
     """Its private key in PEM; "" if the certificate's file has it."""
+    listeners: tuple[MqttListenerConfig, ...] = ()
+    """Further listeners, each a table [[mqtt.listeners]]. The logins and certificates above do not apply to them."""
+    bridges: tuple[MqttBridgeConfig, ...] = ()
+    """Further bridges, each a table [[mqtt.bridges]]."""
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -100,5 +106,6 @@ class MqttConfig:
             "tls": self.tls,
             "websocket": self.websocket,
             "websocket_tls": self.websocket_tls,
+            **{f"listeners.{each.name}": each.address for each in self.listeners},
         }
         return {kind: text for kind, text in found.items() if text}

@@ -10,6 +10,7 @@ from dep2p.base.encoding.shapes import is_sequence
 from dep2p.base.text.member_names import check_member_name
 from dep2p.config.address_forms import direct_transport
 from dep2p.config.dashboard import check_login_ttl, check_url
+from dep2p.config.mqtt_tables import MqttBridgeConfig, MqttListenerConfig
 from dep2p.config.nsq import LOOKUPDS_MAX
 from dep2p.config.proxy import check_proxy
 from dep2p.config.sections import QUEUE_CHECKS, check_size
@@ -227,6 +228,18 @@ def _check_peer_ids(value: object, where: str) -> None:
             raise ConfigError(f"{where}: {text!r} is not a peer id: `dep2p id` prints a member's") from None
 
 
+def _check_named_tables(value: object, where: str) -> None:
+    names: set[str] = set()
+    for table in value if is_sequence(value) else ():
+        assert isinstance(table, MqttListenerConfig | MqttBridgeConfig)
+        if not re.fullmatch(r"[\w.-]{1,64}", table.name, re.ASCII):
+            raise ConfigError(f"{where}: {table.name[:80]!r} is no name. Use up to 64 letters, digits, ., - and _.")
+        if table.name in names:
+            raise ConfigError(f"{where}: two tables have the name {table.name!r}. Rename one.")
+        names.add(table.name)
+        split_address(table.address, f"{where}.{table.name}: address", port=1883)
+
+
 _check_nsq: Final = partial(_check_listener, 4150)
 _MQTT_PORTS: Final = {"listen": 1883, "tls": 8883, "websocket": 8083, "websocket_tls": 8084}
 _MQTT_SIZES: Final = ("connections_max", "sessions_max", "packet_bytes_max", "backlog_bytes_max", "memory_bytes_max")
@@ -260,6 +273,8 @@ _CHECKS: Final[dict[str, Callable[[object, str], None]]] = {
     **{f"nsq.{name}": _check_rate for name in ("topics_per_s", "messages_per_s")},
     **{f"mqtt.{name}": partial(_check_listener, port) for name, port in _MQTT_PORTS.items()},
     **{f"mqtt.{name}": check_size for name in _MQTT_SIZES},
+    "mqtt.listeners": _check_named_tables,
+    "mqtt.bridges": _check_named_tables,
     "mqtt.failover_sites": _check_peer_ids,
     "mqtt.origins": _check_origins,
     "mqtt.session_expiry_max_s": _check_seconds,

@@ -14,9 +14,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final, Literal, get_args, get_origin, get_type_hints
 
-from msgspec import Struct
+from msgspec import NODEFAULT, Struct, structs
 
-from dep2p.base.encoding.shapes import is_sequence
+from dep2p.base.encoding.shapes import is_sequence, is_text_map
 from dep2p.base.text.quantities import bytes_of, seconds_of
 from dep2p.base.text.secret_text import SecretText
 from dep2p.errors import ConfigError
@@ -43,7 +43,7 @@ class ConfigKey(Struct, frozen=True):
     section: str
     name: str
     kind: object
-    """``str``, ``bool``, ``int``, ``float``, ``Path``, ``tuple[str, ...]`` or a ``Literal`` of texts."""
+    """``str``, ``bool``, ``int``, ``float``, ``Path``, a tuple of texts or tables, or a ``Literal`` of texts."""
     default: object
     section_class: type
 
@@ -58,12 +58,18 @@ class ConfigKey(Struct, frozen=True):
         return f"{self.section}.{self.name}"
 
     @property
+    def table_class(self) -> type[Struct] | None:
+        """The class of its items, if it is a list of tables."""
+        item: type = get_args(self.kind)[0] if get_origin(self.kind) is tuple else str
+        return item if issubclass(item, Struct) else None
+
+    @property
     def expected(self) -> str:
         """A value's type in words, for errors."""
         if get_origin(self.kind) is Literal:
             return "one of " + ", ".join(f'"{choice}"' for choice in get_args(self.kind))
         if get_origin(self.kind) is tuple:
-            return "a list of strings"
+            return "a list of tables" if self.table_class else "a list of strings"
         return _WORDS[self.kind] + _UNITS.get(self.unit, "")
 
     @property
@@ -82,6 +88,26 @@ def keys_of(section: str, cls: type) -> dict[str, ConfigKey]:
         for field in dataclasses.fields(cls)
         if field.init
     }
+
+
+def table_keys(section: str, cls: type[Struct]) -> dict[str, ConfigKey]:
+    """The keys of a table in a list. A required one has the default ``NODEFAULT``."""
+    return {each.name: ConfigKey(section, each.name, each.type, each.default, cls) for each in structs.fields(cls)}
+
+
+def _table(section: str, cls: type[Struct], given: object, where: str) -> Struct:
+    if not is_text_map(given):
+        raise ConfigError(f"{where}: {_shown(given)} is not a table. Start each with the line [[{section}]].")
+    keys = table_keys(section, cls)
+    if unknown := [name for name in given if name not in keys]:
+        raise ConfigError(
+            f"{where}: {unknown[0]}: there is no such key in [[{section}]], and the section's own keys must stand "
+            f"above its tables; {nearest(unknown[0], keys)}",
+            "D1002",
+        )
+    if missing := [name for name, key in keys.items() if key.default is NODEFAULT and name not in given]:
+        raise ConfigError(f"{where}: it needs the key {missing[0]}.")
+    return cls(**{name: from_toml(keys[name], value, f"{where}: {name}") for name, value in given.items()})
 
 
 @cache
@@ -124,6 +150,8 @@ def from_toml(key: ConfigKey, value: object, where: str) -> object:
     if origin is Literal:
         if isinstance(value, str) and value in get_args(key.kind):
             return value
+    elif (cls := key.table_class) is not None and is_sequence(value):
+        return tuple(_table(key.path, cls, each, f"{where}, table {place}") for place, each in enumerate(value, 1))
     elif origin is tuple:
         if is_sequence(value):
             texts = tuple(item for item in value if isinstance(item, str))
@@ -174,7 +202,9 @@ def from_text(key: ConfigKey, text: str, where: str) -> object:
     """
     stripped = text.strip()
     value: object = stripped
-    if get_origin(key.kind) is tuple:
+    if key.table_class is not None:
+        value = _inline_tables(stripped, where)
+    elif get_origin(key.kind) is tuple:
         value = [item.strip() for item in stripped.split(",") if item.strip()]
     elif key.kind is bool:
         value = {**_TRUE, **_FALSE}.get(stripped.lower(), stripped)
@@ -184,6 +214,15 @@ def from_text(key: ConfigKey, text: str, where: str) -> object:
         except ValueError:
             value = stripped
     return from_toml(key, value, where)
+
+
+def _inline_tables(text: str, where: str) -> object:
+    import tomllib
+
+    try:
+        return tomllib.loads(f"tables = {text or '[]'}")["tables"]
+    except (ValueError, RecursionError):
+        raise ConfigError(f'{where}: this is not a list of tables. Write it like [{{name = "a", ...}}].') from None
 
 
 def as_toml(value: object) -> str:
@@ -196,12 +235,20 @@ def as_toml(value: object) -> str:
         return str(value)
     if is_sequence(value):
         return "[" + ", ".join(as_toml(item) for item in value) + "]"
+    if isinstance(value, Struct):
+        value = structs.asdict(value)
+    if is_text_map(value):
+        return "{" + ", ".join(f"{name} = {as_toml(item)}" for name, item in value.items()) + "}"
     escaped = str(value).replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 
 
 def example(key: ConfigKey) -> str:
     """A line that would be right, with the default."""
+    if key.table_class is not None:
+        return f"each under a line [[{key.path}]]"
+    if key.default is NODEFAULT:
+        return "it in double quotes"
     return f"`{key.name} = {as_toml(key.default)}`, for example"
 
 

@@ -20,7 +20,7 @@ from dep2p.daemon.backup.directory import require_restored
 from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.listeners import check_socket_path, read_token
 from dep2p.daemon.lock import check_data_dir
-from dep2p.daemon.mqtt.listeners import mqtt_certificate
+from dep2p.daemon.mqtt.listeners import listeners_of, mqtt_certificates
 from dep2p.daemon.nsq.listeners import addresses_of, nsq_certificate
 from dep2p.daemon.queue_settings import queue_settings
 from dep2p.daemon.recorded_start import check_recorded_node
@@ -64,6 +64,7 @@ def certificate_warnings(config: Config) -> list[str]:
         "control": config.control.tls_cert_file,
         "nsq": config.nsq.tls_cert_file,
         "mqtt": config.mqtt.tls_cert_file,
+        **{f"mqtt.listeners.{each.name}": each.tls_cert_file for each in config.mqtt.listeners},
     }
     certificates = {
         listener: dates
@@ -139,14 +140,15 @@ def _check_listeners(config: Config) -> _Ports:
         ListenerCertificate("control", control.tls_cert_file, control.tls_key_file, data_dir).check()
     if certificate := nsq_certificate(config.nsq, data_dir):
         certificate.check(config.nsq.tls_client_ca_file)
-    if config.mqtt.addresses and (certificate := mqtt_certificate(config.mqtt, data_dir)):
-        certificate.check(config.mqtt.tls_client_ca_file)
     if config.mqtt.addresses:
-        from dep2p.daemon.mqtt.bridge import bridge_rights
+        from dep2p.daemon.mqtt.bridge_settings import bridges_of
         from dep2p.daemon.mqtt.logins import MqttLogins
 
-        MqttLogins(config.mqtt)
-        bridge_rights(config.mqtt)
+        bridges_of(config.mqtt)
+        for key, each in mqtt_certificates(config.mqtt, data_dir).items():
+            each.check(listeners_of(config.mqtt)[key].tls_client_ca_file)
+        for listener in (None, *config.mqtt.listeners):
+            MqttLogins(config.mqtt, listener)
     addresses = {
         "[control] tcp": control.tcp,
         "[control] tls": control.tls,

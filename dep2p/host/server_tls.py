@@ -2,9 +2,11 @@
 
 import logging
 import os
+import re
 import ssl
 from pathlib import Path
 
+from dep2p.base.files.bounded_files import CA_FILE_BYTES_MAX, read_bytes
 from dep2p.base.files.pem import load_authorities, load_certificate
 from dep2p.base.system.permissions import exposure
 from dep2p.host.certificate_dates import CertificateDates, read_certificate_dates
@@ -22,6 +24,8 @@ class ServerTls:
         self._cert_file, self._key_file, self._client_ca_file = cert_file, key_file, client_ca_file
         self._allows_open_key = allows_open_key
         self._failure = ""
+        self.authorities: frozenset[bytes] = frozenset()
+        """The certificates by which the last `context` verifies clients."""
         self._load()
 
     def context(self) -> ssl.SSLContext:
@@ -35,6 +39,11 @@ class ServerTls:
                     _logger.warning("%s. The previous certificate stays in use", error)
                 self._failure = str(error)
         return self._context
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the last `context` could not use the files."""
+        return bool(self._failure)
 
     def dates(self) -> CertificateDates | None:
         """Return the dates of the certificate that the next handshake would present."""
@@ -66,8 +75,10 @@ class ServerTls:
         if self._client_ca_file is not None:
             try:
                 load_authorities(context, self._client_ca_file)
+                text = b"".join(read_bytes(self._client_ca_file, CA_FILE_BYTES_MAX).split())
             except OSError as error:
                 raise OSError(f"tls_client_ca_file: {error}") from None
             context.verify_mode = ssl.CERT_OPTIONAL
+            self.authorities = frozenset(re.findall(rb"CERTIFICATE-----([^-]+)-----END", text))
         self._context, self._loaded, self._failure = context, version, ""
         self._dates = read_certificate_dates(self._cert_file)

@@ -1,8 +1,12 @@
 """docs/reference/config.md, made from the configuration's own documentation."""
 
+from collections.abc import Iterable, Iterator
+
+from msgspec import NODEFAULT
+
 from dep2p.config.environment import RESERVED, RESERVED_STARTS
 from dep2p.config.loader import KEYS, env_name, section_docs
-from dep2p.config.values import as_toml
+from dep2p.config.values import ConfigKey, as_toml, table_keys
 
 _INTRO = """\
 # Configuration
@@ -15,7 +19,8 @@ each value comes from, `dep2p config check` validates a file, and `dep2p config 
 
 An unknown section or key is an error that suggests the closest valid name. An unknown `DEP2P_*` variable is ignored,
 with a warning if it looks misspelt; a known one must not be empty. Any key can be given as a flag:
-`dep2p daemon --set limits.connections_max=100`. Lists in variables and flags are separated by commas.
+`dep2p daemon --set limits.connections_max=100`. Lists in variables and flags are separated by commas,
+and lists of tables are written as inline TOML.
 
 Times are in seconds (`_s`) and sizes in bytes (`_bytes`), or strings with a unit: `"500ms"`, `"10m"`, `"1h30m"`,
 `"7d"`; `"64KiB"`, `"2MiB"`, `"1G"`. Units of size are powers of 1024, also when written `MB`. Choices such as
@@ -42,6 +47,21 @@ def _purpose(section: str) -> str:
     return text[0].upper() + text[1:]
 
 
+def _meaning(key: ConfigKey) -> str:
+    return " ".join(key.doc.split()).replace("|", "\\|")
+
+
+def _tables(keys: Iterable[ConfigKey]) -> Iterator[str]:
+    for key in keys:
+        if key.table_class is not None:
+            yield f"\n### `[[{key.path}]]`\n\n{key.table_class.__doc__}\n\n| Key | Default | Meaning |\n|---|---|---|\n"
+            inner = table_keys(key.path, key.table_class).values()
+            for each in inner:
+                default = "required" if each.default is NODEFAULT else f"`{as_toml(each.default)}`"
+                yield f"| `{each.name}` | {default} | {_meaning(each)} |\n"
+            yield from _tables(inner)
+
+
 def reference_markdown() -> str:
     """The whole page."""
     parts = [_INTRO]
@@ -49,8 +69,8 @@ def reference_markdown() -> str:
         parts.append(f"\n## [{section}]\n\n{_purpose(section)}\n")
         parts.append("\n| Key | Default | Variable | Meaning |\n|---|---|---|---|\n")
         for key in keys.values():
-            meaning = " ".join(key.doc.split()).replace("|", "\\|")
-            parts.append(f"| `{key.name}` | `{as_toml(key.default)}` | `{env_name(key)}` | {meaning} |\n")
+            parts.append(f"| `{key.name}` | `{as_toml(key.default)}` | `{env_name(key)}` | {_meaning(key)} |\n")
+        parts += _tables(keys.values())
     parts.append(_VARIABLES)
     parts += [f"| `{name}` | {use[0].upper() + use[1:]}. |\n" for name, use in RESERVED.items()]
     starts = ", ".join(f"`{start}`" for start in RESERVED_STARTS)

@@ -2,7 +2,7 @@
 
 import heapq
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -40,6 +40,8 @@ class BacklogEntry(Struct, array_like=True, gc=False):
     identifiers: tuple[int, ...] = ()
     share: str = ""
     """The shared subscription for which this receiver was chosen."""
+    queued_at_s: int = 0
+    """The Unix time since which it waits for a bridge; 0 for other receivers."""
 
     @property
     def size_bytes(self) -> int:
@@ -224,6 +226,17 @@ class MqttBacklog:
 
     def _has(self, seq: int) -> bool:
         return self.floor < seq <= self.last and seq not in self.holes and seq not in self._cut
+
+    def numbers(self) -> Iterator[int]:
+        """Yield the numbers of its entries, in memory or not."""
+        return filter(self._has, range(self.floor + 1, self.last + 1))
+
+    def drop(self, seq: int) -> None:
+        """Remove an entry. If it is only on disk, its room is freed with the last such entry."""
+        if self.is_unread(seq):
+            self._count_unread(-1, 0)
+            self._release(seq)
+        self.finish(seq)
 
     @property
     def finished(self) -> int:

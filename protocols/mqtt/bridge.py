@@ -1,27 +1,51 @@
 """Makes another broker look like a client of this one.
 
-After the handshake, MQTT is the same in both directions. So messages and their acknowledgements pass through, and a
-persistent session does all the storing and resending.
+After the handshake, MQTT is the same in both directions. So messages pass through, and a persistent session does all
+the storing and resending. Outgoing ones take their turn in a `BridgeFlow`.
 """
 
-from collections.abc import Callable, Iterator
-from typing import Final
+import math
+from collections.abc import Iterator
+from hashlib import blake2b
+from typing import Final, Protocol
 
 from msgspec import Struct
 
 from dep2p.base.encoding.varint import encode_varint
 from dep2p.protocols.mqtt import packets
+from dep2p.protocols.mqtt.bridge_flow import BridgeEnding, BridgeFlow, BridgeHistory, BridgePublish
+from dep2p.protocols.mqtt.bridge_topics import BridgeRule, ExpectedEchoes, crossed_topic, highest_qos
 from dep2p.protocols.mqtt.encoder import encode_packet
 from dep2p.protocols.mqtt.fields import MqttFieldReader, Property, encode_property, prefixed
 from dep2p.protocols.mqtt.reasons import FIRST_FAILURE, RETURN_CODES, MqttError, ReasonCode, violation
 
 BRIDGE_CLIENT_ID: Final = "$bridge"
 BRIDGE_LOGIN: Final = "bridge:"
+ORIGIN_PREFIX: Final = "$bridge@"
+SKIPPED_TOPIC: Final = b"$SYS/skipped"
+"""Stands for an incoming message that is only acknowledged, in its turn. The bridge has no right under $SYS."""
+_UNMAPPED_TOPIC: Final = b"$SYS/unmapped"
+_MARK: Final = Property.USER.to_bytes() + prefixed("dep2p-echo")
+_LEVELS: Final = {"3.1": 3, "3.1.1": 4, "5": 5}
+_PRIVATE: Final = 0x80
+_RETAINED_WILL: Final = 0x2C
+_FILTERS_PER_PACKET: Final = 8
+_WRITE_BYTES: Final = 262_144
+_OVERDUE_S: Final = 2.0
+_PATIENCE_S: Final = 8.0
+_ENDINGS: Final = {
+    # server busy, receive maximum, message rate, quota, connection rate
+    **dict.fromkeys((0x89, 0x93, 0x96, 0x97, 0x9F), BridgeEnding.QUOTA),
+    # topic, size, payload format, retain flag
+    **dict.fromkeys((0x90, 0x95, 0x99, 0x9A), BridgeEnding.BAD_MESSAGE),
+    # shutdown, keep-alive, takeover, operator, two redirections, connect time
+    **dict.fromkeys((0x8B, 0x8D, 0x8E, 0x98, 0x9C, 0x9D, 0xA0), BridgeEnding.UNRELATED),
+}
 _NEVER_EXPIRES_S: Final = 0xFFFF_FFFF
 _KEEP_ALIVE_S: Final = 60
 _PACKET_BYTES_MAX: Final = 1 << 28
-_REMOTE_OPTIONS: Final = 0x1D
-"""QoS 1, no local, retain as published, and retained messages only for a new subscription."""
+_REMOTE_OPTIONS: Final = 0x1C
+"""No local, retain as published, and retained messages only for a new subscription."""
 _SERVER_KEEP_ALIVE: Final = 0x13
 _MAXIMUM_QOS: Final = 0x24
 _RETAIN_AVAILABLE: Final = 0x25
@@ -32,28 +56,87 @@ _CONNACK_WIDTHS: Final = {0x11: 4, 0x13: 2, 0x21: 2, 0x22: 2, 0x24: 1, 0x25: 1, 
 class BridgeTerms(Struct, frozen=True, kw_only=True):
     """What a bridge tells the other broker."""
 
-    is_v5: bool
+    version: str
     client_id: str
-    user: str
-    password: str
-    prefix: str
-    filters: tuple[str, ...]
+    session_id: str = BRIDGE_CLIENT_ID
+    user: str = ""
+    password: str = ""
+    sent: tuple[BridgeRule, ...]
+    taken: tuple[BridgeRule, ...]
     packet_bytes_max: int
-    is_sending: bool = True
+    plain_bytes_max: int
+    """The room for waiting messages of QoS 0."""
+    is_private: bool = False
+    is_clean: bool = False
+    state_topic: str = ""
 
 
-def _frames(buffer: bytearray, bytes_max: int) -> Iterator[tuple[int, bytes]]:
-    """Remove the complete packets from a buffer, and yield the first byte and the body of each."""
-    while len(buffer) >= 5 or (len(buffer) > 1 and min(buffer[1:]) < 0x80):
-        reader = MqttFieldReader(bytes(buffer[1:5]))
-        end = reader.varint() + 1 + reader.position
-        if end > bytes_max:
-            raise MqttError(ReasonCode.PACKET_TOO_LARGE, f"a packet has {end} bytes: raise mqtt.packet_bytes_max")
-        if end > len(buffer):
-            return
-        first, body = buffer[0], bytes(buffer[1 + reader.position : end])
-        del buffer[:end]
-        yield first, body
+class BridgeOwner(Protocol):
+    """What outlives the connections of a bridge."""
+
+    history: BridgeHistory
+
+    def settle(self, packet_id: int, refusal: str, /) -> None:
+        """End the wait of an outgoing message. With a refusal, set it aside."""
+
+    def report(self, why: str, /) -> None:
+        """Tell the operator of a refusal."""
+
+    def lose(self, counter: str, qos: int, /) -> None:
+        """Count a dropped message."""
+
+
+class _Frame(Struct):
+    first: int
+    body: bytes
+    is_cut: bool = False
+
+
+class _FrameReader:
+    """Splits bytes into packets. Of a PUBLISH that is too large, it keeps only the topic and the packet id."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._buffer = bytearray()
+        self._unwanted = 0
+
+    def feed(self, data: bytes) -> Iterator[_Frame]:
+        buffer = self._buffer
+        buffer += data[self._unwanted :]
+        self._unwanted = max(0, self._unwanted - len(data))
+        while len(buffer) >= 5 or (len(buffer) > 1 and min(buffer[1:]) < 0x80):
+            reader = MqttFieldReader(bytes(buffer[1:5]))
+            size, start = reader.varint(), 1 + reader.position
+            kept = end = start + size
+            if is_cut := end > self._bytes_max:
+                if buffer[0] & 0xF0 != packets.PUBLISH:
+                    raise MqttError(
+                        ReasonCode.PACKET_TOO_LARGE, f"a packet has {end} bytes: raise mqtt.packet_bytes_max"
+                    )
+                kept = min(end, start + 4 + int.from_bytes(buffer[start : start + 2]))
+            if kept > len(buffer):
+                return
+            frame = _Frame(buffer[0], bytes(buffer[start:kept]), is_cut)
+            self._unwanted = max(0, end - len(buffer))
+            del buffer[:end]
+            yield frame
+
+
+class _PublishFields(Struct):
+    topic: bytes
+    packet_id: bytes
+    properties: bytes = b""
+    payload: bytes = b""
+
+
+class _AckWatch(Struct):
+    """The wait for the oldest acknowledgement. On a thin link that takes any time, so the timeout starts only when the
+    other broker has answered a ping that followed the message."""
+
+    publish: BridgePublish | None = None
+    due_at: float = math.inf
+    ping: int = 0
+    is_read: bool = False
 
 
 def _reason_text(code: int) -> str:
@@ -64,113 +147,238 @@ def _reason_text(code: int) -> str:
 class BridgeTranslator:
     """One connection of a bridge. Methods raise MqttError."""
 
-    def __init__(self, terms: BridgeTerms, on_refusal: Callable[[str], None]) -> None:
-        """``on_refusal`` is told of each filter or message that the other broker does not take."""
+    def __init__(self, terms: BridgeTerms, owner: BridgeOwner) -> None:
         self._terms = terms
-        self._on_refusal = on_refusal
-        self._prefix = terms.prefix.encode()
-        self._inbound, self._outbound = bytearray(), bytearray()
+        self._owner = owner
+        self._is_v5 = terms.version == "5"
+        self._inbound, self._outbound = _FrameReader(terms.packet_bytes_max), _FrameReader(_PACKET_BYTES_MAX)
         self._is_accepted = False
         self._may_retain = True
-        self._awaits_suback = bool(terms.filters)
-        self._held: list[bytes] = []
+        self._bytes_max = _PACKET_BYTES_MAX
+        self._subscribing: dict[int, list[str]] = {}
+        self._granted = terms.taken
+        self._echoes = ExpectedEchoes()
+        self._greeting = b""
+        self._pings = self._pongs = 0
+        self._ping_at = math.inf
+        self._watch = _AckWatch()
+        self.flow: BridgeFlow = BridgeFlow(owner.history, owner.settle)
+        self.ending: BridgeEnding = BridgeEnding.UNRELATED
+        self.is_version_refused: bool = False
+        self.takes_qos_1: bool = True
         self.keep_alive_s: int = _KEEP_ALIVE_S
 
     @property
     def is_up(self) -> bool:
-        """Whether the other broker has answered CONNECT and SUBSCRIBE."""
-        return self._is_accepted and not self._awaits_suback
+        """Whether the other broker has answered CONNECT and SUBSCRIBE, whose packet ids are then free."""
+        return self._is_accepted and not self._subscribing
 
     def hello(self) -> bytes:
         """Return the CONNECT for the other broker."""
         terms = self._terms
-        limit = encode_property(Property.MAXIMUM_PACKET_SIZE, terms.packet_bytes_max)
-        return self._connect(terms.client_id, _KEEP_ALIVE_S, limit, terms.user, terms.password)
+        flags = bool(terms.user) << 7 | bool(terms.password) << 6 | terms.is_clean << 1
+        properties = encode_property(Property.MAXIMUM_PACKET_SIZE, terms.packet_bytes_max)
+        properties += encode_property(Property.SESSION_EXPIRY, 0 if terms.is_clean else _NEVER_EXPIRES_S)
+        rest = self._properties(properties) + prefixed(terms.client_id)
+        if terms.state_topic:
+            flags |= _RETAINED_WILL
+            rest += self._properties(b"") + prefixed(terms.state_topic) + prefixed("0")
+        rest += b"".join(prefixed(each) for each in (terms.user, terms.password) if each)
+        return self._connect(flags, _KEEP_ALIVE_S, rest)
 
-    def _connect(
-        self, client_id: str, keep_alive_s: int, properties: bytes, user: str = "", password: str = ""
-    ) -> bytes:
-        head = prefixed("MQTT") + bytes((4 + self._terms.is_v5, bool(user) << 7 | bool(password) << 6))
-        properties = self._properties(properties + encode_property(Property.SESSION_EXPIRY, _NEVER_EXPIRES_S))
-        names = b"".join(prefixed(each) for each in (client_id, user, password) if each)
-        return encode_packet(packets.CONNECT, head + keep_alive_s.to_bytes(2) + properties + names)
+    def _connect(self, flags: int, keep_alive_s: int, rest: bytes) -> bytes:
+        name = prefixed("MQIsdp" if self._terms.version == "3.1" else "MQTT")
+        level = _LEVELS[self._terms.version] | _PRIVATE * self._terms.is_private
+        return encode_packet(packets.CONNECT, name + bytes((level, flags)) + keep_alive_s.to_bytes(2) + rest)
 
     def _properties(self, data: bytes) -> bytes:
-        return encode_varint(len(data)) + data if self._terms.is_v5 else b""
+        return encode_varint(len(data)) + data if self._is_v5 else b""
 
-    def inward(self, data: bytes) -> tuple[bytes, bytes]:
-        """Take bytes of the other broker. Returns those for this broker, and those to send back."""
-        self._inbound += data
+    def _fields(self, frame: _Frame) -> _PublishFields:
+        reader = MqttFieldReader(frame.body)
+        fields = _PublishFields(reader.binary(), reader.take(2 if frame.first & 6 else 0))
+        if not frame.is_cut:
+            fields.properties = reader.take(reader.varint()) if self._is_v5 else b""
+            fields.payload = frame.body[reader.position :]
+        return fields
+
+    def _publish(self, first: int, fields: _PublishFields) -> bytes:
+        head = prefixed(fields.topic) + fields.packet_id + self._properties(fields.properties)
+        return encode_packet(first, head + fields.payload)
+
+    def _digest(self, fields: _PublishFields) -> bytes:
+        content = prefixed(self._terms.client_id) + prefixed(fields.topic) + fields.payload
+        return blake2b(content, digest_size=8).hexdigest().encode()
+
+    # From the other broker
+
+    def inward(self, data: bytes, now: float) -> bytes:
+        """Take bytes of the other broker, and return those for this one."""
         ours: list[bytes] = []
-        answer = b""
-        for first, body in _frames(self._inbound, self._terms.packet_bytes_max):
+        for frame in self._inbound.feed(data):
+            first, body = frame.first, frame.body
             if not self._is_accepted:
                 ours.append(self._accept(first, MqttFieldReader(body)))
-                answer = self._subscribe()
+                self._greeting, self._ping_at = self._subscribe() + self._state(), now + self.keep_alive_s / 2
+            elif first & 0xF0 == packets.PUBLISH:
+                ours.append(self._incoming(frame, now))
+            elif first == packets.PUBACK:
+                self._acknowledged(int.from_bytes(body[:2]), int.from_bytes(body[2:3]), now)
             elif first == packets.SUBACK:
-                for text, code in zip(reversed(self._terms.filters), reversed(body), strict=False):
-                    if code >= FIRST_FAILURE:
-                        self._on_refusal(f"the filter {text!r} was refused with {_reason_text(code)}")
-                answer, self._held, self._awaits_suback = answer + b"".join(self._held), [], False
+                self._subscribed(body)
+            elif first == packets.PINGRESP:
+                self._ponged(now)
+            elif first == packets.DISCONNECT:
+                self.ending = _ENDINGS.get(code := int.from_bytes(body[:1]), BridgeEnding.CLOSED)
+                raise violation(f"it was disconnected with {_reason_text(code)}")
             else:
-                ours.append(self._for_us(first, body))
-        return b"".join(ours), answer
+                ours.append(encode_packet(first, body))
+        return b"".join(ours)
 
     def _accept(self, first: int, reader: MqttFieldReader) -> bytes:
-        """Turn CONNACK into a CONNECT that has the other broker's limits."""
+        """Note the other broker's limits, and turn its CONNACK into a CONNECT."""
         if first != packets.CONNACK:
-            raise violation("the answer is not MQTT: check the port, and mqtt.bridge_tls")
+            raise violation("the answer is not MQTT: check the port, and whether it needs TLS")
         if code := reader.take(2)[1]:
-            raise violation(f"it was refused with {_reason_text(code)}: check the login, and mqtt.bridge_version")
+            self.is_version_refused = code == RETURN_CODES[ReasonCode.UNSUPPORTED_VERSION]
+            raise violation(f"it was refused with {_reason_text(code)}: check the bridge's login and version")
         numbers: dict[int, int] = {}
-        properties = MqttFieldReader(reader.take(reader.varint()) if self._terms.is_v5 else b"")
+        properties = MqttFieldReader(reader.take(reader.varint()) if self._is_v5 else b"")
         while properties.has_more:
             if (key := properties.number(1)) in _CONNACK_WIDTHS:
                 numbers[key] = properties.number(_CONNACK_WIDTHS[key])
             else:
                 for _ in range(2 if key == Property.USER else 1):
                     properties.binary()
-        if numbers.get(_MAXIMUM_QOS) == 0 and self._terms.is_sending:
+        if numbers.get(_MAXIMUM_QOS) == 0 and any(each.qos for each in self._terms.sent):
             raise violation("the other broker takes only QoS 0: allow QoS 1 there")
         self._may_retain = numbers.get(_RETAIN_AVAILABLE) != 0
         self._is_accepted, self.keep_alive_s = True, numbers.get(_SERVER_KEEP_ALIVE) or _KEEP_ALIVE_S
-        # The prefix can also lengthen the packet's length field.
-        size = max(1, numbers.get(Property.MAXIMUM_PACKET_SIZE, _PACKET_BYTES_MAX) - len(self._prefix) - 1)
-        window = numbers.get(Property.RECEIVE_MAXIMUM, packets.PACKET_ID_MAX)
-        limits = encode_property(Property.MAXIMUM_PACKET_SIZE, size) + encode_property(Property.RECEIVE_MAXIMUM, window)
-        return self._connect(BRIDGE_CLIENT_ID, 0, limits)  # the shell watches for silence
+        self._bytes_max = numbers.get(Property.MAXIMUM_PACKET_SIZE, _PACKET_BYTES_MAX)
+        self.flow.window_max = numbers.get(Property.RECEIVE_MAXIMUM) or packets.PACKET_ID_MAX
+        self.takes_qos_1 = numbers.get(_MAXIMUM_QOS) != 0
+        expiry = self._properties(encode_property(Property.SESSION_EXPIRY, _NEVER_EXPIRES_S))
+        return self._connect(0, 0, expiry + prefixed(self._terms.session_id))  # the shell watches for silence
 
     def _subscribe(self) -> bytes:
-        options = (_REMOTE_OPTIONS if self._terms.is_v5 else 1).to_bytes()
-        filters = b"".join(prefixed(self._terms.prefix + each) + options for each in self._terms.filters)
-        return filters and encode_packet(packets.SUBSCRIBE, b"\0\1" + self._properties(b"") + filters)
+        wanted, options, data = highest_qos(self._terms.taken), _REMOTE_OPTIONS * self._is_v5, b""
+        for packet_id, start in enumerate(range(0, len(wanted), _FILTERS_PER_PACKET), 1):
+            texts = self._subscribing[packet_id] = list(wanted)[start : start + _FILTERS_PER_PACKET]
+            filters = b"".join(prefixed(each) + (options | wanted[each]).to_bytes() for each in texts)
+            data += encode_packet(packets.SUBSCRIBE, packet_id.to_bytes(2) + self._properties(b"") + filters)
+        return data
 
-    def _for_us(self, first: int, body: bytes) -> bytes:
-        if first == packets.DISCONNECT:
-            raise violation(f"it was disconnected with {_reason_text(int.from_bytes(body[:1]))}")
-        if first == packets.PINGRESP:
-            return b""
-        if first == packets.PUBACK and (code := int.from_bytes(body[2:3])) >= FIRST_FAILURE:
-            if code == ReasonCode.QUOTA_EXCEEDED:  # any PUBACK would end the message
-                raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the other broker has no room, so messages wait")
-            self._on_refusal(f"a message was refused with {_reason_text(code)}")
-        if first & 0xF0 == packets.PUBLISH and self._prefix:
-            topic = MqttFieldReader(body).binary()
-            # A subscription of earlier settings can bring other topics. The bridge has no right under $SYS.
-            own = (topic[len(self._prefix) :] if topic.startswith(self._prefix) else b"") or b"$SYS/unmapped"
-            body = prefixed(own) + body[2 + len(topic) :]
-        return encode_packet(first, body)
+    def _state(self) -> bytes:
+        topic = self._terms.state_topic.encode()
+        return topic and self._publish(packets.PUBLISH | self._may_retain, _PublishFields(topic, b"", payload=b"1"))
 
-    def outward(self, data: bytes) -> bytes:
-        """Take bytes of this broker, and return those for the other one."""
-        self._outbound += data
+    def _subscribed(self, body: bytes) -> None:
+        texts = self._subscribing.pop(int.from_bytes(body[:2]), [])
+        for text, code in zip(reversed(texts), reversed(body), strict=False):
+            if code >= FIRST_FAILURE:
+                self._granted = tuple(each for each in self._granted if each.filter != text)
+                self._owner.report(f"the filter {text!r} was refused with {_reason_text(code)}")
+
+    def _acknowledged(self, packet_id: int, code: int, now: float) -> None:
+        if code < FIRST_FAILURE:
+            self.flow.answered(packet_id, "", now)
+        elif code == ReasonCode.NOT_AUTHORIZED or _ENDINGS.get(code) is BridgeEnding.BAD_MESSAGE:
+            self.flow.answered(packet_id, f"the other broker refused it with {_reason_text(code)}", now)
+        else:
+            self.ending = _ENDINGS.get(code, BridgeEnding.CLOSED)
+            raise violation(f"a publish was answered with {_reason_text(code)}, so messages wait")
+
+    def _ponged(self, now: float) -> None:
+        self._pongs += 1
+        if self._pongs == self._watch.ping:
+            suspect = self._owner.history.suspect  # a broker that is merely slow gets more time at each try
+            tries = 1 if suspect is None else min(1 + suspect.failures, 16)
+            self._watch.is_read, self._watch.due_at = True, now + _PATIENCE_S * tries
+
+    def _incoming(self, frame: _Frame, now: float) -> bytes:
+        fields = self._fields(frame)
+        if not self._is_echo(frame, fields, now):
+            # A subscription of earlier settings can bring other topics.
+            fields.topic = crossed_topic(self._terms.taken, fields.topic) or _UNMAPPED_TOPIC
+            data = self._publish(frame.first, fields)
+            if not frame.is_cut and len(data) <= self._terms.packet_bytes_max:
+                return data
+            topic = fields.topic.decode(errors="replace")
+            self._owner.report(f"an incoming message of {topic!r} was dropped: raise mqtt.packet_bytes_max")
+            self._owner.lose("messages_dropped_too_large", bool(fields.packet_id))
+        return self._publish(frame.first, _PublishFields(SKIPPED_TOPIC, fields.packet_id))
+
+    def _is_echo(self, frame: _Frame, fields: _PublishFields, now: float) -> bool:
+        if self._is_v5:
+            return _MARK in fields.properties and _MARK + prefixed(self._digest(fields)) in fields.properties
+        return not frame.is_cut and self._echoes.take(self._digest(fields), now)
+
+    # To the other broker
+
+    def outward(self, data: bytes, now: float) -> bytes:
+        """Take bytes of this broker, and return its acknowledgements. Its messages wait for `take`."""
         theirs: list[bytes] = []
-        for first, body in _frames(self._outbound, _PACKET_BYTES_MAX):
-            if first & 0xF0 == packets.PUBLISH:
-                length = (int.from_bytes(body[:2]) + len(self._prefix)).to_bytes(2)
-                flags = first if self._may_retain else first & ~1
-                # Until SUBACK, the packet id 1 is in use.
-                (theirs if self.is_up else self._held).append(encode_packet(flags, length + self._prefix + body[2:]))
-            elif first not in (packets.CONNACK, packets.PINGRESP, packets.DISCONNECT):
-                theirs.append(encode_packet(first, body))
+        for frame in self._outbound.feed(data):
+            if frame.first & 0xF0 == packets.PUBLISH:
+                self._outgoing(frame, now)
+            elif frame.first not in (packets.CONNACK, packets.PINGRESP, packets.DISCONNECT):
+                theirs.append(encode_packet(frame.first, frame.body))
         return b"".join(theirs)
+
+    def _outgoing(self, frame: _Frame, now: float) -> None:
+        fields, echo = self._fields(frame), b""
+        fields.topic, packet_id = crossed_topic(self._terms.sent, fields.topic), int.from_bytes(fields.packet_id)
+        if not self._terms.is_private and crossed_topic(self._terms.taken, fields.topic):
+            if self._is_v5:  # some brokers ignore No Local, and only a mark tells an echo from an equal message
+                fields.properties += _MARK + prefixed(self._digest(fields))
+            else:
+                echo = self._digest(fields)
+        data = self._publish(frame.first if self._may_retain else frame.first & ~1, fields)
+        if not fields.topic:
+            self._refuse(packet_id, "messages_dropped_denied", "the bridge's settings give it no topic over there")
+        elif len(data) > self._bytes_max:
+            why = f"it has {len(data):,} bytes, and the other broker takes {self._bytes_max:,}"
+            self._refuse(packet_id, "messages_dropped_too_large", why)
+        elif packet_id or self.flow.plain_bytes < self._terms.plain_bytes_max:
+            self.flow.add(BridgePublish(packet_id, fields.topic, data, echo), now)
+        else:
+            self._owner.lose("messages_dropped_slow_reader", 0)
+
+    def _refuse(self, packet_id: int, counter: str, why: str) -> None:
+        if packet_id:
+            self._owner.settle(packet_id, why)
+        else:
+            self._owner.lose(counter, 0)
+
+    @property
+    def _may_send(self) -> bool:
+        return self.is_up and not self._watch.is_read
+
+    @property
+    def due_at(self) -> float:
+        """When to call `take` again, unless bytes come from either side before."""
+        return min(self._ping_at, self._watch.due_at, self.flow.due_at if self._may_send else math.inf)
+
+    def take(self, now: float) -> bytes:
+        """Return what is due for the other broker."""
+        data, self._greeting = bytearray(self._greeting), b""
+        self._watch_oldest(now)
+        while self._may_send and len(data) < _WRITE_BYTES and (publish := self.flow.take(now)) is not None:
+            data += publish.data
+            if publish.echo and crossed_topic(self._granted, publish.topic):
+                self._echoes.add(publish.echo, now)
+        self._watch_oldest(now)
+        if self._ping_at <= now:
+            self._pings, self._ping_at = self._pings + 1, now + self.keep_alive_s / 2
+            data += encode_packet(packets.PINGREQ)
+        return bytes(data)
+
+    def _watch_oldest(self, now: float) -> None:
+        oldest, watch = self.flow.oldest, self._watch
+        if oldest is not watch.publish:
+            self._watch = _AckWatch() if oldest is None else _AckWatch(oldest, now + _OVERDUE_S)
+        elif watch.due_at <= now and watch.is_read:
+            self.ending = BridgeEnding.UNANSWERED
+            raise violation("the other broker answers pings, but does not acknowledge a message")
+        elif watch.due_at <= now:
+            watch.ping, watch.due_at, self._ping_at = self._pings + 1, math.inf, now

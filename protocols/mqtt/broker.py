@@ -16,6 +16,7 @@ from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import FilterOptions, MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.mqtt.session import MqttSession, SessionRecord, namesake_key
+from dep2p.protocols.mqtt.set_aside import SetAside
 from dep2p.protocols.mqtt.site import SHARES_MAX, MqttSite
 from dep2p.protocols.mqtt.topics import TopicFilter, is_hidden, is_local, parse_filter
 from dep2p.protocols.queues.records import MessageRow
@@ -40,6 +41,8 @@ class ClientAccess(Struct, frozen=True):
 
     token: str = ""
     rights: RightSet = ALL_RIGHTS
+    mount: str = ""
+    """The prefix of its listener."""
 
 
 class LoginRights(Protocol):
@@ -67,6 +70,7 @@ class MqttBroker:
         self.limits = limits
         self.space: BrokerSpace = dispatch.space
         self.sessions: dict[str, MqttSession] = {}
+        self.aside: SetAside = SetAside(self.space)
         self.failover: Failover = Failover(dispatch, self.sessions, self._end_moved)
         self.federation: Federation = Federation(dispatch, self.failover, rng)
         self.needs_new_cover: bool = False
@@ -98,7 +102,7 @@ class MqttBroker:
                 self._review(old, now)
             if not old.is_over and is_clean:
                 self._end_clean(old, now)
-            elif not old.is_over and access.token != old.record.token:
+            elif not old.is_over and (access.token, access.mount) != (old.record.token, old.record.mount):
                 self.space.lose("messages_dropped_denied", self.end(old, now))
         elif not self._has_room(access.token):
             self._end_revoked(now)
@@ -107,7 +111,8 @@ class MqttBroker:
         session = self.sessions.get(key)
         if session is None:
             partition = self.space.journal.new_partition() if expiry_s else 0
-            session = self.add(key, SessionRecord(access.token, access.rights.to_wire(), partition), access.rights)
+            record = SessionRecord(access.token, access.rights.to_wire(), partition, mount=access.mount)
+            session = self.add(key, record, access.rights)
             session.is_unused = True
         elif session.rights != access.rights:
             self._change_rights(session, access.rights)
@@ -145,7 +150,7 @@ class MqttBroker:
 
     def add(self, key: str, record: SessionRecord, rights: RightSet) -> MqttSession:
         """Add a new or a stored session."""
-        prefix = self.space.prefix
+        prefix = self.space.prefix.mounted(record.mount)
         filters = {prefix.filter(text, record.prefix): options for text, options in record.filters.items()}
         record = replace(record, filters={}, prefix=prefix.text)
         session = self.sessions[key] = MqttSession(self.space, key, record, rights)
@@ -238,6 +243,17 @@ class MqttBroker:
         lost = self.end(session, now)
         self.space.lose("messages_dropped_by_operator", lost)
         return lost
+
+    def drop_by_order(self, session: MqttSession, seqs: list[int], now: float) -> None:
+        """Drop waiting messages for an operator. If the connection has one of them, it ends."""
+        if not seqs:
+            return
+        if seqs[0] <= session.progress.sent:
+            self._dismiss(session, MqttError(ReasonCode.ADMINISTRATIVE_ACTION, "an operator has dropped messages"), now)
+        for seq in seqs:
+            session.backlog.drop(seq)
+        session.save_progress()
+        self.space.lose("messages_dropped_by_operator", len(seqs))
 
     def _presence_changed(self, session: MqttSession, now: float) -> None:
         for text in session.record.filters:
@@ -372,7 +388,8 @@ class MqttBroker:
                 ReasonCode.QUOTA_EXCEEDED,
                 f"a daemon can have {SHARES_MAX} shared subscriptions, and a token must leave some for others",
             )
-        self.dispatch.realm.follow(parsed.names)
+        if not session.record.is_site_only:
+            self.dispatch.realm.follow(parsed.names)
         self._add_filter(session, text, parsed, options)
         if parsed.is_shared and options.qos:
             session.store_backlog()

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from dep2p.protocols.mqtt import packets
 from dep2p.protocols.mqtt.acl import AclRights
-from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
+from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN, SKIPPED_TOPIC
 from dep2p.protocols.mqtt.broker import ClientAccess, MqttBroker
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_acknowledgement, encode_connack, encode_packet
@@ -103,7 +103,7 @@ class MqttConversation:
         self._broker = broker
         self._dispatch = broker.dispatch
         self._counts = broker.space.counts
-        self._prefix = broker.space.prefix
+        self._prefix = outlet.prefix
         self._authenticate = authenticate
         self._aliases: dict[int, bytes] = {}
         self._allowed: TopicRoute | None = None
@@ -161,7 +161,7 @@ class MqttConversation:
     @property
     def _can_refuse(self) -> bool:
         """Whether a negative acknowledgement reaches the publisher. A bridged broker would just drop the message."""
-        return self.outlet.is_v5 and self.outlet.token != BRIDGE_LOGIN
+        return self.outlet.is_v5 and not self.outlet.token.startswith(BRIDGE_LOGIN)
 
     def _settle(self, pending: Publications) -> Iterator[Publications]:
         if pending.names or pending.released:
@@ -252,6 +252,7 @@ class MqttConversation:
 
     def _publish(self, session: MqttSession, packet: PublishPacket, pending: Publications, now: float) -> None:
         message, journal = packet.message, self._broker.space.journal
+        message.origin = session.record.origin
         if self._prefix.text:
             self._prefix.add(message)
         if packet.properties.numbers:
@@ -265,14 +266,9 @@ class MqttConversation:
             if journal.is_full and message.qos and route.needs_disk and not _is_received(session, packet):
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the daemon's disk is full: send the message again later")
         except MqttError as error:
-            # MQTT 3.1.1 has no negative acknowledgement, and a positive one would hide the loss.
-            is_final = self.outlet.token == BRIDGE_LOGIN and error.reason is not ReasonCode.QUOTA_EXCEEDED
-            is_final |= _acl_denies(session.rights, route)
-            if error.reason in _FATAL or (message.qos and not self._can_refuse and not is_final):
-                raise
-            self._refused("publishes_refused", error)
+            reason = self._refuse_publish(session, message, route, error)
             if message.qos:
-                pending.acks.append((AckPacket(kind, packet.packet_id, error.reason), -1))
+                pending.acks.append((AckPacket(kind, packet.packet_id, reason), -1))
             return
         if message.qos:
             if message.qos == 2 and not self._note_received(session, packet):
@@ -291,6 +287,20 @@ class MqttConversation:
                 _note_receivers(session, packet, route, updated, pending)
             pending.names.append(route.name)
             pending.messages.append(message)
+
+    def _refuse_publish(
+        self, session: MqttSession, message: MqttMessage, route: TopicRoute | None, error: MqttError
+    ) -> int:
+        """Return the reason for the acknowledgement, or raise the error to end the connection."""
+        if message.origin and message.topic == SKIPPED_TOPIC:
+            return ReasonCode.SUCCESS
+        # MQTT 3.1.1 has no negative acknowledgement, and a positive one would hide the loss.
+        is_final = bool(message.origin) and error.reason is not ReasonCode.QUOTA_EXCEEDED
+        is_final |= _acl_denies(session.rights, route)
+        if error.reason in _FATAL or (message.qos and not self._can_refuse and not is_final):
+            raise error
+        self._refused("publishes_refused", error)
+        return error.reason
 
     def _refused(self, counter: str, error: MqttError) -> None:
         self._counts[counter] += 1

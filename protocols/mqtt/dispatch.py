@@ -104,7 +104,8 @@ class MqttDispatch:
         self, route: TopicRoute, message: MqttMessage, author: MqttSession | None, now: float
     ) -> Sequence[MqttSite]:
         """Deliver a message that starts at this site, and return its `updated_sites`."""
-        self.to_sessions(route, message, author, now)
+        whole = replace(route, targets=route.targets + route.site_targets) if route.site_targets else route
+        self.to_sessions(whole, message, author, now)
         if message.retain and self.table.is_confined(route.name):
             self.local_values.put(route.name, message)
         updated = self.updated_sites(route) if route.sites and (message.qos or message.will_id) else ()

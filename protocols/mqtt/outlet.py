@@ -8,6 +8,7 @@ from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.protocols.mqtt.encoder import encode_connack, encode_disconnect, encode_publish
 from dep2p.protocols.mqtt.fields import Property, encode_property
 from dep2p.protocols.mqtt.packets import PACKET_ID_MAX, MqttMessage
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.mqtt.reasons import MqttError
 
 _UNCLOGGED_BYTES: Final = 16_384
@@ -23,6 +24,7 @@ class Outlet:
         self._chunks: deque[tuple[int, bytearray | bytes]] = deque()
         self._borrowed_bytes = 0
         self.address = address
+        self.prefix: SitePrefix = space.prefix
         self.token = ""
         """The token whose share of the memory it uses. Set it before the first packet."""
         self.size_bytes: int = 0
@@ -66,8 +68,8 @@ class Outlet:
 
     def offer(self, message: MqttMessage, retain: bool, identifiers: Sequence[int], now: float) -> str:
         """Queue a message at QoS 0; return why it is dropped, or ""."""
-        if self._space.prefix.text:
-            message = self._space.prefix.removed(message)
+        if self.prefix.text:
+            message = self.prefix.removed(message)
         data = encode_publish(self.is_v5, message, retain, 0, identifiers, now)
         if len(data) > self.packet_bytes_max:
             self._space.counts["messages_dropped_too_large"] += 1

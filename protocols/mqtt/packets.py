@@ -44,6 +44,8 @@ class MqttMessage(Struct, array_like=True, gc=False):
     """Whether it came from a site that seals its topic."""
     job_id: int = 0
     """Identifies a message of a shared subscription of which another site may have a copy. Otherwise 0."""
+    origin: str = ""
+    """Names the broker from which a bridge has brought it. No bridge takes it back there."""
 
 
 class Will(Struct, array_like=True, frozen=True):

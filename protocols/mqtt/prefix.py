@@ -10,12 +10,17 @@ from dep2p.protocols.mqtt.topics import SHARE_PREFIX, native_name
 
 
 class SitePrefix:
-    """It is empty or ends with ``/``. Topics that start with ``$`` get none."""
+    """It is empty or ends with ``/``. Topics that start with ``$`` get none, unless a listener has a part in it."""
 
-    def __init__(self, text: str = "") -> None:
+    def __init__(self, text: str = "", *, covers_all: bool = False) -> None:
         self.text = text
+        self._exempt = "" if covers_all else "$"
         self._encoded = text.encode()
         self._native = native_name(text)
+
+    def mounted(self, mount: str) -> "SitePrefix":
+        """Return the prefix for the clients of a listener that adds its own."""
+        return SitePrefix(self.text + mount, covers_all=True) if mount else self
 
     def filter(self, text: str, former: str = "") -> str:
         """Return a client's filter with the prefix, in place of a ``former`` one.
@@ -24,7 +29,9 @@ class SitePrefix:
         '$share/pumps/farm/jobs/#'
         """
         *share, rest = text.split("/", 2) if text.startswith(SHARE_PREFIX) else [text]
-        return text if rest[:1] in "$" or len(share) == 1 else "/".join([*share, self.text + rest.removeprefix(former)])
+        if rest[:1] in self._exempt or len(share) == 1:
+            return text
+        return "/".join([*share, self.text + rest.removeprefix(former)])
 
     def name(self, name: str) -> str:
         """Return a native name or pattern with the prefix."""
@@ -32,11 +39,13 @@ class SitePrefix:
 
     def hides(self, name: str) -> bool:
         """Whether clients have no topic for a native name that their filter ``#`` matches."""
-        return bool(self.text) and (self._native in (name, name + ".") or name.startswith(self._native + "$"))
+        if not self.text:
+            return False
+        return self._native in (name, name + ".") or (bool(self._exempt) and name.startswith(self._native + "$"))
 
     def add(self, message: MqttMessage) -> None:
         """Change a client's message. Raises MqttError."""
-        if message.topic[:1] not in b"$":
+        if message.topic[:1] not in self._exempt.encode():
             message.topic = self._encoded + message.topic
         if message.properties:
             message.properties = _with_response_topic(message.properties, "", self.text)

@@ -26,6 +26,7 @@ from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord, client_id_of
+from dep2p.protocols.mqtt.set_aside import ASIDE_KEY, AsideMessage
 from dep2p.protocols.mqtt.site import POSITION_KEY, SITE_KEY, SiteRecord
 from dep2p.protocols.mqtt.waiting_jobs import JOBS_KEY
 from dep2p.protocols.queues.records import MessageRow
@@ -153,6 +154,12 @@ def _restore_values(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
             broker.dispatch.local_values.restore(name, message)
 
 
+def _restore_aside(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
+    for key, value in definitions.items():
+        if key.startswith(ASIDE_KEY):
+            broker.aside.restore(int(key.removeprefix(ASIDE_KEY)), decode(value, type=AsideMessage))
+
+
 def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None:
     """Load sites and sessions, and publish the wills of clients that were connected. Raises ``msgspec.DecodeError``."""
     definitions, logs, payloads = stored.definitions, stored.backlogs, stored.payloads
@@ -192,6 +199,7 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
         broker.space.journal.remove(partition)
     _restore_jobs(broker, definitions, logs, now)
     _restore_values(broker, definitions)
+    _restore_aside(broker, definitions)
     if moved := definitions.get(MOVED_KEY):
         broker.failover.restore(decode(moved, type=list[str]), now)
     broker.dispatch.expect_workers(now)

@@ -102,16 +102,23 @@ class TopicRoute(Struct, frozen=True):
     targets: list[RouteTarget]
     groups: list[SharedGroup]
     sites: list[MqttSite]
+    site_targets: list[RouteTarget] = []
+    """Further sessions, for the messages of this daemon's clients only."""
 
     @property
     def needs_disk(self) -> bool:
         """Whether a message of QoS 1 or 2 may be stored for one of them."""
         return bool(self.sites or self.groups) or any(
-            each.qos and each.session.backlog.partition for each in self.targets
+            each.qos and each.session.backlog.partition for each in chain(self.targets, self.site_targets)
         )
 
 
 Reader = MqttSite | SharedGroup | tuple[MqttSession, str]
+
+
+def _reads_realm(reader: Reader) -> bool:
+    """Whether it is a session that wants the messages of other members."""
+    return isinstance(reader, tuple) and not reader[0].record.is_site_only
 
 
 def _merged(session: MqttSession, options: list[FilterOptions], for_own: RouteTarget | None = None) -> RouteTarget:
@@ -179,14 +186,15 @@ class RoutingTable:
     def may_have_clients(self, name: str, includes: Callable[[str, str], bool]) -> bool:
         """Whether a client or a shared subscription reads a name, or any that it includes."""
         names = chain([name], (each for each in self._readers if includes(name, each)))
-        return any(not isinstance(reader, MqttSite) for each in names for reader in self._readers.get(each, ()))
+        readers = (reader for each in names for reader in self._readers.get(each, ()))
+        return any(isinstance(each, SharedGroup) or _reads_realm(each) for each in readers)
 
     def local_names(self) -> list[str]:
         """Return the names and patterns that this daemon's clients subscribe to."""
         return [
             name
             for name, readers in self._readers.items()
-            if any(each.sessions if isinstance(each, SharedGroup) else isinstance(each, tuple) for each in readers)
+            if any(each.sessions if isinstance(each, SharedGroup) else _reads_realm(each) for each in readers)
         ]
 
     def route(self, topic: bytes) -> TopicRoute:
@@ -215,7 +223,8 @@ class RoutingTable:
                     matched.setdefault(reader[0], []).append(reader[0].record.filters[reader[1]])
         for session, options in matched.items():
             echoing = [each for each in options if not each.no_local]
-            route.targets.append(_merged(session, options, _merged(session, echoing) if echoing else None))
+            targets = route.site_targets if session.record.is_site_only and not route.is_local else route.targets
+            targets.append(_merged(session, options, _merged(session, echoing) if echoing else None))
         return route
 
 

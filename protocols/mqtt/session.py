@@ -77,7 +77,13 @@ class SessionRecord(Struct):
     connected_at_s: float = 0.0
     """Orders the client's connections to several sites; see `Failover`."""
     prefix: str = ""
-    """The site's prefix, which the filters include."""
+    """The whole prefix, which the filters include."""
+    mount: str = ""
+    """Its listener's part of that."""
+    origin: str = ""
+    """For a bridge: the `MqttMessage.origin` of the other broker."""
+    is_site_only: bool = False
+    """Whether it gets only the messages of this daemon's clients. It changes only while there is no filter."""
 
 
 class SessionProgress(Struct):
@@ -105,6 +111,7 @@ class MqttSession:
         self.client_id: str = client_id_of(key)
         self.record = record
         self.rights = rights
+        self._prefix = space.prefix.mounted(record.mount)
         self.backlog: MqttBacklog = MqttBacklog(space, record.partition, record.token)
         self.progress: SessionProgress = SessionProgress()
         self.outlet: Outlet | None = None
@@ -158,7 +165,7 @@ class MqttSession:
 
     def may_read(self, name: str) -> bool:
         """Whether the client's token allows it to get the messages of a native name."""
-        return self.rights.allows(RightKind.SUBSCRIBE, name) and not self._space.prefix.hides(name)
+        return self.rights.allows(RightKind.SUBSCRIBE, name) and not self._prefix.hides(name)
 
     def save(self) -> int:
         """Store the record if the session or its will must survive a crash, or else remove it. Returns the ticket."""
@@ -223,6 +230,10 @@ class MqttSession:
 
     def deliver(self, entry: BacklogEntry, now: float, shared: SharedPayload | None = None) -> None:
         """Send a message, or keep it for later."""
+        if self.record.origin:
+            if entry.message.origin == self.record.origin:
+                return
+            entry.queued_at_s = int(now)
         if entry.message.retain and not entry.share and self._keeps_as_missed(entry):
             return
         if not entry.qos:
@@ -313,7 +324,7 @@ class MqttSession:
             data = encode_acknowledgement(PUBREL, packet_id)
         else:
             flags = entry.qos << 1 | entry.retain | (0 if is_new else DUP)
-            shown = self._space.prefix.removed(message) if self._space.prefix.text else message
+            shown = self._prefix.removed(message) if self._prefix.text else message
             data = encode_publish(outlet.is_v5, shown, flags, packet_id, entry.identifiers, now)
         is_expired = is_new and message.expires_at_s is not None and message.expires_at_s < now
         if is_expired or len(data) > outlet.packet_bytes_max:

@@ -5,9 +5,24 @@ import tomllib
 import pytest
 
 from dep2p.cli.commands.mosquitto_conf import import_mosquitto
+from dep2p.config.loader import load_config
 from dep2p.config.mqtt import MqttConfig
 from dep2p.errors import ConfigError
 from tests.docs.howto.pages import HOWTO
+
+
+@pytest.fixture(autouse=True)
+def has_ipv6(monkeypatch):
+    monkeypatch.setattr("dep2p.cli.commands.mosquitto.listeners._has_ipv6", lambda: True)
+
+
+def imported(tmp_path, text):
+    """Return the import, and its settings as a daemon reads them."""
+    (tmp_path / "main").write_text(text)
+    found = import_mosquitto(tmp_path / "main")
+    (tmp_path / "config.toml").write_text(found.as_toml())
+    return found, load_config(config_file=tmp_path / "config.toml").mqtt
+
 
 TLS = "listener 8883\ncertfile /c\nkeyfile /k\ncafile /ca\nrequire_certificate true\n"
 
@@ -16,16 +31,16 @@ TLS = "listener 8883\ncertfile /c\nkeyfile /k\ncafile /ca\nrequire_certificate t
     ("text", "settings", "named"),
     [
         ("persistence true", {"listen": "127.0.0.1:1883", "auth": None}, [1]),
-        ("listener 1 ::1\nlistener 2", {"listen": "[::1]:1", "auth": "always"}, [2]),
-        ("port 7\npassword_file /a b", {"listen": "0.0.0.0:7", "allow_plain": True, "password_file": "/a b"}, []),
+        ("listener 1 ::1\nlistener 2", {"listen": "[::1]:1", "auth": "always"}, []),
+        ("port 7\npassword_file /a b", {"listen": "[::]:7", "allow_plain": True, "password_file": "/a b"}, []),
         (TLS + "use_identity_as_username true", {"tls_client_ca_file": "/ca", "tls_client_is_user": True}, []),
-        (TLS + "crlfile /r", {"tls": None}, [1, 2, 3, 4, 5, 6]),
-        (f"per_listener_settings true\n{TLS}listener 1\nallow_anonymous true", {"allow_anonymous": None}, [7, 8]),
+        (TLS + "crlfile /r", {"tls": None}, [1]),
+        (f"per_listener_settings true\n{TLS}listener 1\nallow_anonymous true", {"allow_anonymous": None}, []),
         ("persistent_client_expiration 2d\nmax_connections -1", {"session_expiry_max_s": 172_800}, [2]),
         (
             'connection c\naddress cloud\ntopic a/# both 1 "" p/\ntopic b in\nremote_password hunter2\nconnection d',
-            {"bridge": "cloud:1883", "bridge_in": ["a/#"], "bridge_prefix": "p/", "bridge_tls": False},
-            [4, 5, 6],
+            {"bridge": None},
+            [5, 6],
         ),
     ],
 )
@@ -53,11 +68,42 @@ def test_the_command_prints_the_section_of_the_howto(cli, tmp_path):
     assert f"```toml\n{printed}```" in (HOWTO / "mosquitto.md").read_text()
 
 
-def test_a_mount_point_is_referred_to_the_prefix(tmp_path):
-    (tmp_path / "main").write_text("listener 1883\nmount_point south/")
-    found = import_mosquitto(tmp_path / "main")
-    assert "listen" not in found.settings
-    assert "set prefix instead" in found.remarks[-1]
+def test_listeners_keep_their_own_logins_and_mount_points(tmp_path):
+    text = (
+        "allow_anonymous true\nlistener 1\nlistener 2\nmount_point south/\nlistener 3\nlistener_allow_anonymous false"
+    )
+    found, config = imported(tmp_path, text + "\nsocket_domain ipv4")
+    assert (config.listen, config.allow_anonymous, found.remarks) == ("[::]:1", True, [])
+    listed = [(each.address, each.prefix, each.allow_anonymous, each.auth) for each in config.listeners]
+    assert listed == [("[::]:2", "south/", True, "auto"), ("0.0.0.0:3", "", False, "always")]
+
+
+@pytest.mark.parametrize(
+    ("load", "use", "second"),
+    [("plugin", "", "/a"), ("global_plugin", "", "/a"), ("plugin_load rules", "plugin_use rules", "")],
+)
+def test_the_file_plugins_of_mosquitto_2_1_are_files(tmp_path, load, use, second):
+    text = f"{load} /lib/mosquitto_acl_file.so\nplugin_opt_acl_file /a\nlistener 1\n{use}\nlistener 2\n"
+    found, config = imported(tmp_path, text + "global_plugin mosquitto_password_file.dll\nplugin_opt_password_file /p")
+    assert [(each.acl_file, each.password_file) for each in (config, *config.listeners)] == [
+        ("/a", "/p"),
+        (second, "/p"),
+    ]
+    assert not found.remarks
+
+
+def test_a_bridge_has_the_defaults_of_mosquitto(tmp_path):
+    _, config = imported(tmp_path, 'connection c\naddress ::1:7\nclientid id\ntopic "a b/#" both # all')
+    (bridge,) = config.bridges
+    assert (bridge.address, bridge.version, bridge.scope, bridge.try_private) == ("[::1]:7", "3.1.1", "site", True)
+    assert bridge.state_topic == "$SYS/broker/connection/id/state"
+    assert [(each.filter, each.direction, each.qos) for each in bridge.topics] == [("a b/#", "both", 0)]
+
+
+def test_fatal_notes_come_last_and_are_marked(cli, tmp_path):
+    (tmp_path / "main").write_text("listener 1\ncrlfile /r\npersistence true")
+    notes = cli("mqtt", "import", str(tmp_path / "main")).err
+    assert notes.index("persistence") < notes.index("FATAL") < notes.index("crlfile")
 
 
 @pytest.mark.parametrize(
@@ -71,7 +117,6 @@ def test_a_mount_point_is_referred_to_the_prefix(tmp_path):
         ("protocol http_api", {"websocket"}),
         ("use_identity_as_username true", {"websocket"}),
         ("require_certificate true", {"websocket"}),
-        ("listener_allow_anonymous false", {"listen"}),
         ("per_listener_settings true\nplugin /acl.so", {"websocket"}),
         ("per_listener_settings true\nglobal_plugin /acl.so", set()),
         ("plugin /acl.so", set()),

@@ -24,8 +24,9 @@ def served_certificates(control: Control) -> dict[str, CertificateDates]:
         "wss": host.certificate_dates() if isinstance(host, LibP2PHost) else None,
         "control": control.certificate_dates(),
         "nsq": control.nsq.tls.dates() if control.nsq and control.nsq.tls else None,
-        "mqtt": control.mqtt.tls.dates() if control.mqtt and control.mqtt.tls else None,
     }
+    for key, tls in control.mqtt.tls.items() if control.mqtt else ():
+        found[f"mqtt.{key}" if key.startswith("listeners.") else "mqtt"] = tls.dates()
     return {listener: dates for listener, dates in found.items() if dates is not None}
 
 

@@ -7,6 +7,7 @@ from typing import Final
 
 import trio
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.daemon.mqtt.logins import MqttLogins
@@ -19,7 +20,7 @@ from dep2p.protocols.mqtt.conversation import MqttConversation
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import ConnectPacket
-from dep2p.protocols.mqtt.passwords import USER_PREFIX, PasswordHash
+from dep2p.protocols.mqtt.passwords import PasswordHash
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.types import PeerId
 
@@ -35,7 +36,7 @@ _LINGER_S: Final = 2.0
 
 
 class ListenerParts(Struct, frozen=True):
-    """What all connections share."""
+    """What the connections of a listener share. Only the logins differ between listeners."""
 
     tokens: TokenTable
     logins: MqttLogins
@@ -76,6 +77,7 @@ class MqttConnection:
         self._password = b""
         self._token: IssuedToken | None = None
         self._outlet = Outlet(site.broker.space, address, self._wake)
+        self._outlet.prefix = site.broker.space.prefix.mounted(parts.logins.mount)
         self._conversation = MqttConversation(site.broker, self._outlet, self._authenticate)
         self._reading = trio.CancelScope()
         self._writing: trio.CancelScope | None = None
@@ -90,13 +92,21 @@ class MqttConnection:
         name = f"{self._client_id} at {self._outlet.address}" if self._client_id else self._outlet.address
         if self._token is not None:
             return f"{name}, token {self._token.name}"
-        user = self._login.removeprefix(USER_PREFIX) or self._user
+        user = self._login.removeprefix(self._parts.logins.scope) or self._user
         return f"{name}, user {user}" if user else name
 
     def review_password(self) -> None:
         """End the connection if its entry in the password file has changed."""
-        if self._hash is not None and self._hash != self._parts.logins.hash_of(self._login.removeprefix(USER_PREFIX)):
+        logins = self._parts.logins
+        if self._hash is not None and self._hash != logins.hash_of(self._login.removeprefix(logins.scope)):
             self.close(MqttError(ReasonCode.NOT_AUTHORIZED, "the user was removed, or has a new password"))
+
+    def revoke(self, why: str) -> None:
+        """End the connection without its will, since its login may publish nothing more."""
+        session = self._conversation.session
+        if session is not None and session.outlet is self._outlet:
+            self._site.broker.take_will(session)
+        self.close(MqttError(ReasonCode.NOT_AUTHORIZED, why))
 
     def close(self, error: MqttError | None) -> None:
         """End the connection. Idempotent."""
@@ -148,7 +158,7 @@ class MqttConnection:
             host = self._outlet.address.rpartition(":")[0]
             user = await logins.user_of(packet.user, packet.password, host, needs_login=self._needs_token)
             if user is not None:
-                self._login, self._hash = USER_PREFIX + user, logins.hash_of(user)
+                self._login, self._hash = logins.scope + user, logins.hash_of(user)
 
     def _authenticate(self, client_id: str) -> ClientAccess:
         self._client_id = self._client_id or client_id
@@ -159,7 +169,7 @@ class MqttConnection:
             self._parts.places.add(access.token, 1)
             self._parts.incomplete.hold(self, 0)
             self._holder, self._incomplete_bytes = access.token, 0
-        return access
+        return replace(access, mount=self._parts.logins.mount)
 
     def _access(self, client_id: str) -> ClientAccess:
         if self._login and (rights := self._site.broker.rights_of(self._login, client_id)) is not None:
@@ -178,10 +188,8 @@ class MqttConnection:
     async def _read_with(self, token: IssuedToken) -> None:
         with self._parts.tokens.in_use(token) as scope:
             await self._read_all()
-        session = self._conversation.session
-        if scope.cancel_called and session is not None and session.outlet is self._outlet:
-            self._site.broker.take_will(session)  # the token may publish nothing more
-            self.close(MqttError(ReasonCode.NOT_AUTHORIZED, "the token was revoked or has expired"))
+        if scope.cancel_called:
+            self.revoke("the token was revoked or has expired")
 
     async def _read_all(self) -> None:
         timeout_s = 1.5 * self._conversation.keep_alive_s or math.inf
@@ -218,7 +226,8 @@ class MqttConnection:
             assert conversation.session is not None
             if publications.acks and site.store.commit.is_under_load:
                 acknowledge_segments(self._stream)
-            await site.publisher.publish(publications, conversation.session.client_id)
+            author = conversation.session.record.origin or conversation.session.client_id
+            await site.publisher.publish(publications, author)
             if publications.logged >= _BUSY_MESSAGES and self._is_byte_stream:
                 self._window_bytes = min(len(data), READ_BYTES)
         if conversation.refusal is not None:

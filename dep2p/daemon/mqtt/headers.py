@@ -9,6 +9,7 @@ from zlib import crc32
 
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.mqtt.bridge import ORIGIN_PREFIX
 from dep2p.protocols.mqtt.fields import PROPERTIES_BYTES_MAX, Property, encode_property, prefixed, read_properties
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
@@ -132,22 +133,23 @@ def mqtt_topic(name: str) -> bytes:
 
 def mqtt_message(name: str, body: bytes, headers: MessageHeaders, published_at_s: float) -> MqttMessage:
     """Return a message of the realm as MQTT clients get it. One of a native program has QoS 1."""
-    qos, retain, properties, expiry_s = _mqtt_fields(headers)
+    qos, retain, properties, expiry_s, origin = _mqtt_fields(headers)
     is_removal = retain and not body  # its expiry of 0 is meant for keepers
     expires_at_s = None if expiry_s is None or is_removal else published_at_s + expiry_s
-    return MqttMessage(mqtt_topic(name), body, qos, retain, properties, expires_at_s)
+    return MqttMessage(mqtt_topic(name), body, qos, retain, properties, expires_at_s, origin=origin)
 
 
 @lru_cache(maxsize=256)
-def _mqtt_fields(headers: MessageHeaders) -> tuple[int, bool, bytes, float | None]:
+def _mqtt_fields(headers: MessageHeaders) -> tuple[int, bool, bytes, float | None, str]:
     qos, expiry_ms = headers.own.get(OwnHeader.MQTT_QOS), headers.own.get(OwnHeader.EXPIRY_MS)
-    exact = headers.own.get(OwnHeader.MQTT_PROPERTIES)
+    exact, client = headers.own.get(OwnHeader.MQTT_PROPERTIES), headers.own.get(OwnHeader.MQTT_CLIENT)
     parts = [exact] if isinstance(exact, bytes) else [_property_of(*each) for each in headers.items()]
     return (
         qos if type(qos) is int and 0 <= qos <= 2 else 1,
         OwnHeader.RETAIN in headers.own,
         _if_valid(b"".join(map(_if_valid, parts))),
         expiry_ms / 1_000 if isinstance(expiry_ms, int) else None,
+        client if isinstance(client, str) and client.startswith(ORIGIN_PREFIX) else "",
     )
 
 

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 from dep2p.config.mqtt import MqttConfig
+from dep2p.config.mqtt_tables import MqttListenerConfig
 from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.client_listeners import hosts_of, is_loopback
 from dep2p.errors import ConfigError
@@ -13,9 +14,16 @@ from dep2p.protocols.mqtt.topics import parse_filter
 
 
 def confined_names(config: MqttConfig) -> list[str]:
-    """Return the native names and patterns of local_topics. Raises ConfigError."""
-    names: list[str] = []
-    for text in config.local_topics:
+    """Return the native names and patterns of local_topics, and of what a site's own bridges publish.
+
+    The other broker is the one route of those topics to and from other sites. Raises ConfigError.
+    """
+    names, texts = list[str](), list(config.local_topics)
+    for bridge in [each for each in config.bridges if each.scope == "site"]:
+        texts += [each.local_prefix + each.filter for each in bridge.topics if each.direction != "out"]
+        if bridge.state_topic and not bridge.state_topic.startswith("$SYS/"):
+            texts.append(bridge.state_topic)
+    for text in texts:
         try:
             parsed = parse_filter(text)
         except MqttError as error:
@@ -26,27 +34,59 @@ def confined_names(config: MqttConfig) -> list[str]:
     return names
 
 
-def mqtt_certificate(config: MqttConfig, data_dir: Path) -> ListenerCertificate | None:
-    """Check the listeners' settings, and return their certificate if they need one. Raises ConfigError."""
+def listeners_of(config: MqttConfig) -> dict[str, MqttListenerConfig]:
+    """Return all listeners by their keys. Those of the short form have no name, and no address if they are off."""
+    short = {
+        key: MqttListenerConfig(
+            name="",
+            address=config.addresses.get(key, ""),
+            tls=key.endswith("tls"),
+            websocket=key.startswith("websocket"),
+            allow_plain=config.allow_plain,
+            auth=config.auth,
+            tls_cert_file=config.tls_cert_file,
+            tls_key_file=config.tls_key_file,
+            tls_client_ca_file=config.tls_client_ca_file,
+            tls_client_is_user=config.tls_client_is_user,
+        )
+        for key in ("listen", "tls", "websocket", "websocket_tls")
+    }
+    return short | {f"listeners.{each.name}": each for each in config.listeners}
+
+
+def _check_logins(config: MqttConfig | MqttListenerConfig, where: str, *, has_tls: bool) -> None:
     if not re.fullmatch(r"([^$+#\0][^+#\0]{0,126}/)?", config.prefix):
         raise ConfigError(
-            "[mqtt] prefix must end with /, have at most 128 characters, no wildcard and no leading $. "
+            f"{where} prefix must end with /, have at most 128 characters, no wildcard and no leading $. "
             'Write it like "farm/".'
         )
-    confined_names(config)
-    certificate = ListenerCertificate("mqtt", config.tls_cert_file, config.tls_key_file, data_dir)
     if config.allow_anonymous and config.auth == "always":
-        raise ConfigError('[mqtt] allow_anonymous contradicts auth = "always". Remove one of them.')
+        raise ConfigError(f'{where} allow_anonymous contradicts auth = "always". Remove one of them.')
+    if config.tls_client_is_user and not config.tls_client_ca_file:
+        raise ConfigError(f"{where} tls_client_is_user needs tls_client_ca_file, the authority of the certificates.")
+    if config.tls_client_ca_file and not has_tls:
+        raise ConfigError(f"{where} tls_client_ca_file needs a listener with TLS. Set tls.")
+
+
+def mqtt_certificates(config: MqttConfig, data_dir: Path) -> dict[str, ListenerCertificate]:
+    """Check the listeners' settings, and return the certificates of those with TLS. Raises ConfigError."""
+    _check_logins(config, "[mqtt]", has_tls=bool(config.tls or config.websocket_tls))
+    for each in config.listeners:
+        _check_logins(each, f"[mqtt] listeners.{each.name}:", has_tls=each.tls)
+        if each.tls_cert_file != "auto" and not each.tls:
+            raise ConfigError(f"[mqtt] listeners.{each.name}: it has a certificate, but no TLS. Set tls = true.")
+    confined_names(config)
     if config.failover_sites and not config.failover:
         raise ConfigError("[mqtt] failover_sites contradicts failover = false. Remove one of them.")
-    if config.tls_client_is_user and not config.tls_client_ca_file:
-        raise ConfigError("[mqtt] tls_client_is_user needs tls_client_ca_file, the authority of the certificates.")
-    if config.tls_client_ca_file and not (config.tls or config.websocket_tls):
-        raise ConfigError("[mqtt] tls_client_ca_file needs a listener with TLS. Set tls or websocket_tls.")
-    for kind, host in hosts_of("mqtt", config.addresses).items():
-        if not (is_loopback(host) or kind.endswith("tls") or config.allow_plain):
+    listeners, found = listeners_of(config), dict[str, ListenerCertificate]()
+    for key, host in hosts_of("mqtt", config.addresses).items():
+        each = listeners[key]
+        certificate = ListenerCertificate("mqtt", each.tls_cert_file, each.tls_key_file, data_dir)
+        if each.tls:
+            found[key] = certificate
+        elif not (is_loopback(host) or each.allow_plain):
             raise ConfigError(
-                f"[mqtt] {kind}: {config.addresses[kind]} is not loopback, so tokens would travel unencrypted. Use tls "
-                "or websocket_tls, or set allow_plain = true."
+                f"[mqtt] {key}: {each.address} is not loopback, so tokens would travel unencrypted. Use tls"
+                f"{'' if each.name else ' or websocket_tls'}, or set allow_plain = true."
             )
-    return certificate if config.tls or config.websocket_tls else None
+    return found

@@ -165,9 +165,19 @@ class RealmBroker:
     async def end_session(self, session: MqttSession) -> int:
         """Do `MqttBroker.end_by_order`, and wait until that and its loss are on disk."""
         lost = self.broker.end_by_order(session, self.clock())
+        await self.store_orders()
+        return lost
+
+    async def store_orders(self) -> None:
+        """Wait until an operator's changes, and the losses that they cause, are on disk."""
         await self.store.wait(self.broker.space.journal.ticket)
         await self._dropped.record(is_urgent=True)
-        return lost
+
+    def retained_here(self, pattern: str) -> Iterable[tuple[str, MqttMessage]]:
+        """Return those of the `retained` messages that this daemon's clients have published."""
+        values = self._joined.services.retained.current(pattern)
+        own = {each.topic for each in values if each.sender == self.own and OwnHeader.MQTT_QOS in each.headers.own}
+        return [each for each in self.retained(pattern) if each[0] in own or self._is_confined(each[0])]
 
     async def _keep_time(self) -> None:
         while True:

@@ -10,14 +10,18 @@ from pathlib import Path
 from typing import Final
 
 import trio
+from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.api.control.mqtt import MqttClientSummary, MqttSiteSummary, MqttSummary
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.http.client_listeners import ClientListener, hosts_of, open_client_listeners
-from dep2p.daemon.mqtt.bridge import MqttBridge, bridge_rights
+from dep2p.daemon.mqtt.bridge import MqttBridge, end_removed_bridges
+from dep2p.daemon.mqtt.bridge_outbox import BridgeOutbox
+from dep2p.daemon.mqtt.bridge_settings import bridges_of
 from dep2p.daemon.mqtt.connection import BROKEN, READ_BYTES, ListenerParts, MqttConnection
-from dep2p.daemon.mqtt.listeners import mqtt_certificate
+from dep2p.daemon.mqtt.listeners import listeners_of, mqtt_certificates
 from dep2p.daemon.mqtt.logins import MqttLogins
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.daemon.mqtt.session_file import SessionFile
@@ -35,7 +39,6 @@ from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_connack
 from dep2p.protocols.mqtt.fields import Property, encode_property
-from dep2p.protocols.mqtt.passwords import USER_PREFIX
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
 from dep2p.storage.kinds import MQTT_STORE
@@ -50,8 +53,20 @@ _STORE_RETRY_S: Final = 10.0
 _REALM_WAIT_S: Final = 2.0
 """How long a client waits for a realm that is just being joined."""
 _CLOSE_S: Final = 1.0
+_AUTHORITY_POLL_S: Final = 1.0
 _STOP_S: Final = 3.0
 _WHILE_SENDING: Final = (ReasonCode.PACKET_TOO_LARGE, ReasonCode.RECEIVE_MAXIMUM_EXCEEDED)
+
+
+class _Admission(Struct, frozen=True):
+    """How a connection came in."""
+
+    key: str
+    """Of its listener."""
+    login: str
+    """What its certificate proves."""
+    authorities: frozenset[bytes]
+    """One of them has vouched for that certificate."""
 
 
 class MqttServer:
@@ -78,7 +93,14 @@ class MqttServer:
             self._log,
             self._log_unaware,
         )
-        self._bridge_rights = bridge_rights(config)
+        self._settings = listeners_of(config)
+        self._listed_parts = {
+            key: replace(self._parts, logins=MqttLogins(config, each))
+            for key, each in self._settings.items()
+            if each.name
+        }
+        self._logins = [each.logins for each in (self._parts, *self._listed_parts.values())]
+        self._bridges = {each.login: each for each in bridges_of(config)}
         self._origins = [each.lower().rstrip("/") for each in config.origins]
         self._lines = {
             "connects": TokenBucket(10, 2_000),
@@ -94,19 +116,26 @@ class MqttServer:
         self._problem = "the daemon is starting"
         self._scope = trio.CancelScope()
         self.site: RealmBroker | None = None
-        self.connections: dict[MqttConnection, None] = {}
+        self.connections: dict[MqttConnection, _Admission] = {}
+        self.outbox: BridgeOutbox | None = None
         self.listeners: dict[str, ClientListener] = {}
-        self.tls: ServerTls | None = None
+        self.tls: dict[str, ServerTls] = {}
         self.counts: Counter[str] = Counter()
 
     def listen(self) -> None:
         """Open all listeners, or none. Raises ConfigError, :class:`Problem` D3005."""
         config = self._config
-        if certificate := mqtt_certificate(config, self._data_dir):
-            hosts = [host for kind, host in hosts_of("mqtt", config.addresses).items() if kind.endswith("tls")]
-            self.tls = certificate.serve(hosts, config.tls_client_ca_file)
-            certificate.warn_of_missing_addresses(hosts)
-        self.listeners = open_client_listeners("mqtt", config.addresses, config.auth)
+        certificates, hosts = mqtt_certificates(config, self._data_dir), hosts_of("mqtt", config.addresses)
+        for key, certificate in certificates.items():
+            named = [hosts[other] for other, each in certificates.items() if each.file == certificate.file]
+            self.tls[key] = certificate.serve(named, self._settings[key].tls_client_ca_file)
+            certificate.warn_of_missing_addresses([hosts[key]])
+        # "::" takes IPv4 too, unless another listener has that port already.
+        addresses = {key: config.addresses[key] for key in sorted(hosts, key=lambda key: hosts[key] == "::")}
+        self.listeners = open_client_listeners("mqtt", addresses, "auto")
+
+    def _needs_login(self, key: str) -> bool:
+        return self.listeners[key].demands.token or self._settings[key].auth == "always"
 
     def status(self) -> MqttSummary:
         """Return the addresses and the totals."""
@@ -143,9 +172,11 @@ class MqttServer:
         with self._scope:
             async with trio.open_nursery() as nursery:
                 for kind, each in self.listeners.items():
-                    nursery.start_soon(trio.serve_listeners, partial(self._accept, kind, each), [each.socket])
+                    nursery.start_soon(trio.serve_listeners, partial(self._accept, kind), [each.socket])
                     _logger.info("MQTT clients are served", extra={kind: each.address})
-                nursery.start_soon(self._parts.logins.watch, self._apply_logins, self.counts)
+                for logins in self._logins:
+                    nursery.start_soon(logins.watch, self._apply_logins, self.counts)
+                nursery.start_soon(self._watch_authorities)
                 task_status.started()
                 while True:
                     try:
@@ -186,12 +217,27 @@ class MqttServer:
                 self.site, self._open_error = site, ""
                 self._attached.set()
                 nursery.start_soon(publish_sys_topics, site)
-                nursery.start_soon(MqttBridge(self._config, site, self._parts).run)
+                end_removed_bridges(site)
+                bridges = {each.session_id: MqttBridge(each, site, self._parts) for each in self._bridges.values()}
+                self.outbox = BridgeOutbox(joined.realm.name, site, bridges)
+                for bridge in bridges.values():
+                    nursery.start_soon(bridge.run)
                 await joined.ended.wait()
                 failure = NotInRealmError("this node has left the realm")
                 self._close_all(str(failure))
                 nursery.cancel_scope.cancel()
         raise failure
+
+    async def _watch_authorities(self) -> None:
+        """End the connections that a removed authority may have admitted. Those of the others can connect again."""
+        while any(each.tls_client_ca_file for each in self._settings.values()):
+            await trio.sleep(_AUTHORITY_POLL_S)
+            for tls in [each for each in self.tls.values() if each.authorities]:
+                tls.context()
+                self.counts["login_reloads_failed"] += tls.is_outdated
+            for connection, admission in list(self.connections.items()):
+                if admission.authorities and not admission.authorities <= self.tls[admission.key].authorities:
+                    connection.revoke("an authority was removed from tls_client_ca_file")
 
     def _apply_logins(self) -> None:
         for connection in list(self.connections):
@@ -200,20 +246,22 @@ class MqttServer:
             self.site.broker.refresh_rights()
 
     def _rights_of(self, token_name: str, client_id: str = "") -> RightSet | None:
-        if token_name == BRIDGE_LOGIN:
-            return self._bridge_rights
-        if token_name.startswith(USER_PREFIX):
-            return self._parts.logins.rights(token_name.removeprefix(USER_PREFIX), client_id)
+        if token_name.startswith(BRIDGE_LOGIN):
+            return self._bridges[token_name].rights if token_name in self._bridges else None
+        for logins in [each for each in self._logins if token_name.startswith(each.scope)]:
+            if (rights := logins.rights(token_name.removeprefix(logins.scope), client_id)) is not None:
+                return rights
         if token_name:
             token = self._parts.tokens.named(token_name)
             return None if token is None else token.rights
-        demands = {each.demands.token for each in self.listeners.values()}
+        demands = {key in self._listed_parts or self._needs_login(key) for key in self.listeners}
         return None if self._config.auth == "always" or demands == {True} or self._parts.logins.is_used else ALL_RIGHTS
 
     def _close_all(self, why: str) -> None:
         if self.site is not None:
             self.site.broker.dispatch.expect_workers(self.site.clock())
         self.site, self._problem, self._attached = None, why, trio.Event()
+        self.outbox = None
         for connection in list(self.connections):
             connection.close(MqttError(ReasonCode.SHUTTING_DOWN, why))
 
@@ -226,13 +274,13 @@ class MqttServer:
                 await trio.sleep(0.01)
         self._scope.cancel()
 
-    async def _accept(self, kind: str, listener: ClientListener, socket: trio.SocketStream) -> None:
+    async def _accept(self, kind: str, socket: trio.SocketStream) -> None:
         with suppress(OSError):  # the client may be gone already
             host, port = socket.socket.getpeername()[:2]
             host = host.removeprefix("::ffff:")
             socket.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_KEEPALIVE, 1)  # a keep-alive of 0 is allowed
             address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-            await self.serve(socket, address, kind, needs_token=listener.demands.token)
+            await self.serve(socket, address, kind, needs_token=self._needs_login(kind))
 
     async def serve(self, socket: trio.abc.Stream, address: str, kind: str, *, needs_token: bool) -> None:
         """Serve one connection to the listener with the key ``kind``."""
@@ -245,8 +293,8 @@ class MqttServer:
         self._unproven[scope] = None
         try:
             with scope, suppress(*BROKEN):
-                stream, login = await self._shake_hands(socket, address, kind)
-                address, error = await self._converse(stream, address, scope, needs_token, login)
+                stream, admission = await self._shake_hands(socket, address, kind)
+                address, error = await self._converse(stream, address, scope, needs_token, admission)
                 with trio.move_on_after(_CLOSE_S):
                     if error is not None and error.reason in _WHILE_SENDING:
                         await _discard_rest(stream)
@@ -268,23 +316,25 @@ class MqttServer:
         elif scope.cancelled_caught:
             self._log_line("refusals", f"the MQTT client {address!r} did not log in within its time")
 
-    async def _shake_hands(self, socket: trio.abc.Stream, address: str, kind: str) -> tuple[ClientBytes, str]:
-        """Return the client's stream, and the login that its certificate proves."""
-        context = self.tls.context() if self.tls and kind.endswith("tls") else None
-        if context is not None and self._config.tls_client_ca_file:
+    async def _shake_hands(self, socket: trio.abc.Stream, address: str, kind: str) -> tuple[ClientBytes, _Admission]:
+        settings, tls = self._settings[kind], self.tls.get(kind)
+        context = None if tls is None else tls.context()
+        authorities = frozenset[bytes]() if tls is None else tls.authorities
+        if context is not None and settings.tls_client_ca_file:
             context.verify_mode = ssl.CERT_REQUIRED
         try:
-            stream, name = await open_transport(socket, context, self._origins if "websocket" in kind else None)
+            stream, name = await open_transport(socket, context, self._origins if settings.websocket else None)
         except trio.BrokenResourceError as error:
             cause = str(error.__cause__ or error)
             if isinstance(error.__cause__, ssl.SSLCertVerificationError):
                 self.counts["logins_refused"] += 1
             self._log_line("refusals", f"the MQTT client {address!r} failed the handshake of mqtt.{kind}: {cause!r}")
             raise
-        return stream, USER_PREFIX + name if name and self._config.tls_client_is_user else ""
+        scope = self._listed_parts.get(kind, self._parts).logins.scope
+        return stream, _Admission(kind, scope + name if name and settings.tls_client_is_user else "", authorities)
 
     async def _converse(
-        self, stream: ClientBytes, address: str, scope: trio.CancelScope, needs_token: bool, login: str
+        self, stream: ClientBytes, address: str, scope: trio.CancelScope, needs_token: bool, admission: _Admission
     ) -> tuple[str, MqttError | None]:
         if self.site is None:
             with trio.move_on_after(_REALM_WAIT_S):
@@ -303,8 +353,9 @@ class MqttServer:
             scope.deadline = float("inf")
             self._log_line("connects", f"the MQTT client {connection.name!r} has connected")
 
-        connection = MqttConnection(self.site, self._parts, stream, address, needs_token=needs_token, login=login)
-        self.connections[connection] = None
+        parts = self._listed_parts.get(admission.key, self._parts)
+        connection = MqttConnection(self.site, parts, stream, address, needs_token=needs_token, login=admission.login)
+        self.connections[connection] = admission
         self.counts["connections_opened"] += 1
         try:
             error = await connection.run(on_accepted)

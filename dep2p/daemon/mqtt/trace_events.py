@@ -38,7 +38,7 @@ class TracedClients:
         elif isinstance(reader, SharedGroup):
             label = f"{MQTT_CLIENT}s of {reader.text[:_ID_CHARS_MAX]}"
             self._trace.open_reader((name, reader), IndirectReader(name, label, "mqtt"))
-        elif isinstance(reader, tuple):
+        elif isinstance(reader, tuple) and not reader[0].record.is_site_only:
             self._trace.open_reader((name, reader), IndirectReader(name, _label(reader[0].client_id), "mqtt"))
         if self._trace.log is not None and not isinstance(reader, MqttSite):
             self._review_feed(name, is_open)

@@ -135,7 +135,7 @@ async def until(condition):
             await trio.sleep(0.02)
 
 
-async def test_a_certificate_names_its_user_and_others_fail_the_handshake(tmp_path, caplog):
+async def test_a_certificate_names_its_user_while_its_authority_is_trusted(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     server, plug, stranger = (certificate(tmp_path, each) for each in ("server", "plug", "stranger"))
     (tmp_path / "acl").write_text("pattern %u/#")
@@ -150,16 +150,23 @@ async def test_a_certificate_names_its_user_and_others_fail_the_handshake(tmp_pa
                 context.load_cert_chain(*files)
             return trio.SSLStream(site.open("tls", needs_token=True), context, server_hostname="127.0.0.1")
 
-        client = await log_in(secured(plug), "p", user="admin", password="any")
-        assert await publish(client, ["plug/a", "admin/a"]) == [True, False]
+        client_of_plug = await log_in(secured(plug), "p", user="admin", password="any")
+        assert await publish(client_of_plug, ["plug/a", "admin/a"]) == [True, False]
         for files in (stranger, None):
             await (client := RawClient(secured(files), 5)).send(connect_packet())
             with suppress(trio.BrokenResourceError):  # the server may have closed before the write
                 assert await client.read(wait_s=WAIT_S) is None
         await until(lambda: caplog.text.count("failed the handshake") == 2)
+        old, new = ((tmp_path / f"{each}.crt").read_text() for each in ("plug", "stranger"))
+        (tmp_path / "plug.crt").write_text(old + new)
+        await until(lambda: len(site.server.tls["tls"].authorities) == 2)
+        assert await publish(client_of_plug, ["plug/a"]) == [True]
+        (tmp_path / "plug.crt").write_text(new)
+        assert (await client_of_plug.read(14, wait_s=WAIT_S))[1][0] == 0x87
+        assert (await log_in(secured(stranger), "s")).codes == [0]
 
 
-@pytest.mark.parametrize(("version", "taken"), [("5", "#"), ("3.1.1", "down/#")])
+@pytest.mark.parametrize(("version", "taken"), [("5", "#"), ("3.1.1", "#")])
 async def test_a_bridge_keeps_messages_through_an_outage_and_a_crash_and_echoes_none(tmp_path, version, taken):
     cloud, own, plain, port = certificate(tmp_path, "cloud"), certificate(tmp_path, "farm"), free_port(), free_port()
     text = f"allow_anonymous true\nlistener {plain} 127.0.0.1\nlistener {port} 127.0.0.1\nrequire_certificate true\n"

@@ -5,13 +5,10 @@ import trio
 import trio.testing
 
 from dep2p.config.mqtt import MqttConfig
-from dep2p.daemon.mqtt.bridge import bridge_rights
+from dep2p.daemon.mqtt.bridge_settings import bridges_of
 from dep2p.errors import ConfigError
-from dep2p.protocols.mqtt.bridge import BridgeTerms, BridgeTranslator
-from dep2p.protocols.mqtt.reasons import MqttError
-from tests.daemon.mqtt.world import RawClient, open_sites, packet, string
+from tests.daemon.mqtt.world import RawClient, open_sites, packet
 
-TERMS = BridgeTerms(is_v5=True, client_id="c", user="", password="", prefix="p/", filters=("a",), packet_bytes_max=99)
 CONNACK = packet(0x20, b"\0\0\3\x13\0\5")
 SUBACK = packet(0x90, b"\0\1\0\1")
 
@@ -23,24 +20,26 @@ SUBACK = packet(0x90, b"\0\1\0\1")
         ({"bridge_out": ()}, "no topics"),
         ({"bridge_in": ("a#",)}, "wildcard"),
         ({"bridge_prefix": "farm"}, "end with /"),
-        ({"bridge_in": ("+/b",), "bridge_version": "3.1.1"}, "overlap"),
         ({"bridge_password_file": "/nonexistent"}, "nonexistent"),
     ],
 )
 def test_wrong_settings_are_refused_with_their_cause(settings, cause):
     with pytest.raises(ConfigError, match=cause):
-        bridge_rights(MqttConfig(**{"bridge": "127.0.0.1:1", "bridge_out": ("a/#",)} | settings))
+        bridges_of(MqttConfig(**{"bridge": "127.0.0.1:1", "bridge_out": ("a/#",)} | settings))
 
 
-def test_messages_wait_for_suback_and_refusals_are_reported():
-    translator = BridgeTranslator(TERMS, (refusals := []).append)
+async def test_messages_wait_for_suback_and_refusals_are_reported(autojump_clock, bridged):
+    site, cloud = bridged
     for byte in CONNACK:
-        translator.inward(bytes([byte]))
-    assert translator.keep_alive_s == 5
-    assert not translator.outward(packet(0x32, string("b") + b"\0\1\0"))
-    assert translator.inward(packet(0x90, b"\0\1\0\x87")) == (b"", packet(0x32, string("p/b") + b"\0\1\0"))
-    translator.inward(packet(0x40, b"\0\1\x87"))
-    assert ["NOT_AUTHORIZED" in each for each in refusals] == [True, True]
+        await cloud.send(bytes([byte]))
+        await trio.sleep(0.01)
+    await (await site.connect()).publish("out", b"x", 1)
+    assert not await cloud.messages()
+    await cloud.send(packet(0x90, b"\0\1\0\x87"))
+    assert await cloud.payloads(ack=False) == [b"x"]
+    await cloud.send(packet(0x40, b"\0\1\x87"))
+    assert await cloud.read(12, wait_s=3)  # the other broker's keep-alive
+    assert site.server.counts["bridge_packets_refused"] == 2
 
 
 @pytest.mark.parametrize(
@@ -50,12 +49,14 @@ def test_messages_wait_for_suback_and_refusals_are_reported():
         (packet(0x20, b"\0\0\2\x24\0"), "only QoS 0"),
         (b"HTTP/1.1 400" * 9, "not MQTT"),
         (CONNACK + packet(0x40, b"\0\1\x97"), "messages wait"),
-        (CONNACK + b"\x30\x7f", "packet_bytes_max"),
+        (CONNACK + b"\x90\xff\xff\x7f", "packet_bytes_max"),
     ],
 )
-def test_the_connection_ends_with_its_cause(data, cause):
-    with pytest.raises(MqttError, match=cause):
-        BridgeTranslator(TERMS, print).inward(data)
+async def test_the_connection_ends_with_its_cause(autojump_clock, bridged, caplog, data, cause):
+    await bridged[1].send(data)
+    await bridged[1].end_reason()
+    await trio.sleep(0.1)
+    assert cause in caplog.text
 
 
 @pytest.fixture

@@ -141,3 +141,36 @@ async def test_sys_topics_come_at_once_and_then_when_they_change(autojump_clock)
         client, other = await site.subscriber("$SYS/broker/+/connected"), await site.subscriber("#")
         assert await client.payloads(wait_s=30) == [b"0", b"2"]
         assert not await other.payloads()
+
+
+@pytest.mark.parametrize("spoil", [lambda file: file.write_text("topc"), lambda file: file.unlink()])
+async def test_an_unusable_acl_file_does_not_block_a_users_removal(autojump_clock, files, tmp_path, spoil):
+    async with open_sites(**files) as (site,):
+        plug = await site.connect("p", **PLUG)
+        spoil(tmp_path / "acl")
+        (tmp_path / "passwords").write_text(password_line("ha"))
+        assert await plug.end_reason() == (await site.connect("p", **PLUG)).reason == 0x87
+        assert await (await site.connect(**HA)).publish("home/p/secret", b"", 1) == 0x87
+
+
+async def test_each_listener_has_its_own_users_and_prefix(autojump_clock, files, tmp_path):
+    (tmp_path / "guests").write_text(password_line("ha", "other"))
+    guests = {"name": "guests", "address": "127.0.0.1:2", "password_file": str(tmp_path / "guests"), "prefix": "g/"}
+    listeners, login = [guests, {"name": "twin", "address": "127.0.0.1:3", **files}], HA | {"password": "other"}
+    async with open_sites(**files, prefix="farm/", listeners=listeners) as (site,):
+        await (await site.subscriber("#", "id", **HA, **PERSISTENT)).drop()
+        assert (await site.connect(stream=site.open("listeners.guests"), **HA)).reason == 0x87
+        guest = await site.subscriber("#", "id", stream=site.open("listeners.guests"), options=5, **login, **PERSISTENT)
+        await guest.subscribe("$SYS/#")
+        await guest.publish("hello", b"", 1)
+        assert not guest.has_session
+        assert not await guest.messages()
+        await site.restart()
+        host = await site.connect("id", stream=site.open("listeners.twin"), **HA, **PERSISTENT)
+        assert [each.topic for each in await host.messages()] == ["g/hello"]
+        for topic in ("private", "g/welcome"):
+            await host.publish(topic, b"", 1)
+        guest = await site.connect("id", stream=site.open("listeners.guests"), **login, **PERSISTENT)
+        assert [each.topic for each in await guest.messages()] == ["welcome"]
+        (tmp_path / "guests").write_text("")
+        assert await guest.end_reason() == 0x87

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p.config.mqtt import MqttConfig
-from dep2p.daemon.mqtt.listeners import mqtt_certificate
+from dep2p.daemon.mqtt.listeners import mqtt_certificates
 from dep2p.errors import ConfigError
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites, string
 
@@ -68,4 +68,4 @@ async def test_a_stored_session_follows_a_new_prefix(autojump_clock):
 @pytest.mark.parametrize("text", ["farm", "/", "farm/#", "+/", "$SYS/", "x" * 200 + "/"])
 def test_a_wrong_prefix_is_refused(tmp_path, text):
     with pytest.raises(ConfigError, match="prefix"):
-        mqtt_certificate(MqttConfig(prefix=text), tmp_path)
+        mqtt_certificates(MqttConfig(prefix=text), tmp_path)

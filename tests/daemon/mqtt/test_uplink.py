@@ -9,7 +9,7 @@ import trio
 
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.feed import RealmFeed
-from dep2p.daemon.mqtt.listeners import mqtt_certificate
+from dep2p.daemon.mqtt.listeners import mqtt_certificates
 from dep2p.errors import ConfigError
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.world import open_sites
@@ -103,7 +103,7 @@ async def test_each_site_has_its_own_messages_and_values_on_local_topics(autojum
 @pytest.mark.parametrize("text", ["", "camera/#/image", "$share/g/camera"])
 def test_a_wrong_local_topic_is_refused(tmp_path, text):
     with pytest.raises(ConfigError, match="local_topics"):
-        mqtt_certificate(MqttConfig(local_topics=(text,)), tmp_path)
+        mqtt_certificates(MqttConfig(local_topics=(text,)), tmp_path)
 
 
 @pytest.mark.parametrize(("delay_s", "expected"), [(1, [b"first", b"second"]), (5, [b"second"])])

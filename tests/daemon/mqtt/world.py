@@ -8,7 +8,9 @@ import trio
 import trio.testing
 
 from dep2p.base.encoding.varint import encode_varint
+from dep2p.config.loader import KEYS
 from dep2p.config.mqtt import MqttConfig
+from dep2p.config.values import from_toml
 from dep2p.daemon.mqtt.server import MqttServer
 from dep2p.daemon.tokens import TokenTable
 from dep2p.errors import StoreError
@@ -164,12 +166,17 @@ class FailingStore(MemoryStore):
         super().commit(batch)
 
 
+def mqtt_config(**settings):
+    lists = {key: from_toml(KEYS["mqtt"][key], settings.get(key, ()), key) for key in ("listeners", "bridges")}
+    return MqttConfig(**settings | lists)
+
+
 class Site:
     """A node's MQTT server, whose store outlives `crash`."""
 
     def __init__(self, node, tokens=None, **settings):
         self.data_dir = Path()
-        self.node, self.store, self._config = node, FailingStore(), MqttConfig(**settings)
+        self.node, self.store, self._config = node, FailingStore(), mqtt_config(**settings)
         self.tokens = tokens or TokenTable(Path("/nonexistent/tokens.json"))
 
     @asynccontextmanager

@@ -564,13 +564,13 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "mqtt_login_reloads_failed", "refusals", "log",
-        "The MQTT password file or ACL file cannot be used, so its changes do not apply",
+        "The MQTT password file, ACL file or client authority cannot be used, so its changes do not apply",
         "The log names the file and the line.",
     ),
     ShownCounters(
         "mqtt_bridge_connections_failed mqtt_bridge_packets_refused", "refusals", "log",
-        "The MQTT bridge lost its connection, or the other broker refused messages or filters",
-        "The log has the cause. Check mqtt.bridge, its login, and its rights on that broker.",
+        "An MQTT bridge lost its connection, or the other broker refused messages or filters",
+        "The log has the cause. Check its login and its rights on that broker, and `dep2p outbox ls --failed`.",
     ),
     ShownCounters(
         "mqtt_connections_refused_full", "refusals", "log",

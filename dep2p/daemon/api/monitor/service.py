@@ -310,7 +310,7 @@ class NodeMonitor:
             in_flight=sum(row.in_flight or 0 for row in queues),
             dead=sum(row.dead or 0 for row in queues),
             outbox=sum(each.waiting_items for each in outboxes),
-            failed=sum(each.lost_items for each in outboxes),
+            failed=sum(each.lost_items for each in outboxes) + (0 if site is None else len(site.broker.aside.messages)),
             cpu_percent=self._rates.per_s("cpu", time.process_time() * 100, now),
         )
         condition = NodeCondition(

@@ -14,6 +14,7 @@ from dep2p.config.loader import KEYS
 from dep2p.config.values import as_toml
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.monitor.readings import CountRates, fields_text
+from dep2p.daemon.api.whole_outbox import outbox_listing
 from dep2p.errors import ProtocolError, QueueNotFoundError
 from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.interface import Connection
@@ -336,7 +337,7 @@ def _sessions(at: TableReading) -> Iterator[AnyRow]:
 
 
 def _reliable(at: TableReading, *, failed: bool) -> Iterator[AnyRow]:
-    for each in at.control.node.outbox.listing(failed=failed).items:
+    for each in outbox_listing(at.control, failed=failed).items:
         yield rows.ReliableMessageRow(
             key=f"{each.realm}/{each.id}",
             message_id=each.id,

@@ -30,6 +30,7 @@ from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.route_rights import OBSERVE, AnyName, InBody, owner_only
 from dep2p.daemon.api.route_types import REALM_QUERY, Flag, feed_of, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.api.whole_outbox import bridge_outbox, outbox_listing
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
 from dep2p.delivery.receipts import TopicPublish
@@ -135,7 +136,7 @@ async def outbox(control: Control, request: HttpRequest) -> ASGIApp:
     query = query_fields(request)
     realm, failed = query.optional_text("realm"), query.choice("failed", ("0", "1")) == "1"
     query.finish()
-    return json_response(control.node.outbox.listing(failed=failed, realm=realm))
+    return json_response(outbox_listing(control, failed=failed, realm=realm))
 
 
 async def flush(control: Control, request: HttpRequest) -> ASGIApp:
@@ -150,7 +151,11 @@ async def drop(control: Control, request: HttpRequest) -> ASGIApp:
     call = await read_call(request, control.bounds, DropFromOutbox)
     outbox, peer = control.node.outbox, _chosen_peer(control, call)
     give_up = outbox.forget_lost if call.failed else outbox.drop
-    return json_response(OutboxDropped(dropped=give_up(call.id, peer=peer, realm=call.realm)))
+    dropped = 0 if _is_for_bridge(call) else give_up(call.id, peer=peer, realm=call.realm)
+    # A program that drops all its reliable messages must not delete those that devices have given to a bridge.
+    if (call.failed or not call.all) and (bridges := bridge_outbox(control, call.realm)) is not None:
+        dropped += await (bridges.forget if call.failed else bridges.drop)(call.id, peer)
+    return json_response(OutboxDropped(dropped=dropped))
 
 
 async def replay(control: Control, request: HttpRequest) -> ASGIApp:
@@ -158,15 +163,23 @@ async def replay(control: Control, request: HttpRequest) -> ASGIApp:
     call = await read_call(request, control.bounds, ReplayLost)
     peer = _chosen_peer(control, call)
     with control.lifecycle.work():
-        replayed = await control.node.outbox.replay(call.id, peer=peer, realm=call.realm)
+        replayed = 0 if _is_for_bridge(call) else await control.node.outbox.replay(call.id, peer=peer, realm=call.realm)
+        if (bridges := bridge_outbox(control, call.realm)) is not None:
+            replayed += await bridges.replay(call.id, peer)
     return json_response(OutboxReplayed(replayed=replayed))
+
+
+def _is_for_bridge(call: DropFromOutbox | ReplayLost) -> bool:
+    return (call.id or call.peer or "").startswith("$bridge")
 
 
 def _chosen_peer(control: Control, call: DropFromOutbox | ReplayLost) -> PeerId | None:
     """Return the peer by which a call selects messages. Raises :class:`Problem` unless it has exactly one selector."""
     if sum((call.id is not None, call.peer is not None, call.all)) != 1:
         raise wrong_field("id", "give exactly one of id, peer and all")
-    return None if call.peer is None else control.peer(call.peer, call.realm)
+    if call.peer is None:
+        return None
+    return PeerId(call.peer) if _is_for_bridge(call) else control.peer(call.peer, call.realm)
 
 
 async def follow(control: Control, request: HttpRequest) -> ASGIApp:

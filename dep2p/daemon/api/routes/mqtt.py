@@ -36,8 +36,8 @@ async def end_session(control: Control, request: HttpRequest) -> ASGIApp:
     login = next(iter(by_login)) if call.login is None else call.login
     if login not in by_login:
         raise Problem("D5150", f"only these logins have a session with that client id: {logins}")
-    if login == BRIDGE_LOGIN:
-        raise wrong_field("client_id", "is this daemon's bridge: remove mqtt.bridge to end its session")
+    if login.startswith(BRIDGE_LOGIN):
+        raise wrong_field("client_id", "is this daemon's bridge: remove it from mqtt.bridge or mqtt.bridges")
     lost = await site.end_session(by_login[login])
     return json_response(MqttSessionEnded(client_id=call.client_id, login=login, lost=lost))
 

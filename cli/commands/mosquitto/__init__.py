@@ -1,0 +1,1 @@
+"""The parts of `dep2p mqtt import`."""

@@ -1,0 +1,26 @@
+"""A daemon's outbox: that of its node, and the messages of its MQTT bridges."""
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from dep2p.api.control.replies import OutboxList
+from dep2p.daemon.api.context import Control
+
+if TYPE_CHECKING:
+    from dep2p.daemon.mqtt.bridge_outbox import BridgeOutbox
+
+
+def bridge_outbox(control: Control, realm: str | None = None) -> "BridgeOutbox | None":
+    """Return the bridges' part, if they serve this realm. Raises NotInRealmError."""
+    found = None if control.mqtt is None else control.mqtt.outbox
+    return found if found is None or realm is None or control.node.realm(realm).name == found.realm else None
+
+
+def outbox_listing(control: Control, *, failed: bool, realm: str | None = None) -> OutboxList:
+    """List the waiting or the lost messages of both parts."""
+    listed = control.node.outbox.listing(failed=failed, realm=realm)
+    if (bridges := bridge_outbox(control, realm)) is None:
+        return listed
+    more = bridges.failed() if failed else bridges.waiting()
+    return replace(listed, items=(*listed.items, *more), lost=listed.lost + bridges.failed_count)
