@@ -219,7 +219,7 @@ def drop(
         elif dropped:
             run.say(f"dropped {_messages(dropped)}")
         else:
-            run.say("nothing was lost" if failed else "no pending messages")
+            run.say("nothing was lost" if failed else "no pending messages were dropped")
         return EXIT_OK if dropped else EXIT_FAILED
 
     return run.with_calls(body)

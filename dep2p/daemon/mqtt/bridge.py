@@ -123,6 +123,8 @@ class MqttBridge:
 
     async def run(self) -> None:
         """Serve until cancelled."""
+        if self._config.version != "5" and self._filters:
+            _logger.warning('MQTT 3 cannot report messages that the other broker denies: prefer version "5"')
         retry_s = 1.0
         while True:
             started_at, self._has_progress = trio.current_time(), False
@@ -225,8 +227,6 @@ class MqttBridge:
             return
         self.failure = ""
         _logger.info("the MQTT bridge to %s is up", self._config.address)
-        if self._config.version != "5" and self._filters:
-            _logger.warning('MQTT 3 cannot report messages that the other broker denies: prefer version "5"')
         self._publish_state(is_up=True)
         self._states_after = self._session.backlog.last
         self._send_states()

@@ -7,12 +7,14 @@ import ssl
 import subprocess
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from paho.mqtt.client import Client, MQTTv5, MQTTv311
 from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
+from paho.mqtt.publish import single
 
 from bench.apps.servers import DAEMON_OPTIONS
 from bench.harness.servers import free_port
@@ -205,3 +207,26 @@ def test_a_backup_of_a_running_site_restores_its_sessions_and_loses_no_new_messa
             assert [each.payload for each in reader.take(2)] == [b"before", b"new"]
             while (payload := far.take(1)[0].payload) != b"new":
                 assert payload == b"before"  # it may still have been in the link's backlog
+
+
+def test_the_outbox_commands_reach_a_bridge(cli):
+    with directory_in(Realm.generate("far")) as far, directory_in(Realm.generate("near")) as near, ExitStack() as stack:
+        cloud, site = Member(far), Member(near)
+        bridge = f'name = "a-long-name"\naddress = "127.0.0.1:{cloud.ports["listen"]}"\ntls = false\n'
+        Path(near, "config.toml").write_text(f'[[mqtt.bridges]]\n{bridge}topics = [{{filter = "#"}}]')
+        Path(far, "config.toml").write_text("[mqtt]\npacket_bytes_max = 1000")
+        for each in (cloud, site):
+            each.start()
+            stack.callback(each.kill)
+            wait_for("the daemon's start", each.is_ready)
+        client = stack.enter_context(sync.Client.open(data_dir=near))
+        wait_for("the bridge", lambda: client.admin.mqtt_clients().clients)
+        single("photo", bytes(2_000), qos=1, hostname="127.0.0.1", port=site.ports["listen"])
+        wait_for("the refusal", lambda: client.outbox.listing().lost)
+        outbox, name = ("--data-dir", str(near), "outbox"), "$bridge/a-long-name"
+        assert f"{name}:" in cli(*outbox, "ls", "--failed").out
+        cloud.kill()
+        wait_for("the outage", lambda: not any(each.connected for each in client.admin.mqtt_clients().clients))
+        assert (client.outbox.replay(), client.outbox.drop()) == (1, 0)
+        assert [each.topic for each in client.outbox.listing().items] == ["photo"]
+        assert "dropped 1 message" in cli(*outbox, "drop", "--peer", name).err
