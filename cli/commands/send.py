@@ -201,12 +201,13 @@ def drop(
     _check_choice(ids, peer, everything)
 
     async def body(client: "Client") -> int:
-        dropped = 0
+        dropped, spared = 0, list[str]()
         give_up = client.outbox.forget_lost if failed else client.outbox.drop
         if everything:
             dropped = await give_up(realm=realm)
             left = () if failed or run.json else (await client.outbox.listing(realm=realm)).items
-            for bridge in dict.fromkeys(each.peer for each in left if each.peer.startswith("$bridge")):
+            spared += dict.fromkeys(each.peer for each in left if each.peer.startswith("$bridge"))
+            for bridge in spared:
                 run.warn(f"--all spares the messages of bridges: dep2p outbox drop --peer '{bridge}'")
         elif peer is not None:
             dropped = await give_up(peer=await _receiver(client, peer), realm=realm)
@@ -218,8 +219,8 @@ def drop(
             run.emit({"dropped": dropped})
         elif dropped:
             run.say(f"dropped {_messages(dropped)}")
-        else:
-            run.say("nothing was lost" if failed else "no pending messages were dropped")
+        elif not spared:
+            run.say("nothing was lost" if failed else "no pending messages")
         return EXIT_OK if dropped else EXIT_FAILED
 
     return run.with_calls(body)

@@ -209,7 +209,7 @@ def test_a_backup_of_a_running_site_restores_its_sessions_and_loses_no_new_messa
                 assert payload == b"before"  # it may still have been in the link's backlog
 
 
-def test_the_outbox_commands_reach_a_bridge(cli):
+def test_the_outbox_commands_reach_a_bridge():
     with directory_in(Realm.generate("far")) as far, directory_in(Realm.generate("near")) as near, ExitStack() as stack:
         cloud, site = Member(far), Member(near)
         bridge = f'name = "a-long-name"\naddress = "127.0.0.1:{cloud.ports["listen"]}"\ntls = false\n'
@@ -223,10 +223,11 @@ def test_the_outbox_commands_reach_a_bridge(cli):
         wait_for("the bridge", lambda: client.admin.mqtt_clients().clients)
         single("photo", bytes(2_000), qos=1, hostname="127.0.0.1", port=site.ports["listen"])
         wait_for("the refusal", lambda: client.outbox.listing().lost)
-        outbox, name = ("--data-dir", str(near), "outbox"), "$bridge/a-long-name"
-        assert f"{name}:" in cli(*outbox, "ls", "--failed").out
+        outbox, name = (sys.executable, "-m", "dep2p", "--data-dir", near, "outbox"), "$bridge/a-long-name"
+        assert f"{name}:" in subprocess.check_output([*outbox, "ls", "--failed"], text=True)
         cloud.kill()
         wait_for("the outage", lambda: not any(each.connected for each in client.admin.mqtt_clients().clients))
         assert (client.outbox.replay(), client.outbox.drop()) == (1, 0)
         assert [each.topic for each in client.outbox.listing().items] == ["photo"]
-        assert "dropped 1 message" in cli(*outbox, "drop", "--peer", name).err
+        subprocess.check_call([*outbox, "drop", "--peer", name])
+        assert not client.outbox.listing().items

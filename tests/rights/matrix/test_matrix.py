@@ -30,7 +30,8 @@ _LISTENING = re.compile(r"(SocketListener|create_server|open_tcp_listeners|open_
 def listeners():
     """Return the public functions that open a listening socket, by themselves or through a private one."""
     root, found = Path(dep2p.__file__).parent, {f"[nsq] {kind}" for kind in get_args(ListenerKind)}
-    found |= {f"[mqtt] {kind}" for kind in MqttConfig(**dict.fromkeys(MqttConfig.__slots__, "on")).addresses}
+    short_form = dict.fromkeys(set(MqttConfig.__slots__) - {"listeners"}, "on")  # the list has the same kinds
+    found |= {f"[mqtt] {kind}" for kind in MqttConfig(**short_form).addresses}
     for path in root.rglob("*.py"):
         name = path.relative_to(root).as_posix()
         if name.startswith(("host/", "testing/")) or not _LISTENING.search(text := path.read_text()):
