@@ -213,7 +213,8 @@ def test_the_outbox_commands_reach_a_bridge():
     with directory_in(Realm.generate("far")) as far, directory_in(Realm.generate("near")) as near, ExitStack() as stack:
         cloud, site = Member(far), Member(near)
         bridge = f'name = "a-long-name"\naddress = "127.0.0.1:{cloud.ports["listen"]}"\ntls = false\n'
-        Path(near, "config.toml").write_text(f'[[mqtt.bridges]]\n{bridge}topics = [{{filter = "#"}}]')
+        section = '[mqtt]\nlisten = "127.0.0.1:0"\n'
+        Path(near, "config.toml").write_text(f'{section}[[mqtt.bridges]]\n{bridge}topics = [{{filter = "#"}}]')
         Path(far, "config.toml").write_text("[mqtt]\npacket_bytes_max = 1000")
         for each in (cloud, site):
             each.start()
