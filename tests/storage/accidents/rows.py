@@ -23,6 +23,33 @@ class Queued:
                 yield base64.b64decode(message["body"])
 
 
+class Captured:
+    """The messages that the scenes begin with are each in a sealed block, without compression."""
+
+    file = "queues.sqlite"
+
+    def prepare(self, daemon):
+        daemon.call(
+            "POST", "/v1/queues?realm=farm", {"name": "history", "options": {"capture": "log.>", "compression": "none"}}
+        )
+
+    def put(self, daemon, body):
+        def kept():
+            return daemon.call("GET", "/v1/queues/history?realm=farm").get("kept", 0)
+
+        bodies = [body, *[bytes(15_000)] * (70 * body.endswith((b"early", b"unlucky", b"late")))]
+        expected = kept() + len(bodies)
+        for each in bodies:
+            daemon.call("POST", "/v1/topics/log.a/messages", {"data": b64(each)})
+        until(lambda: kept() == expected or daemon.call("GET", "/v1/status")["problems"], "the capture has it")
+        until(lambda: kept() == expected, "the capture has it", 2)
+
+    def read(self, daemon):
+        with daemon.feed("GET", "/v1/topics/log.a/messages?since_ms=86400000") as lines:
+            while True:
+                yield base64.b64decode(json.loads(lines.readline()).get("data", ""))
+
+
 class Retained:
     file = "queues.sqlite"
 
@@ -77,4 +104,4 @@ class Mqtt:
                 yield from device.take(1)
 
 
-ROWS = {"queued": Queued(), "retained": Retained(), "reliable": Reliable(), "mqtt": Mqtt()}
+ROWS = {"captured": Captured(), "queued": Queued(), "retained": Retained(), "reliable": Reliable(), "mqtt": Mqtt()}

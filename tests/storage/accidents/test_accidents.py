@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dep2p.storage.kinds import STORE_KINDS
+from dep2p.storage.sqlite.connection import connect
 from tests.compatibility.data_directories.daemons import ENVIRONMENT, Refused, two_daemons, until
 from tests.compatibility.data_directories.sites import SETTINGS
 from tests.storage.accidents.rows import ROWS
@@ -143,7 +144,7 @@ def flipped_bit(scene):
     with pytest.raises(Refused):
         daemon.command("verify")
     daemon.start()
-    if scene.row is ROWS["queued"]:  # a message is checked when it is read
+    if scene.row in (ROWS["queued"], ROWS["captured"]):  # a message is checked when it is read
         daemon.ready()
         scene.expect("early", "late")
         scene.expect_loss()
@@ -155,7 +156,7 @@ def flipped_bit(scene):
 def full(scene):
     folder, daemon, taken = scene.folder, scene.daemon, []
     folder.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", folder]).returncode:
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=32m", "tmpfs", folder]).returncode:
         pytest.skip("this user cannot mount a tmpfs")
     try:
         scene.begin("stopped")
@@ -221,6 +222,12 @@ IN_EVERY_RUN = {("mqtt", missing), ("reliable", rolled_back), ("retained", flipp
 def test_a_store_survives_an_accident(states, monkeypatch, name, accident):
     with two_daemons() as (_root, daemon, _):
         accident(Scene(ROWS[name], daemon, states, monkeypatch))
+
+
+@pytest.mark.real
+def test_the_capture_of_the_scenes_has_blocks(states):
+    with contextlib.closing(connect(states / "stopped/queues.sqlite", is_immutable=True)) as db:
+        assert db.execute("select count(*) from block_topics").fetchone()[0] >= 2
 
 
 def test_every_store_has_a_row():
