@@ -46,6 +46,9 @@ from dep2p.host.transports.quic.certificate import verify_certificate
 from dep2p.identity import Identity
 from dep2p.protocols.delivery.outcomes import RunOutcomes
 from dep2p.protocols.delivery.parcels import LaneReport, Parcel, ParcelAddress, ParcelUpload, decode_upload, decoded
+from dep2p.protocols.delivery.readers import wire as readers_wire
+from dep2p.protocols.delivery.readers.filter_index import FilterIndex
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, ReaderTable
 from dep2p.protocols.delivery.records import RecordBatch, TopicRecord, decode_records
 from dep2p.protocols.delivery.records import encode_records as encode_log_records
 from dep2p.protocols.nsq.commands import CommandParser
@@ -115,6 +118,26 @@ def _parcels(data: bytes) -> None:
     with suppress(ProtocolError):
         for report in decoded(data, list[LaneReport]):
             assert isinstance(decoded(report.cursor[64:], RunOutcomes).of(b"run", 7), str | None)
+
+
+def _readers(data):
+    with suppress(ProtocolError):
+        messages = readers_wire.decode_readers_frame(Frame(FrameType.NOTIFY, 0, 0, data))
+        assert readers_wire.decode_readers_frame(Frame(FrameType.NOTIFY, 0, 0, msgpack.encode(messages))) == messages
+        for news in (each for each in messages if isinstance(each, readers_wire.TableNews)):
+            index, filters = FilterIndex(), [row.filter for row in news.table.rows]
+            index.set(member := readers_wire.member_named(news.member), filters)
+            assert all(name in index.overlapping([name])[member] for name in filters)
+            index.set(member, [])
+
+
+def _reader_seeds():
+    member, table = peer_id_bytes(_OWN.peer_id), ReaderTable(7, (ReaderRow("a.>"), ReaderRow("b", ReaderKind.CAPTURE)))
+    return [
+        msgpack.encode([readers_wire.TablesGreeting(b"x"), readers_wire.HeldStamps({member: table.stamp})]),
+        msgpack.encode([readers_wire.ScopeRequest(("a.*",), b""), readers_wire.StaleCaptures([member])]),
+        msgpack.encode([readers_wire.TableNews(member, table, 9), readers_wire.ExchangeComplete()]),
+    ]
 
 
 def _parcel_seeds() -> list[bytes]:
@@ -421,6 +444,7 @@ TARGETS: dict[str, Target] = {
         ["protocols/realm/messages.py", "protocols/wire/frame.py", "dep2p/base/encoding/cbor.py"],
     ),
     "log-parcels": Target(_parcels, _parcel_seeds(), ["protocols/delivery/parcels.py"]),
+    "log-readers": Target(_readers, _reader_seeds(), ["protocols/delivery/readers/wire.py"]),
     "log-records": Target(_records, _record_seeds(), ["protocols/delivery/records.py", "dep2p/delivery/signatures.py"]),
     "member-records": Target(_member_record, _member_seeds(), ["protocols/realm/member_record.py"]),
     "realm-rpcs": Target(

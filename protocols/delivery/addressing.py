@@ -1,0 +1,102 @@
+"""Chooses the members that get a new message, from the rows that read its topic. Pure."""
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow, RowState
+from dep2p.types import PeerId
+
+
+class TopicMember(Struct, frozen=True):
+    """A member with rows that read the topic."""
+
+    peer: PeerId
+    rows: list[ReaderRow]
+    is_up: bool
+    away_s: float
+
+
+class TopicGroupWorkers(Struct):
+    """The members that work in one group."""
+
+    running: list[PeerId] = []
+    expected: list[PeerId] = []
+    """They get jobs only while no other runs."""
+
+
+class Addressees(Struct):
+    """Who gets the message."""
+
+    readers: list[PeerId] = []
+    """Each of them does."""
+    plain: list[PeerId] = []
+    """Those of the readers that have only programs' subscriptions, without a group."""
+    capturing: list[PeerId] = []
+    patterns: list[str] = []
+    """Of the captures."""
+    groups: dict[bytes, TopicGroupWorkers] = {}
+    """One member of each does."""
+    viewers: list[PeerId] = []
+    lapsed: list[PeerId] = []
+    """Subscribers that have been away for too long. They get a gap instead."""
+    has_undeclared: bool = False
+    """Whether the workers are among the readers, and choose among themselves."""
+
+    @property
+    def workers(self) -> dict[bytes, list[PeerId]]:
+        """The members among which each group's worker is chosen."""
+        return {key: each.running or each.expected for key, each in self.groups.items()}
+
+
+def address(members: Iterable[TopicMember], patience_s: float) -> Addressees:
+    """Return the addressees of a message that waits for subscribers which have been away for less than that time."""
+    found = Addressees()
+    for member in members:
+        rows = [each for each in member.rows if _counts(each, is_up=member.is_up)]
+        kinds = {each.kind for each in rows}
+        patterns = [each.filter for each in rows if each.is_capture]
+        is_awaited = member.is_up or member.away_s < patience_s
+        if patterns:
+            found.readers.append(member.peer)
+            found.capturing.append(member.peer)
+            found.patterns += [each for each in dict.fromkeys(patterns) if each not in found.patterns]
+        elif not is_awaited:
+            if ReaderKind.PROGRAM in kinds:
+                found.lapsed.append(member.peer)
+        elif kinds & ORDERED_KINDS:
+            found.readers.append(member.peer)
+            if ReaderKind.SESSIONS not in kinds:
+                found.plain.append(member.peer)
+        elif ReaderKind.VIEWER in kinds:
+            found.viewers.append(member.peer)
+        if is_awaited:
+            _add_workers(found.groups, member, rows)
+            found.has_undeclared |= ReaderKind.UNDECLARED in kinds
+    if found.has_undeclared:
+        _leave_choice_to_workers(found)
+    return found
+
+
+def _counts(row: ReaderRow, *, is_up: bool) -> bool:
+    if is_up:
+        return row.state is not RowState.CLOSED
+    return row.kind not in (ReaderKind.VIEWER, ReaderKind.JOINED)
+
+
+def _leave_choice_to_workers(found: Addressees) -> None:
+    """An undeclared reader may be a worker of release 0.5.0. Those all get the message, and agree who takes it."""
+    workers = {peer: None for each in found.workers.values() for peer in each}
+    found.readers = list(dict.fromkeys(found.readers) | workers)
+    found.plain = [each for each in found.plain if each not in workers]
+    found.groups = {}
+
+
+def _add_workers(groups: dict[bytes, TopicGroupWorkers], member: TopicMember, rows: list[ReaderRow]) -> None:
+    for row in rows:
+        if row.kind is ReaderKind.WORKER:
+            workers = groups.setdefault(row.group_key, TopicGroupWorkers())
+            if member.is_up and row.state is RowState.OPEN:
+                workers.running.append(member.peer)
+            else:
+                workers.expected.append(member.peer)

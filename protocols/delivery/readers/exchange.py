@@ -1,0 +1,267 @@
+"""One end of a link on which two neighbours keep each other's directories up to date. Pure.
+
+There are three kinds of end: that of an equal, of a leaf, and of its hub. Invariant of all: when `ExchangeComplete`
+arrives, the receiver has everything that the sender had when it was asked. That holds because `take` writes it only
+after the last member that is due. Members are queued instead of their tables, so a slow neighbour costs one entry for
+each member, and gets only the latest table.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Protocol
+
+from msgspec import Struct, msgpack
+
+from dep2p.errors import ProtocolError
+from dep2p.protocols.delivery.readers.directory import MemberReaders, ReaderDirectory
+from dep2p.protocols.delivery.readers.rows import ReaderRow, ReaderTable, TableStamp
+from dep2p.protocols.delivery.readers.wire import (
+    CAPTURING_MAX,
+    ExchangeComplete,
+    HeldStamps,
+    ReadersMessage,
+    ScopeRequest,
+    StaleCaptures,
+    TableNews,
+    TablesGreeting,
+    member_named,
+)
+from dep2p.types import PeerId, peer_id_bytes
+
+
+class TableHolder(Protocol):
+    """The node of an exchange."""
+
+    own: PeerId
+    directory: ReaderDirectory
+
+    def offered(self) -> list[PeerId]:
+        """Return the members whose signed tables it passes on."""
+        ...
+
+    def away_s(self, member: PeerId) -> int | None:
+        """Return for how long a member has been down."""
+        ...
+
+    def is_gone(self, member: PeerId) -> bool:
+        """Whether a member is not expected back."""
+        ...
+
+    def take_table(self, member: PeerId, news: TableNews) -> None:
+        """Keep a signed table if it is newer. Raises ProtocolError."""
+
+    def take_excerpt(self, member: PeerId, news: TableNews) -> None:
+        """Keep what this leaf's hub says of a member."""
+
+
+class _Excerpt(Struct, array_like=True, frozen=True):
+    rows: tuple[ReaderRow, ...]
+    is_up: bool
+
+
+def _excerpt_of(listing: MemberReaders, rows: tuple[ReaderRow, ...]) -> _Excerpt:
+    return _Excerpt(rows, listing.away_since_s is None)
+
+
+def _digest(by_member: Mapping[PeerId, object]) -> bytes:
+    return sha256(msgpack.encode(sorted(by_member.items()))).digest()[:8] if by_member else b""
+
+
+class ReadersExchange(ABC):
+    """The output that the three kinds share."""
+
+    def __init__(self, node: TableHolder, peer: PeerId) -> None:
+        self._node = node
+        self._directory = node.directory
+        self._peer = peer
+        self._first: list[ReadersMessage] = []
+        self._due: dict[PeerId, None] = {}
+        self._last: ExchangeComplete | None = None
+
+    @abstractmethod
+    def handle(self, message: ReadersMessage) -> None:
+        """Take a message of the neighbour. Raises :class:`ProtocolError`."""
+
+    def tell(self, member: PeerId) -> None:
+        """Have the neighbour learn of a change."""
+        self._due[member] = None
+
+    def take(self, bytes_max: int) -> list[ReadersMessage]:
+        """Return the next messages to write, of about that size."""
+        messages, self._first = self._first, []
+        while self._due and bytes_max > 0:
+            member = next(iter(self._due))
+            del self._due[member]
+            if (news := self._news(member)) is not None:
+                messages.append(news)
+                bytes_max -= news.table.size_bytes + len(news.member) + len(news.table.signature)
+        if self._last is not None and not self._due:
+            messages.append(self._last)
+            self._last = None
+        return messages
+
+    def _news(self, member: PeerId) -> TableNews | None:
+        table = self._directory.get(member).table
+        return TableNews(peer_id_bytes(member), table, self._node.away_s(member)) if table.signature else None
+
+    def _unexpected(self, message: ReadersMessage) -> ProtocolError:
+        return ProtocolError(f"unexpected {type(message).__name__} in an exchange of readers")
+
+
+class EqualExchange(ReadersExchange):
+    """Both ends send a digest. Only if they differ do they list their stamps, and send each other what is newer."""
+
+    def __init__(self, node: TableHolder, peer: PeerId) -> None:
+        super().__init__(node, peer)
+        self.is_complete: bool = False
+        self._greeting = TablesGreeting(_digest(self._stamps()))
+        self._first.append(self._greeting)
+        self._awaited: type[TablesGreeting | HeldStamps] | None = TablesGreeting
+
+    def _stamps(self) -> dict[PeerId, TableStamp]:
+        return {each: self._directory.get(each).table.stamp for each in self._node.offered()}
+
+    def handle(self, message: ReadersMessage) -> None:
+        match message:
+            case TablesGreeting() if self._awaited is TablesGreeting:
+                self._on_greeting(message)
+            case HeldStamps() if self._awaited is HeldStamps:
+                self._on_stamps(message)
+            case TableNews():
+                member = member_named(message.member)
+                self._node.take_table(member, message)
+                if self._directory.get(member).table == message.table:
+                    self._due.pop(member, None)
+            case ExchangeComplete():
+                self.is_complete = True
+            case _:
+                raise self._unexpected(message)
+
+    def _on_greeting(self, greeting: TablesGreeting) -> None:
+        if greeting == self._greeting:
+            self.is_complete, self._awaited = True, None
+        else:
+            self._first.append(HeldStamps({peer_id_bytes(each): stamp for each, stamp in self._stamps().items()}))
+            self._awaited = HeldStamps
+
+    def _on_stamps(self, held: HeldStamps) -> None:
+        # The neighbour's own table goes back to it too, which is how it notices that it was restored.
+        for member in (*self._node.offered(), self._peer):
+            if self._directory.get(member).table.stamp > held.stamps.get(peer_id_bytes(member), TableStamp()):
+                self.tell(member)
+        self._last, self._awaited = ExchangeComplete(), None
+
+
+class LeafExchange(ReadersExchange):
+    """A leaf has at most one open request, so each `ExchangeComplete` belongs to the last one."""
+
+    def __init__(self, node: TableHolder, peer: PeerId, scope: tuple[str, ...]) -> None:
+        super().__init__(node, peer)
+        self.confirmed: tuple[str, ...] | None = None
+        """The scope whose rows the leaf has, and of whose changes it hears."""
+        self._wanted = scope
+        self._asked: tuple[str, ...] | None = None
+        self._stale = self._held()
+        """The excerpts from before this link that the hub has not repeated."""
+        self.ask(scope)
+
+    def _held(self) -> dict[PeerId, _Excerpt]:
+        others = ((member, each) for member, each in self._directory.members.items() if member != self._node.own)
+        return {member: _excerpt_of(each, each.table.rows or each.rows) for member, each in others if each.rows}
+
+    def ask(self, scope: tuple[str, ...]) -> None:
+        """Have the hub confirm a wider scope."""
+        self._wanted = scope
+        if self._asked is None and scope != self.confirmed:
+            self._asked = scope
+            own = self._directory.get(self._node.own).table.stamp
+            self._first.append(ScopeRequest(scope, _digest(self._stale), own))
+
+    def handle(self, message: ReadersMessage) -> None:
+        match message:
+            case HeldStamps():
+                self.tell(self._node.own)
+            case TableNews():
+                member = member_named(message.member)
+                if member == self._node.own:
+                    self._node.take_table(member, message)
+                else:
+                    self._stale.pop(member, None)
+                    self._node.take_excerpt(member, message)
+            case ExchangeComplete() if self._asked is not None:
+                self._on_complete(message)
+            case _:
+                raise self._unexpected(message)
+
+    def _on_complete(self, complete: ExchangeComplete) -> None:
+        stale = list(self._stale) if complete.is_replacement else []
+        self._stale = {}
+        # It matters whether a capture was deleted or its member is gone, and silence does not tell which.
+        capturing = [each for each in stale if each in self._directory.capturing][:CAPTURING_MAX]
+        for member in stale:
+            if member not in capturing:
+                self._node.take_excerpt(member, TableNews(peer_id_bytes(member), ReaderTable()))
+        if capturing:
+            self._first.append(StaleCaptures([peer_id_bytes(each) for each in capturing]))
+            return
+        self.confirmed, self._asked = self._asked, None
+        self.ask(self._wanted)
+
+
+class HubExchange(ReadersExchange):
+    """It remembers what the leaf holds, and sends only the excerpts that differ."""
+
+    def __init__(self, node: TableHolder, peer: PeerId) -> None:
+        super().__init__(node, peer)
+        self.scope: tuple[str, ...] = ()
+        self._is_greeted = False
+        self._held: dict[PeerId, _Excerpt] = {}
+
+    def handle(self, message: ReadersMessage) -> None:
+        match message:
+            case ScopeRequest() if self._last is None:
+                self._on_request(message)
+            case StaleCaptures() if self._last is None:
+                self._first += [self._excerpt_news(member_named(each)) for each in message.members]
+                self._last = ExchangeComplete()
+            case TableNews() if message.member == peer_id_bytes(self._peer):
+                self._node.take_table(self._peer, message)
+            case _:
+                raise self._unexpected(message)
+
+    def _on_request(self, request: ScopeRequest) -> None:
+        self.scope, self._last = request.scope, ExchangeComplete()
+        members = [each for each in self._directory.within(self.scope) if each != self._peer]
+        if not self._is_greeted:
+            self._is_greeted = True
+            self._compare_tables(request.own)
+            excerpts = {each: self._excerpt(each) for each in members}
+            if _digest(excerpts) == request.digest:
+                self._held = excerpts
+            else:
+                self._last.is_replacement = True
+        self._due |= dict.fromkeys(members)
+
+    def _compare_tables(self, theirs: TableStamp) -> None:
+        table = self._directory.get(self._peer).table
+        if theirs > table.stamp:
+            self._first.append(HeldStamps({}))
+        elif theirs < table.stamp and table.signature:
+            self._first.append(TableNews(peer_id_bytes(self._peer), table))
+
+    def _excerpt(self, member: PeerId) -> _Excerpt:
+        listing = self._directory.get(member)
+        return _excerpt_of(listing, listing.within(self.scope))
+
+    def _news(self, member: PeerId) -> TableNews | None:
+        if member == self._peer:
+            return None
+        excerpt, before = self._excerpt(member), self._held.pop(member, None)
+        if excerpt.rows:
+            self._held[member] = excerpt
+        return None if self._held.get(member) == before else self._excerpt_news(member)
+
+    def _excerpt_news(self, member: PeerId) -> TableNews:
+        table = ReaderTable(self._directory.get(member).table.version, self._excerpt(member).rows)
+        return TableNews(peer_id_bytes(member), table, self._node.away_s(member), self._node.is_gone(member))

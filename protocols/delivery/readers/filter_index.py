@@ -1,0 +1,52 @@
+"""Finds the holders of topics and patterns, without looking at each of them. Pure."""
+
+from collections.abc import Iterable
+from typing import Generic, TypeVar
+
+from dep2p.base.topic_patterns import PatternSet, has_wildcard, pattern_tokens
+from dep2p.protocols.delivery.readers.rows import filters_overlap
+
+H = TypeVar("H")
+
+
+class FilterIndex(Generic[H]):
+    """The filters must have passed `check_filter`."""
+
+    def __init__(self) -> None:
+        self._filters: dict[H, dict[str, None]] = {}
+        self._holders: dict[str, dict[H, None]] = {}
+        self._patterns: PatternSet[str] = PatternSet()
+
+    def set(self, holder: H, filters: Iterable[str]) -> None:
+        """Replace the filters of a holder."""
+        before, after = self._filters.pop(holder, {}), dict.fromkeys(filters)
+        for name in before:
+            if name not in after:
+                self._remove(holder, name)
+        for name in after:
+            if name not in self._holders and has_wildcard(name):
+                self._patterns.add(pattern_tokens(name), name)
+            self._holders.setdefault(name, {})[holder] = None
+        if after:
+            self._filters[holder] = after
+
+    def _remove(self, holder: H, name: str) -> None:
+        del self._holders[name][holder]
+        if not self._holders[name]:
+            del self._holders[name]
+            if has_wildcard(name):
+                self._patterns.remove(pattern_tokens(name))
+
+    def overlapping(self, filters: Iterable[str]) -> dict[H, list[str]]:
+        """Return each holder's filters that have a topic in common with one of these."""
+        names: dict[str, None] = {}
+        for wanted in filters:
+            if has_wildcard(wanted):
+                names |= {name: None for name in self._holders if filters_overlap(name, wanted)}
+            else:
+                names |= dict.fromkeys([wanted, *self._patterns.match(wanted)])
+        found: dict[H, list[str]] = {}
+        for name in names:
+            for holder in self._holders.get(name, ()):
+                found.setdefault(holder, []).append(name)
+        return found

@@ -1,0 +1,53 @@
+"""When the rows of this node's own table begin and end. Pure.
+
+Invariant: a reader that ends with its node, and comes back with it, has a row all the time in between. A program exits
+a moment before its daemon and starts a moment after it, so a row outlasts its reader by ``shutdown_s``, and the rows of
+the last run last for ``return_s``. Only the owner applies these times. The other members store what it says.
+"""
+
+import math
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from dep2p.protocols.delivery.readers.rows import ROWS_MAX, ReaderKind, ReaderRow, RowState
+
+_STARTED_SEPARATELY: Final = (ReaderKind.PROGRAM, ReaderKind.SESSIONS, ReaderKind.WORKER)
+"""The other kinds are known as soon as the node runs."""
+
+
+class OwnRows:
+    """The keys of its dictionaries are rows in the state ``OPEN``."""
+
+    def __init__(self, stored: Iterable[ReaderRow], now: float, *, shutdown_s: float, return_s: float) -> None:
+        self._shutdown_s = shutdown_s
+        self._open: dict[ReaderRow, None] = {}
+        self._returning = {each.in_state(RowState.OPEN): None for each in stored if each.kind in _STARTED_SEPARATELY}
+        self._returning_until_s = now + return_s
+        self._closed_until_s: dict[ReaderRow, float] = {}
+
+    def update(self, running: Iterable[ReaderRow], now: float) -> tuple[ReaderRow, ...]:
+        """Take the readers that run now, and return the rows to declare."""
+        before, self._open = self._open, dict.fromkeys(running)
+        for row in before:
+            if row not in self._open and row.kind in _STARTED_SEPARATELY:
+                self._closed_until_s[row] = now + self._shutdown_s
+        for row in self._open:
+            self._returning.pop(row, None)
+            self._closed_until_s.pop(row, None)
+        self._closed_until_s = {row: until_s for row, until_s in self._closed_until_s.items() if now < until_s}
+        if now >= self._returning_until_s:
+            self._returning = {}
+        rows = [*self._open, *map(_as_returning, self._returning)]
+        rows += [each.in_state(RowState.CLOSED) for each in reversed(self._closed_until_s)]
+        return tuple(sorted(islice(rows, ROWS_MAX)))
+
+    def next_change_s(self) -> float:
+        """Return when a row ends by itself."""
+        returning_s = self._returning_until_s if self._returning else math.inf
+        return min([returning_s, *self._closed_until_s.values()])
+
+
+def _as_returning(row: ReaderRow) -> ReaderRow:
+    """Authors treat all but workers as open, so a restart leaves most tables unchanged."""
+    return row.in_state(RowState.RETURNING) if row.kind is ReaderKind.WORKER else row

@@ -1,0 +1,102 @@
+"""The messages by which neighbours exchange the tables of readers (docs/spec/delivery.md). Pure."""
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+from msgspec import DecodeError, Meta, Struct, msgpack
+
+from dep2p.errors import ProtocolError
+from dep2p.protocols.delivery.readers.rows import ReaderTable, TableStamp, check_filter
+from dep2p.protocols.delivery.readers.scope import SCOPE_MAX
+from dep2p.protocols.wire.frame import Frame, FrameType, encode_frame
+from dep2p.types import PeerId, peer_id_from_bytes
+
+READERS_FEATURE: Final = "readers"
+"""Offered in the realm handshake by a node that speaks this protocol."""
+FRAME_BYTES_MAX: Final = 5 << 20
+"""Room for a table of the most rows, with the longest names."""
+CAPTURING_MAX: Final = 256
+
+_Member = Annotated[bytes, Meta(min_length=38, max_length=38)]
+_Digest = Annotated[bytes, Meta(max_length=8)]
+_Filter = Annotated[str, Meta(max_length=65_536)]
+
+
+def readers_protocol(realm_id: str) -> str:
+    """The id of the protocol in a realm."""
+    return f"/dep2p/realm/{realm_id}/readers/1.0.0"
+
+
+class TablesGreeting(Struct, array_like=True, tag=0):
+    """Opens an exchange among equals."""
+
+    digest: _Digest
+    """Of the stamps of all tables that the sender offers."""
+
+
+class ScopeRequest(Struct, array_like=True, omit_defaults=True, tag=1):
+    """A leaf asks its hub for the rows in a scope, now and whenever they change."""
+
+    scope: Annotated[tuple[_Filter, ...], Meta(max_length=SCOPE_MAX)]
+    digest: _Digest
+    """Of the excerpts that the leaf holds."""
+    own: TableStamp = TableStamp()
+
+    def __post_init__(self) -> None:
+        for each in self.scope:
+            check_filter(each)
+
+
+class HeldStamps(Struct, array_like=True, tag=2):
+    """Asks for the tables that are newer than these, or not among them."""
+
+    stamps: dict[_Member, TableStamp]
+
+
+class TableNews(Struct, array_like=True, omit_defaults=True, tag=3):
+    """A member's signed table, or for a leaf an excerpt of it."""
+
+    member: _Member
+    table: ReaderTable
+    away_s: Annotated[int, Meta(ge=0, lt=2**40)] | None = None
+    is_gone: bool = False
+
+
+class ExchangeComplete(Struct, array_like=True, omit_defaults=True, tag=4):
+    """The receiver has all that the sender had when it was asked."""
+
+    is_replacement: bool = False
+    """Whether a leaf has got all its excerpts anew, so that any other that it holds is stale."""
+
+
+class StaleCaptures(Struct, array_like=True, tag=5):
+    """A leaf asks what has become of the capturing members whose excerpts are stale."""
+
+    members: Annotated[list[_Member], Meta(max_length=CAPTURING_MAX)]
+
+
+ReadersMessage = TablesGreeting | ScopeRequest | HeldStamps | TableNews | ExchangeComplete | StaleCaptures
+_decode: Final = msgpack.Decoder(list[ReadersMessage]).decode
+
+
+def encode_readers_frame(messages: Sequence[ReadersMessage]) -> bytes:
+    """Encode messages as one frame."""
+    return encode_frame(FrameType.NOTIFY, msgpack.encode(messages))
+
+
+def decode_readers_frame(frame: Frame) -> list[ReadersMessage]:
+    """Raises :class:`ProtocolError`."""
+    if frame.type != FrameType.NOTIFY or frame.flags or frame.req_id:
+        raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} in an exchange of readers")
+    try:
+        return _decode(frame.payload)
+    except (DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolError(f"a message about readers is malformed: {error}") from None
+
+
+def member_named(encoded: bytes) -> PeerId:
+    """Raises :class:`ProtocolError`."""
+    try:
+        return peer_id_from_bytes(encoded)
+    except ValueError:
+        raise ProtocolError("a message about readers names a member by an invalid id") from None
