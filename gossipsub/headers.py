@@ -61,7 +61,7 @@ class OwnHeader(IntEnum):
     MQTT_WILL = 15
     """True, or its id: it is a will."""
     PUBLISHED_US = 16
-    """Unsigned, with CAPTURED_BY: the Unix time of publishing. The message may wait in an outbox for days."""
+    """Unsigned, in a reliable publish: the Unix time of publishing. The message may wait in an outbox for days."""
     MQTT_SITES = 17
     """Bytes, with RETAIN and an MQTT_QOS above 0: the author, and the sites to which it brings the message."""
     LOGGED_FOR = 18

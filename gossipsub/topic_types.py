@@ -102,8 +102,8 @@ class TopicMessage(Generic[BodyT]):
     def published_at_s(self) -> float | None:
         """When the author's node accepted it, in seconds since 1970, as the author has signed it.
 
-        Reliable publishes to captured topics and retained values have it, also when they come from history. For other
-        messages it is None: use ``received_at_s``.
+        Reliable publishes, captured MQTT messages and retained values have it, also when they come from history. For
+        other messages it is None: use ``received_at_s``.
         """
         own = self.headers.own
         at_us = own.get(OwnHeader.PUBLISHED_US) or own.get(OwnHeader.RETAIN)

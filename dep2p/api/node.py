@@ -484,7 +484,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     def watch_topic_peers(
         self, topic: str, *, realm: RealmChoice = None, public: bool = False
     ) -> AbstractAsyncContextManager[AsyncIterator[frozenset[PeerId]]]:
-        """Follow who reads a topic: yield the peers of :meth:`topic_peers` at once, and then after each change.
+        """Follow who reads a topic: yield the other members that subscribe, at once and then after each change.
 
         Each item is the whole set, which may be empty; changes within half a second can merge. A client also yields it
         after its daemon has restarted. Raises NotInRealmError.

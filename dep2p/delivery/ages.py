@@ -41,6 +41,10 @@ class MessageAges:
         """Whether the machine's clock has shown an earlier time than in the last run, and is not known to be right."""
         return self._clock.state.right_offset_s is not None
 
+    def now_s(self) -> float:
+        """Return the time of the `AgeClock`."""
+        return self._clock.time_s(trio.current_time() + self._asleep_s)
+
     def stamp_us(self, created_s: float) -> int:
         """Return the stamp for a time on trio's clock."""
         if created_s > self._looked_s + _LOOK_S:

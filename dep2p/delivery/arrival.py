@@ -4,14 +4,17 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Final, Literal, Protocol
 
+import trio
 from msgspec import Struct
 
+from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.signatures import SignedRecords
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.receiver import ReceiveWindow
-from dep2p.protocols.delivery.records import TopicRecord
-from dep2p.pubsub.logged import mark_of
+from dep2p.protocols.delivery.records import CopyPurpose, TopicRecord
+from dep2p.pubsub.logged import GroupChoice, mark_of
 from dep2p.types import PeerId
 
 _LATE_S: Final = 5
@@ -93,6 +96,21 @@ class Arrival(Struct, eq=False):
         marks = None if self.record is None else self.record.sent_to
         return b"" if marks is None and self.age_s >= _LATE_S else marks
 
+    @property
+    def purpose(self) -> CopyPurpose:
+        """For which of this node's readers it is."""
+        return CopyPurpose.READERS if self.record is None else self.record.purpose
+
+    @property
+    def job_of(self) -> bytes:
+        """The key of the group whose job it is, or nothing."""
+        return b"" if self.record is None else self.record.group or b""
+
+    @property
+    def groups(self) -> GroupChoice:
+        """What it means to the groups here, if it is no job."""
+        return GroupChoice(self.record is None or self.record.group is None, self.sent_to)
+
     def may_reach(self, peer: str) -> bool:
         """Whether another member may get the message too."""
         return self.sent_to is None or mark_of(peer) in self.sent_to
@@ -117,3 +135,12 @@ def message_of_record(author: bytes, record: TopicRecord) -> RpcMessage:
     """Return a record as pub/sub knows it, without a signature. Raises ProtocolError."""
     seqno, headers = record.seqno, decoded_chained_headers(record.headers)
     return RpcMessage(sha256(author + seqno).digest()[:16], author, seqno, record.topic, record.data, headers=headers)
+
+
+def public_message(context: DeliveryContext, message: RpcMessage, author: PeerId, payload: bytes) -> TopicMessage:
+    """Return a message as a program gets it."""
+    is_own, now = author == context.gate.rights.own, trio.current_time()
+    at_s, seqno = context.clock.unix_us(now) / 1e6, int.from_bytes(message.seqno)
+    return TopicMessage(
+        message.topic, payload, author, seqno, message.id, None if is_own else author, message.headers, at_s
+    )

@@ -1,17 +1,21 @@
 """The readers of a published message, and the lane of each."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 
-from msgspec import Struct, structs
+import trio
+from msgspec import Struct
 
 from dep2p.api.receipts import needed_of
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.readers import KnownReaders
+from dep2p.delivery.previous_release.inferred_readers import InferredReaders
+from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.record_entry import sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.topic_types import WaitFor
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, MAIN_LANE, TOPIC_LANES
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, TOPIC_LANES, LanePrefixes, prefixes_of
+from dep2p.protocols.delivery.late_readers import RowSelection
+from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow
 from dep2p.pubsub.logged import MARKS_MAX
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
@@ -27,60 +31,121 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     """The patterns of their captures."""
     present: list[PeerId]
     """The subscribers that gossip would reach."""
+    groups: Mapping[bytes, Sequence[PeerId]] = {}
+    """The workers of each group. One of them gets a copy as its job."""
+    plain: frozenset[PeerId] = frozenset()
+    """The readers that lose the message first when space runs short."""
+    lapsed: Sequence[PeerId] = ()
+    """The subscribers that get a gap instead."""
     named: Sequence[PeerId] = ()
     """The critical peers that the publisher named."""
     counted: Sequence[PeerId] = ()
     """The readers whose receipts the publisher gets."""
     wait_for: WaitFor = "all"
     is_from_client: bool = False
-    served: tuple[PeerId, ...] | None = None
-    """If this leaf could not ask who subscribes: the members that it knows about."""
+    is_provisional: bool = False
+    """Whether this node is out of touch, and keeps a copy for the readers that it has yet to learn."""
+    has_undeclared: bool = False
+    """See `Addressees.has_undeclared`."""
+    version: int = 0
+    """It holds while `AudienceFinder.version` is the same."""
 
     @cached_property
     def sent_to(self) -> bytes | None:
         """See `TopicRecord.sent_to`. None with named readers, since gossip may also reach unknown subscribers."""
         return None if self.named else sent_to_marks({*self.readers, *self.present})
 
-    def without(self, peers: Collection[PeerId]) -> "Audience":
-        """Return it without some members, which get the message once this leaf has asked its hub."""
+    @cached_property
+    def workers(self) -> list[PeerId]:
+        """The members of all its groups."""
+        return list({peer: None for some in self.groups.values() for peer in some})
 
-        def rest(some: Sequence[PeerId]) -> list[PeerId]:
-            return [each for each in some if each not in peers]
-
-        return structs.replace(
-            self,
-            readers=rest(self.readers),
-            capturing=rest(self.capturing),
-            present=rest(self.present),
-            counted=rest(self.counted),
-            served=tuple(rest(self.served or ())),
-        )
+    @cached_property
+    def unawaited(self) -> frozenset[PeerId]:
+        """The readers that do not slow the publisher down, as long as the log has room."""
+        if self.is_from_client:
+            return self.plain
+        needs_only_capture = self.wait_for == "any" and self.capturing and not self.named
+        return frozenset(self.readers).difference(self.capturing, () if needs_only_capture else self.counted)
 
     @property
     def is_empty(self) -> bool:
         """Whether nobody wants the message."""
-        return not self.readers and self.served is None
+        return not (self.readers or self.groups or self.is_provisional)
 
 
 class ReaderLanes:
     """Decides how a message reaches each of its readers."""
 
-    def __init__(self, log: MessageLog, known: KnownReaders, membership: Membership) -> None:
+    def __init__(self, log: MessageLog, known: KnownReaders, inferred: InferredReaders, membership: Membership) -> None:
         self._log = log
-        self._known = known
-        self._is_reachable = membership.topology.is_reachable
+        self._directory = known.directory
+        self._was_reached = inferred.has_lanes
+        self._is_reachable = known.is_up
         self._lacks_way = membership.topology.unreached.lacks_way
+        self._prefixes: dict[PeerId, LanePrefixes] = {}
+        self._job_lanes: dict[PeerSender, None] = {}
+        self._has_jobs = trio.Event()
+        known.subscribers.append(self._forget_prefixes)
+
+    def _forget_prefixes(self, peer: PeerId, *_listings: object) -> None:
+        self._prefixes.pop(peer, None)
 
     def lane(self, peer: PeerId, topic: str, is_from_client: bool) -> PeerSender:
-        """Return a reader's lane. Messages follow those that were accepted before it was known to have lanes."""
-        log, main = self._log, self._log.lanes.get(peer)
-        if not self._known.has_lanes(peer) or (
-            main is not None and main.backlog and main.last_topic_number > main.core.settled
-        ):
-            return log.lane(peer, MAIN_LANE)
+        """Return a reader's lane."""
         if is_from_client:
-            return log.lane(peer, CLIENT_LANE)
-        return log.lane_of_topic(peer, topic, TOPIC_LANES, self._known.prefixes(peer))
+            return self._log.lane(peer, CLIENT_LANE)
+        if peer not in self._prefixes:
+            rows = self._directory.get(peer).rows
+            self._prefixes[peer] = LanePrefixes(
+                prefixes_of(each.filter for each in rows if each.kind in ORDERED_KINDS),
+                prefixes_of(each.filter for each in rows if each.kind is ReaderKind.SESSIONS),
+            )
+        return self._log.lane_of_topic(peer, topic, TOPIC_LANES, self._prefixes[peer])
+
+    def of_rows(self, peer: PeerId, rows: tuple[ReaderRow, ...]) -> Iterator[tuple[PeerSender, RowSelection]]:
+        """Yield each lane that some of a member's rows use. The caller must fill it before it asks for the next."""
+        if rows:
+            yield self._log.lane(peer, CLIENT_LANE), RowSelection(rows)
+        done: tuple[ReaderRow, ...] = ()
+        while rest := [each for each in rows if each not in done]:
+            lane = self.lane(peer, rest[0].filter, False)
+            prefixes = self._log.prefixes_in(lane)
+            its = (rest[0], *(each for each in rest[1:] if f"{each.filter}.".startswith(prefixes)))
+            yield lane, RowSelection(its, done)
+            done += its
+
+    # Groups
+
+    def restore(self) -> None:
+        """Note the lanes that may hold jobs of the last run."""
+        self._job_lanes |= {each: None for each in self._log.lanes.values() if each.lane in JOB_LANES}
+
+    def job_lane(self, peer: PeerId, group_key: bytes) -> PeerSender:
+        """Return the lane of a worker. Jobs have no order, so it may change, and groups share one if they must."""
+        keys = self._directory.get(peer).group_keys
+        lane = self._log.lane(peer, JOB_LANES[keys.index(group_key) % len(JOB_LANES) if group_key in keys else 0])
+        self._job_lanes[lane] = None
+        self._has_jobs.set()
+        return lane
+
+    def choose_worker(self, group_key: bytes, workers: Sequence[PeerId]) -> PeerSender:
+        """Return the lane of the worker with the fewest unconfirmed jobs. Equals are chosen at random."""
+        lanes = [self.job_lane(peer, group_key) for peer in workers]
+        fewest = min(each.backlog for each in lanes)
+        equals = [each for each in lanes if each.backlog == fewest]
+        return equals[int(self._log.context.rng.random() * len(equals))]
+
+    async def busy_job_lanes(self) -> list[PeerSender]:
+        """Wait until some lanes have jobs, and return them."""
+        while True:
+            self._job_lanes = {each: None for each in self._job_lanes if each.backlog}
+            if self._job_lanes:
+                return list(self._job_lanes)
+            self._has_jobs = trio.Event()
+            await self._has_jobs.wait()
+
+    # Gossip
 
     def needs_gossip(self, audience: Audience) -> bool:
         """Whether a subscriber is no reader, or one that the log has never reached with records."""
@@ -92,18 +157,18 @@ class ReaderLanes:
         return not all(peer in readers and self._is_served(peer) for peer in audience.present)
 
     def _is_served(self, peer: PeerId) -> bool:
-        return self._known.has_lanes(peer) or (self._log.uploads is not None and self._log.uploads.reaches(peer))
+        return self._was_reached(peer) or (self._log.uploads is not None and self._log.uploads.reaches(peer))
 
     def ignoring_gossip(self, audience: Audience, lanes: Sequence[PeerSender]) -> list[PeerId]:
         """Return the readers that must wait for the log. One that is up and cannot be dialed has only gossip."""
-        present, has_lanes = set(audience.present), self._known.has_lanes
+        present, has_lanes = set(audience.present), self._was_reached
         waiting = (
             each
             for each in lanes
             if has_lanes(each.peer)
             or (each.backlog and not (each.is_unreachable and each.peer in present and self._lacks_way(each.peer)))
         )
-        return [each.peer for each in waiting][:MARKS_MAX]
+        return list(dict.fromkeys([*audience.workers, *(each.peer for each in waiting)]))[:MARKS_MAX]
 
     def may_skip(self, audience: Audience, lane: PeerSender, left_topic: str) -> bool:
         """Whether a reader without room is absent, and the publish can do without it.
@@ -111,7 +176,7 @@ class ReaderLanes:
         ``left_topic``: the topic if the reader has no subscription to it now, and otherwise empty.
         """
         peer = lane.peer
-        if not self._log.is_gone(lane, left_topic):
+        if lane.lane in JOB_LANES or not self._log.is_gone(lane, left_topic):
             return False
         if peer in audience.named:
             among = () if audience.wait_for == "all" else audience.named

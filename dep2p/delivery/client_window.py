@@ -40,7 +40,9 @@ class ClientWindow(LogEntry):
         parts, audience, pubsub = self._parts, self._audience, self._parts.pubsub
         if (
             not audience.readers
-            or audience.served is not None
+            or audience.is_provisional
+            or audience.groups
+            or audience.version != parts.finder.version
             or parts.own in audience.readers
             or pubsub.router_trace.log is not None
             or not pubsub.validators.by_topic.keys().isdisjoint(topics)
@@ -55,7 +57,9 @@ class ClientWindow(LogEntry):
         except (Dep2pError, ValueError):
             return False
         lanes = self.lanes()
-        if self._headers.size_bytes > _MARGIN_BYTES // 8 or not parts.log.is_far_from_bounds(lanes, self.size_bytes):
+        if self._headers.size_bytes > _MARGIN_BYTES // 8 or not parts.log.bounds.is_far_from_bounds(
+            lanes, self.size_bytes
+        ):
             return False
         if is_paced := pubsub.logged.try_pace(len(topics)):
             self.receipts = self.write(lanes)
@@ -67,6 +71,9 @@ class ClientWindow(LogEntry):
 
     def may_skip(self, lane: PeerSender) -> bool:
         return False
+
+    def is_dispensable(self, lane: PeerSender) -> bool:
+        return lane.peer in self._audience.plain
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         parts, audience, headers, now = self._parts, self._audience, self._headers, trio.current_time()

@@ -125,6 +125,7 @@ class DeliveryContext:
         self,
         stream: ByteStream,
         calls: LinkCalls,
+        frame_bytes_max: int = 0,
     ) -> SessionLink:
         """Make one end of a stream of this protocol."""
         return SessionLink(
@@ -133,7 +134,7 @@ class DeliveryContext:
             self.limits,
             self.counts,
             calls,
-            payload_bytes_max=self._frame_bytes_max,
+            payload_bytes_max=frame_bytes_max or self._frame_bytes_max,
             fairness=self.fairness,
         )
 

@@ -25,6 +25,7 @@ class LogEntry(ABC):
     is_expendable: bool = False
     """Whether nobody was told that it is kept. It is in the log only for the order, and on disk only in a backlog."""
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
+    may_spend: bool = False
     refusals: list[Exception] | None = None
     """See `Addition`."""
     receipts: Sequence[Receipt] = ()
@@ -43,6 +44,14 @@ class LogEntry(ABC):
     @abstractmethod
     def may_skip(self, lane: PeerSender) -> bool:
         """Whether the message fails for a reader that has no room now, instead of waiting."""
+
+    def is_dispensable(self, lane: PeerSender) -> bool:
+        """Whether the reader is among those that lose messages first when space runs short."""
+        return False
+
+    def is_awaited(self, lane: PeerSender) -> bool:
+        """Whether the sender waits for this reader while it is slow."""
+        return True
 
     @abstractmethod
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
@@ -101,6 +110,7 @@ class SingleEntry(Struct):
     error: Exception | None = None
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
     refusals: None = None
+    may_spend: bool = False
 
     def windows(self) -> dict[tuple[str, str], SendWindowRow]:
         """See `Addition`."""

@@ -58,6 +58,10 @@ class GapReports:
         for peer in served:
             self.add(PeerId(_SERVED + peer), topic)
 
+    def unasked_topics(self) -> list[str]:
+        """Return the topics of those counts."""
+        return list(self.counts(_UNASKED))
+
     def assign_unasked(self, topic: str, readers: Sequence[PeerId]) -> None:
         """Move those counts to the topic's readers, which are known now."""
         if not (self.has(_UNASKED) and (count := self.counts(_UNASKED).get(topic))):

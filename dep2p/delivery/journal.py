@@ -52,6 +52,11 @@ class Addition(Protocol):
         """Shared by messages that must not overtake each other. Once one is refused, the unwritten ones are too."""
         ...
 
+    @property
+    def may_spend(self) -> bool:
+        """See `DeliveryBatch.may_spend`."""
+        ...
+
     def windows(self) -> Mapping[tuple[str, str], SendWindowRow]:
         """Return the present numbering of its lanes."""
         ...
@@ -102,6 +107,7 @@ class _Changes:
         if not with_publishes:
             self.pending.additions, taken.additions = taken.additions, []
         batch = replace(taken.batch, added=[], windows={}, copies=[], notes={**taken.batch.notes})
+        batch.may_spend = all(each.may_spend for each in taken.additions)
         for each in taken.additions:
             batch.added += (rows := each.rows)
             batch.copies.append(len(rows))

@@ -5,42 +5,53 @@ Design: docs/design/log.md.
 """
 
 import logging
-import math
 from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
-from dep2p.base.limits import Limits
+from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.ages import MessageAges
+from dep2p.delivery.bounds import LogBounds
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.lost_list import EXPIRED_WHILE_OFF, LostList
-from dep2p.delivery.receipts import EXPENDABLE, UNSTORED, Receipt, Statuses
+from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
+from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.sender import HeldParcels, LaneUploads, PeerSender, window_items
+from dep2p.delivery.stand_ins import StandIns
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
-from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeError, ProtocolError, StreamClosedError
+from dep2p.errors import (
+    DeliveryQueueFullError,
+    Dep2pError,
+    MessageTooLargeError,
+    StoreError,
+    StreamClosedError,
+)
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import (
+    JOB_LANES,
     LANE_SPAN,
     MAIN_LANE,
     PARCEL_LANES,
-    PROGRAM_LANES,
+    PRECAUTION_LANE,
     SLOW_LANES,
     UNASKED_LANE,
+    UNCAPTURED_LANE,
+    LanePrefixes,
     choose_lane,
     lane_key,
     split_key,
 )
+from dep2p.protocols.delivery.late_readers import stored_plans
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.protocols.delivery.records import NOT_CAPTURED
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
@@ -50,34 +61,53 @@ from dep2p.types import PeerId
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 DROPPED: Final = "dropped by request"
-_GIVEN_UP: Final = "it was not kept, because the receiver is absent and has used up its share of the outbox"
+_GIVEN_UP: Final = "it was not kept, because the receiver is absent or slow, and has used up its share of the outbox"
+_PASSED_ON: Final = "another member has taken it over"
 _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 _LOST_LINES_PER_S: Final = 0.1
 """The rate limit for logging lost messages; a summary line counts the suppressed ones."""
-_SPARE_UNTIL: Final = 1 / 4
-"""Up to this part of its size, the log also keeps messages for leaves and for slow subscriptions."""
-_SKIPPED_FROM: Final = 1 / 2
-"""From this part of the log's size on, absent readers lose new messages if the publisher can do without them."""
-_ABSENT_UNTIL: Final = 7 / 8
-"""The rest is kept for readers that are present."""
-_RECHECK_S: Final = 0.25
-"""Space on disk comes free with a later commit, which may be that of another realm."""
-_LAGGING_BYTES: Final = 8 << 20
-"""A lane with a larger backlog takes no expendable message."""
-_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *SLOW_LANES))
-"""The lanes of messages that this node has not accepted itself."""
-_NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE}
+_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *SLOW_LANES, PRECAUTION_LANE))
+"""The lanes of messages for which no sender here waits."""
+_NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE, UNCAPTURED_LANE, *JOB_LANES}
 _PREFIX_NOTE: Final = "prefix "
+_PREFIX_SEPARATOR: Final = b"\xff"
+"""UTF-8 has no such byte."""
+
+
+class UnaddressedCopies(Protocol):
+    """See `UnaddressedMessages`."""
+
+    @property
+    def is_awaited(self) -> bool: ...
+    def lane_for(self, topic: str) -> PeerSender: ...
+    def lane_for_replay(self, topic: str) -> PeerSender: ...
+    def note_missing(self) -> None: ...
+    def lost(self, message: Receipt) -> None: ...
+
+
+class CaptureKeeper(Protocol):
+    """See `CaptureSuccession`."""
+
+    def keeps(self, lane: PeerSender) -> bool: ...
+    def is_orphaned(self, lane: PeerSender) -> bool: ...
+    def give_up(self, member: PeerId | None) -> None: ...
+    def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None: ...
 
 
 class MessageLog:
     """The lanes of one realm, and their bounds."""
 
     def __init__(self, context: DeliveryContext, host: Host) -> None:
-        limits, usual = context.limits, Limits()
+        limits = context.limits
+        self.bounds: LogBounds = LogBounds(context, self.is_connected)
         self.context = context
         self.uploads: LaneUploads | None = None
         self.parcels: Callable[[], HeldParcels]
+        self.unaddressed: UnaddressedCopies
+        self.succession: CaptureKeeper
+        self.stand_ins: StandIns = StandIns()
+        self.short_of_space: WaitQueue = WaitQueue()
+        """Woken by each message that finds `is_short_of_space`."""
         self.lanes: dict[str, PeerSender] = {}
         """By `lane_key`."""
         self.lost: LostList = LostList(context)
@@ -93,9 +123,6 @@ class MessageLog:
         self._counts = context.counts
         self._is_durable = context.journal.is_durable
         self._by_peer: dict[PeerId, list[PeerSender]] = {}
-        self._bytes_max = limits.delivery_disk_bytes_max if self._is_durable else 2 * limits.delivery_queue_bytes_max
-        self._limits_all_items = limits.delivery_queue_items_max != usual.delivery_queue_items_max
-        self._limits_all_bytes = limits.delivery_queue_bytes_max != usual.delivery_queue_bytes_max
         self._lost_lines = TokenBucket(_LOST_LINES_PER_S, burst=8)
         self._lost_unsaid = 0
         """Lost messages since the last line of the log."""
@@ -116,17 +143,31 @@ class MessageLog:
             lane, number = divmod(each.number, LANE_SPAN)
             key = lane_key(PeerId(each.peer), lane)
             highest[key] = max(number, highest.get(key, 0))
+        plans, unfilled_from = stored_plans(context.notes), dict[str, int]()
+        for plan in plans:
+            unfilled_from[plan.target] = min(plan.target_next, unfilled_from.get(plan.target, NUMBER_MAX))
         for key, window in stored.windows.items():
             epoch = window.epoch if key in heads else context.new_epoch()
             sending = self._add_lane(
                 *split_key(key), SendWindowRow(epoch, max(window.next_number, highest.get(key, 0) + 1))
             )
             if key in heads:
-                _restore_lane(sending, heads[key], window.next_number, *stored.backlogs[key])
+                _restore_lane(
+                    sending,
+                    heads[key],
+                    window.next_number,
+                    *stored.backlogs[key],
+                    unfilled_from.get(key, NUMBER_MAX + 1),
+                )
             if sending.lane in SLOW_LANES:  # its subscription has ended with the last run
                 context.drops.lose("messages_dropped_slow_program", sending.drop_all(DROPPED))
+        for plan in plans:
+            target = self.lane(*split_key(plan.target))
+            target.tail.await_filling(range(plan.target_next, plan.target_end))
+            target.last_topic_number = target.core.next_number - 1
+            self.lane(*split_key(plan.source)).pins += 1
         self.lost.restore(stored.lost, stored.shelved)
-        if count := sum(each.backlog for each in self.lanes.values()):
+        if count := sum(each.backlog for each in self.listed_lanes()):
             self._counts["messages_restored"] += count
             logger.info("the outbox has %d stored messages for %d readers", count, len(heads))
         return stored.inboxes
@@ -141,6 +182,7 @@ class MessageLog:
         self.context.ages.store()
         for lane in list(self.lanes.values()):
             lane.stop()
+        self.stand_ins.stop()
         for watcher in list(self.watchers):
             watcher.close()
         self.context.admission.admit()
@@ -160,23 +202,33 @@ class MessageLog:
         """Return the lanes of the messages that this node has accepted itself."""
         return [each for each in self.lanes.values() if each.lane not in _FOR_OTHERS]
 
+    def listed_lanes(self) -> list[PeerSender]:
+        """Return the lanes that users see as the outbox."""
+        return [each for each in self.lanes.values() if each.lane != PRECAUTION_LANE]
+
     def is_caught_up(self, peer: PeerId) -> bool:
         """Whether no published message waits for a member."""
         return not any(each.backlog for each in self.lanes_of(peer) if each.lane not in _NOT_PUBLISHED)
 
-    def lane_of_topic(self, peer: PeerId, topic: str, lanes: range, subscribed: frozenset[str]) -> PeerSender:
+    def prefixes_in(self, lane: PeerSender) -> tuple[str, ...]:
+        """Return the prefixes of the topics that a lane has taken on."""
+        stored = self.context.notes.get(_PREFIX_NOTE + lane.key, b"")
+        return tuple(each.decode() for each in stored.split(_PREFIX_SEPARATOR))
+
+    def _busy(self, peer: PeerId, lanes: range) -> dict[str, int]:
+        lines = self.context.admission.lines
+        busy = (each for each in self._by_peer.get(peer, ()) if each.lane in lanes and (each.backlog or each in lines))
+        return {prefix: each.lane for each in busy for prefix in self.prefixes_in(each)}
+
+    def lane_of_topic(self, peer: PeerId, topic: str, lanes: range, prefixes: LanePrefixes) -> PeerSender:
         """Return the one of a member's ``lanes`` that keeps a topic in order; see `choose_lane`."""
-        context = self.context
-        busy = {
-            context.notes.get(_PREFIX_NOTE + each.key, b"").decode(): each.lane
-            for each in self._by_peer.get(peer, ())
-            if each.lane in lanes and (each.backlog or each in context.admission.lines)
-        }
-        prefix, number = choose_lane(topic, lanes, busy, subscribed)
-        chosen = self.lane(peer, number)
-        if prefix not in busy:
-            context.note(_PREFIX_NOTE + chosen.key, prefix.encode() or None)
-        return chosen
+        busy = self._busy(peer, lanes)
+        added, number = choose_lane(topic, lanes, busy, prefixes)
+        lane = self.lane(peer, number)
+        if added:
+            taken_on = [*(prefix for prefix, other in busy.items() if other == number), *added]
+            self.context.note(_PREFIX_NOTE + lane.key, _PREFIX_SEPARATOR.join(each.encode() for each in taken_on))
+        return lane
 
     def _add_lane(self, peer: PeerId, lane: int, numbering: SendWindowRow) -> PeerSender:
         made = PeerSender(self.context, self, peer, lane, numbering)
@@ -210,7 +262,7 @@ class MessageLog:
         and what `LogEntry.write` raises. It is a checkpoint only if it waits.
         """
         limits = self.context.limits
-        if entry.size_bytes > min(limits.delivery_queue_bytes_max, self._bytes_max):
+        if entry.size_bytes > self.bounds.message_bytes_max:
             raise MessageTooLargeError(f"a message of {entry.size_bytes} bytes is larger than the whole outbox")
         if len(self._by_peer) > limits.peers_known_max:
             self._forget_idle()
@@ -227,21 +279,11 @@ class MessageLog:
         """Do `append` unless that would wait or raise."""
         return self.attempt(entry, None) is None and entry.error is None
 
-    @property
-    def has_spare_room(self) -> bool:
-        """Whether the log is far from the bounds of this node's own messages."""
-        used = self._journal.store.used_bytes if self._is_durable else self.context.resident_bytes
-        return used < self._bytes_max * _SPARE_UNTIL
-
-    def is_far_from_bounds(self, lanes: Sequence[PeerSender], size_bytes: int) -> bool:
-        """Whether long-lived messages of this size together need no admission."""
-        context = self.context
-        is_open = self._is_durable and context.nursery is not None and not context.is_draining
-        is_limited = self._limits_all_items or self._limits_all_bytes or bool(context.admission.lines)
-        has_room = self._journal.store.used_bytes + size_bytes < self._bytes_max * _SPARE_UNTIL
-        return (
-            is_open and has_room and not is_limited and all(each.core.next_number < NUMBER_MAX // 2 for each in lanes)
-        )
+    def append_moved(self, entry: LogEntry) -> None:
+        """Do `append` without admission, for a message that leaves another lane."""
+        lanes = entry.lanes()
+        entry.receipts = entry.write(lanes)
+        self.store(entry, lanes, set())
 
     def append_direct(self, entry: SingleEntry) -> bool:
         """Do `append` on disk for a direct message whose turn it is. Returns False near any bound."""
@@ -253,7 +295,7 @@ class MessageLog:
             or lane.tail.items
             or lane.items >= context.limits.delivery_queue_items_max
             or lane.size_bytes + size > context.limits.delivery_queue_bytes_max
-            or self._journal.store.used_bytes + size > self._bytes_max * _SKIPPED_FROM
+            or self._journal.store.used_bytes + size > self.bounds.unchecked_bytes
             or core.next_number > NUMBER_MAX
         ):
             return False
@@ -287,22 +329,15 @@ class MessageLog:
                 "this node no longer accepts messages: it is stopping, or has left the realm"
             )
             return None
-        lanes, lines, skipped = entry.lanes(), context.admission.lines, set[PeerSender]()
-        used = self._journal.store.used_bytes if self._is_durable else context.resident_bytes
-        part = (used + entry.size_bytes) / self._bytes_max
+        lanes, skipped = entry.lanes(), set[PeerSender]()
+        if self.bounds.is_short_of_space:
+            self.short_of_space.wake_all()
         for lane in lanes:
-            is_full = self.is_full(lane, entry.name, entry.size_bytes, math.inf if entry.is_long_lived else entry.ttl_s)
-            if entry.is_expendable:
-                if is_full or part > _ABSENT_UNTIL or lane.size_bytes + lane.tail.size_bytes > _LAGGING_BYTES:
-                    skipped.add(lane)
-            elif (is_full or part > _SKIPPED_FROM) and entry.may_skip(lane):
+            verdict = self.bounds.admit(entry, lane, is_in_line=first_of is not None)
+            if verdict == "wait":
+                return lane
+            if verdict == "skip":
                 skipped.add(lane)
-            elif is_full or (first_of is None and lane in lines):
-                return lane
-            elif part > _ABSENT_UNTIL and not self._may_use_reserve(lane, entry.name, part):
-                context.admission.admit_soon(trio.current_time() + _RECHECK_S)
-                context.due.schedule(context.admission)
-                return lane
         try:
             entry.receipts = entry.write(lanes)
         except (Dep2pError, ValueError) as error:
@@ -311,36 +346,17 @@ class MessageLog:
             self.store(entry, lanes, skipped)
         return None
 
-    def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
-        """An empty lane of a connected member always takes a message, so a full log only slows those that read."""
-        if lane.backlog:
-            return part <= 1 and lane.is_present(name)
-        return part <= 1 or self.is_connected(lane.peer)
-
-    def is_full(self, lane: PeerSender, name: str, size_bytes: int, ttl_s: float) -> bool:
-        """Whether a lane is at its own limits for such a message."""
-        limits, core = self.context.limits, lane.core
-        if core.next_number > NUMBER_MAX and core.is_settled:
-            lane.renew()
-        if core.next_number > NUMBER_MAX or (not self._is_durable and core.is_full):
-            return True
-        if lane.lane >= PROGRAM_LANES.start and self._is_durable:  # these limits are for what this node sends
-            return False
-        is_brief = ttl_s <= limits.delivery_age_max_s
-        # Messages for a missing program leave as much room again for the member's other programs.
-        times = 2 if lane.waiting_for_programs and not lane.is_waiting_for_program(name) else 1
-        if (is_brief or self._limits_all_items) and lane.backlog >= times * limits.delivery_queue_items_max:
-            return True
-        size_bytes += lane.size_bytes + lane.tail.size_bytes
-        return (is_brief or self._limits_all_bytes) and size_bytes > times * limits.delivery_queue_bytes_max
-
     def store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: set[PeerSender]) -> None:
         """Number and write the receipts of an admitted entry, each in its lane."""
         entry.kept = kept = list[tuple[PeerSender, Receipt]]()
         for lane, receipt in zip(lanes, entry.receipts, strict=True):
             if lane not in skipped:
                 lane.reserve(receipt)
+                if entry.is_dispensable(lane):
+                    receipt.flags |= DISPENSABLE
                 kept.append((lane, receipt))
+            elif lane.lane == PRECAUTION_LANE:
+                self.unaddressed.note_missing()
             elif entry.is_expendable:
                 self._counts["messages_dropped_lagging"] += 1
             else:
@@ -375,11 +391,62 @@ class MessageLog:
         self._counts["messages_given_up_absent"] += 1
         self.changed(lane, receipt)
 
+    # Messages that others take over
+
+    async def sweep(
+        self, lane: PeerSender, end: int, choose: Callable[[list[Receipt]], list[Receipt]], after: int = 0
+    ) -> None:
+        """`release` the chosen ones of a lane's messages below a number, once no backfill needs them."""
+        await lane.until_stored(end)
+        while lane.backlog:
+            try:
+                page = [each for each in await lane.read(after) if each.number < end]
+            except StoreError:
+                await trio.sleep(STORE_RETRY_S)
+                continue
+            if not page:
+                return
+            while lane.pins:
+                await lane.came.wait()
+            after = page[-1].number
+            self.release(lane, choose(page))
+            await trio.lowlevel.checkpoint()
+
+    def release(self, lane: PeerSender, receipts: list[Receipt]) -> None:
+        """Remove messages whose copies in other lanes are on disk. That is no loss."""
+        taken = lane.take_out(receipts)
+        for each in taken:
+            self.stand_ins.released(each)
+            if lane.lane == UNASKED_LANE:
+                each.state = DeliveryState.ACKNOWLEDGED
+            else:
+                each.state, each.reason = DeliveryState.FAILED, _PASSED_ON
+            each.ended()
+            self.notify_watchers(each, each.state)
+        if taken and lane.lane != PRECAUTION_LANE:
+            self._counts["messages_acknowledged" if lane.lane == UNASKED_LANE else "messages_passed_on"] += len(taken)
+        if taken and self._is_durable:
+            self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
+        lane.go_on()
+
+    def outlasts_member(self, lane: PeerSender) -> bool:
+        """Whether a lane's messages stay when its member goes, because another capture may take them over."""
+        rights = self.context.gate.rights
+        return lane.lane != MAIN_LANE and rights.removal(rights.own) is None and self.succession.keeps(lane)
+
+    def fail_all(self, lane: PeerSender, reason: str) -> None:
+        """Fail the messages of a member that has gone. Those that are only on disk are counted, and not listed."""
+        if not self.outlasts_member(lane):
+            unlisted = lane.tail.items - len(lane.tail.held) - len(lane.tail.unfilled)
+            if unlisted > 0 and lane.lane not in _FOR_OTHERS:
+                self.context.drops.lose("messages_lost_forgotten", unlisted)
+            lane.drop_all(reason)
+
     # What becomes of messages
 
     def created(self, receipt: Receipt) -> None:
         """Report a message that was accepted."""
-        self._counts["messages_accepted"] += 1
+        self._counts["messages_accepted"] += receipt.lane != PRECAUTION_LANE
         if self.watchers:
             self.notify_watchers(receipt, DeliveryState.CREATED)
 
@@ -395,21 +462,32 @@ class MessageLog:
 
     def changed(self, lane: PeerSender, receipt: Receipt) -> None:
         """Act on a message's new state, other than acknowledged."""
-        state, number = receipt.state, receipt.number
-        if state in ENDS:
-            harmless = _harmless_end(receipt)
+        state = receipt.state
+        if lane.lane == PRECAUTION_LANE:
+            if self._is_durable:
+                self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number])
+        elif state in ENDS:
             if lane.lane in PARCEL_LANES and state is DeliveryState.FAILED:
                 self.parcels().on_failure(lane.peer)
-            self._counts[harmless or _COUNTED[state]] += 1
-            lost = None if receipt.reason == DROPPED or harmless else self._lose(receipt)
             if self._is_durable:
-                lane.core.leave(number)
-                self._journal.remove(self.context.realm_id, lane.key, number, partial(lane.removed, number), lost=lost)
+                lane.core.leave(receipt.number)
+            if receipt.reason == f"rejected: {NOT_CAPTURED}" and not receipt.head and lane.lane not in _FOR_OTHERS:
+                self.succession.take_refused(lane, receipt, partial(self._remove_failed, lane, receipt))
+            else:
+                self._remove_failed(lane, receipt, False)
             receipt.ended()
         elif state is DeliveryState.RETRYING:
             self._counts["messages_retried"] += 1
         if self.watchers:
             self.notify_watchers(receipt, state)
+
+    def _remove_failed(self, lane: PeerSender, receipt: Receipt, is_passed_on: bool) -> None:
+        harmless = "messages_passed_on" if is_passed_on else _harmless_end(receipt)
+        self._counts[harmless or _COUNTED[receipt.state]] += 1
+        lost = None if receipt.reason == DROPPED or harmless else self._lose(receipt)
+        if self._is_durable:
+            removed = partial(lane.removed, receipt.number)
+            self._journal.remove(self.context.realm_id, lane.key, receipt.number, removed, lost=lost)
 
     def _lose(self, message: Receipt) -> LostMessage:
         """Keep a message that failed or expired, and report it."""
@@ -418,6 +496,10 @@ class MessageLog:
         expiry_s = message.created_s + (message.ttl_s or self.policy.age_max_s)
         if message.state is DeliveryState.EXPIRED and expiry_s <= self.context.ages.started_s:
             message.reason = EXPIRED_WHILE_OFF
+        if message.lane == UNASKED_LANE:
+            self.unaddressed.lost(message)
+        elif message.topic and not (message.was_refused or message.reason == NOT_TAKEN):
+            self.context.gaps.add(message.peer, message.topic)
         lost = LostMessage(
             peer=message.peer,
             number=message.lane * LANE_SPAN + message.number,
@@ -433,12 +515,6 @@ class MessageLog:
             reason=message.reason,
             may_have_been_taken=message.may_have_been_taken,
         )
-        if message.lane == UNASKED_LANE:
-            with suppress(ProtocolError):  # the store has damaged it
-                served = decode_topic_record(message.body).served or ()
-                self.context.gaps.add_unasked(message.topic, list(dict.fromkeys([message.peer, *map(PeerId, served)])))
-        elif message.topic and not (message.was_refused or message.reason == NOT_TAKEN):
-            self.context.gaps.add(message.peer, message.topic)
         self.lost.add(lost)
         self._lost_unsaid += 1
         if not self._lost_lines.take(trio.current_time()):
@@ -484,11 +560,14 @@ def _harmless_end(message: Receipt) -> str:
     return "messages_left_to_repair" if message.is_spare else ""
 
 
-def _restore_lane(lane: PeerSender, head: list[Receipt], epoch_end: int, count: int, last: int) -> None:
-    head = [each for each in head if each.number < head[0].number + REACH]
+def _restore_lane(
+    lane: PeerSender, loaded: list[Receipt], epoch_end: int, count: int, last: int, unfilled_from: int
+) -> None:
+    head = [each for each in loaded if each.number < min(loaded[0].number + REACH, unfilled_from)]
     lane.core.restore(head, epoch_end=epoch_end)
     lane.count(len(head), sum(each.size_bytes for each in head))
     lane.last_topic_number = max((each.number for each in head if each.topic), default=0)
-    if head[-1].number < last:
+    first_on_disk = head[-1].number + 1 if head else loaded[0].number
+    if first_on_disk <= last:
         rest, lane.last_topic_number = max(1, count - len(head)), last
-        lane.tail.restore(head[-1].number + 1, last, rest, rest * lane.size_bytes // len(head))
+        lane.tail.restore(first_on_disk, last, rest, rest * sum(each.size_bytes for each in loaded) // len(loaded))

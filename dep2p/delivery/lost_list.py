@@ -15,6 +15,8 @@ from dep2p.protocols.delivery.sender import TOO_OLD
 from dep2p.storage.delivery_store import shelf_of
 
 EXPIRED_WHILE_OFF: Final = f"{TOO_OLD}, which by this machine's clock ended while the node was off"
+_DISK_SHARE: Final = 1 / 16
+"""On a small disk, lost messages must not take the room of new ones."""
 
 
 class LostList:
@@ -42,7 +44,7 @@ class LostList:
 
     def add(self, message: LostMessage) -> None:
         """Keep a message. The caller stores it, in the commit that removes it from its lane."""
-        self._push_out(self._latest.add(message))
+        self._push_out(self._latest.add(message, self._journal.store.capacity_bytes * _DISK_SHARE))
 
     def _push_out(self, messages: list[LostMessage]) -> None:
         self._journal.forget_lost(self._context.realm_id, messages)

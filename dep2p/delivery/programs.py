@@ -10,16 +10,16 @@ import trio
 from msgspec import msgpack
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict
+from dep2p.base.topic_patterns import matches
+from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.log import MessageLog, logger
 from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
 from dep2p.gossipsub.headers import OwnHeader
-from dep2p.gossipsub.patterns import matches
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.gossipsub.topic_types import TopicMessage
-from dep2p.protocols.delivery.lanes import prefixes_of
+from dep2p.protocols.delivery.lanes import LanePrefixes, prefixes_of
+from dep2p.pubsub.logged import GroupChoice
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
 from dep2p.types import PeerId
@@ -82,7 +82,7 @@ class ProgramFilters:
         self._overdue: dict[str, None] = {}
         """The subscriptions of the last run that have not come back in time."""
         self._returning_until_s = self._save_at_s = math.inf
-        self._prefixes: frozenset[str] | None = None
+        self._prefixes: LanePrefixes | None = None
 
     def restore(self) -> None:
         """Expect the subscriptions of the last run."""
@@ -121,10 +121,10 @@ class ProgramFilters:
         since_s = trio.current_time() - SHUTDOWN_S
         return [*self._open, *self._returning, *(name for name, at_s in self._ended.items() if at_s > since_s)]
 
-    def prefixes(self) -> frozenset[str]:
+    def prefixes(self) -> LanePrefixes:
         """Return what separates the subscriptions into lanes."""
         if self._prefixes is None:
-            self._prefixes = prefixes_of([*self._open, *self._returning])
+            self._prefixes = LanePrefixes(prefixes_of([*self._open, *self._returning]))
         return self._prefixes
 
     @property
@@ -251,7 +251,8 @@ class ProgramFeed:
                 self._await(arrival, "here" if has_come else "absent")
                 return True
             origin = self._origins.get(message.id)
-            programs = [one for one in self._logged.programs(message.topic) if one.hears(origin)]
+            subscribed = self._logged.programs(message.topic, with_groups=arrival.groups.is_open)
+            programs = [one for one in subscribed if one.hears(origin)]
             if not programs or arrival.payload is None:
                 return False
             if source in self._stalled and not self._stalled[source].isdisjoint(programs):
@@ -260,12 +261,12 @@ class ProgramFeed:
                 return True
             size = len(arrival.payload) + message.headers.size_bytes
             if any(self._has_room(one, size) for one in programs) and not any(one.holds_publishers for one in programs):
-                payload, sent_to = arrival.payload, arrival.sent_to
+                payload, groups = arrival.payload, arrival.groups
                 if self.may_come_by_gossip(arrival):
                     self._logged.mark_seen(message)
                 self._await(arrival, "here")
                 self._context.counts["topic_messages_delivered_direct"] += 1
-                self._give(message, arrival.author, payload, origin, sent_to)
+                self._give(message, arrival.author, payload, origin, groups)
                 return True
             stuck_s = stuck_s or trio.current_time() + _STUCK_S
             # A hub forwards all topics of all its leaves on one link.
@@ -304,7 +305,7 @@ class ProgramFeed:
         author: PeerId,
         payload: bytes,
         origin: object | None,
-        sent_to: bytes | None,
+        groups: GroupChoice,
         *,
         is_caught_up: bool,
     ) -> None:
@@ -312,7 +313,7 @@ class ProgramFeed:
 
         Its lane then only waits for their verdict. ``is_caught_up``: the lanes to this node are empty.
         """
-        subscribed = self._logged.programs(message.topic)
+        subscribed = self._logged.programs(message.topic, with_groups=groups.is_open)
         programs, size = [one for one in subscribed if one.hears(origin)], len(payload) + message.headers.size_bytes
         if len(programs) < len(subscribed):
             self._origins[message.id] = origin
@@ -321,16 +322,16 @@ class ProgramFeed:
         )
         self._is_behind = not has_room or (self._is_behind and not is_caught_up)
         if not self._is_behind:
-            self._give(message, author, payload, origin, sent_to)
+            self._give(message, author, payload, origin, groups)
 
     def leave_to_lane(self) -> None:
         """Note that a message enters a lane to this node without `offer_early`, so that none overtakes it."""
         self._is_behind = True
 
     def _give(
-        self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None, sent_to: bytes | None
+        self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None, groups: GroupChoice
     ) -> None:
-        chosen, is_own, now = self._logged.chosen(message, origin, sent_to), author == self._own, trio.current_time()
+        chosen, is_own, now = self._logged.chosen(message, origin, groups), author == self._own, trio.current_time()
         self._unread.pop(message.id, None)
         if not chosen:  # another reader of the group has it
             self.handled((message.id,))
@@ -349,11 +350,7 @@ class ProgramFeed:
         self._put(ready, message, author, payload)
 
     def _put(self, chosen: list[Subscription], message: RpcMessage, author: PeerId, payload: bytes) -> None:
-        is_own, now = author == self._own, trio.current_time()
-        at_s, seqno = self._context.clock.unix_us(now) / 1e6, int.from_bytes(message.seqno)
-        made = TopicMessage(
-            message.topic, payload, author, seqno, message.id, None if is_own else author, message.headers, at_s
-        )
+        made = public_message(self._context, message, author, payload)
         for subscription in chosen:
             subscription.put_logged(made, self._dropped)
 
@@ -391,6 +388,7 @@ class ProgramFeed:
 
     def subscriptions_changed(self, name: str, *, has_new: bool) -> None:
         """Act on a subscription that has begun or ended."""
+        self._pubsub.joined.readers_changed()
         if has_new:
             self._report_stored_gaps()
         topic = self._pubsub.topics_by_name.get(name)

@@ -20,6 +20,8 @@ EXPENDABLE: Final = 1 << 8
 """A flag of a record: see `LogEntry.is_expendable`."""
 UNSTORED: Final = 1 << 9
 """A flag of such a record that is only in memory."""
+DISPENSABLE: Final = 1 << 10
+"""A flag of a record: see `LogEntry.is_dispensable`."""
 _STATUSES_MAX: Final = 65_536
 _LEFT: Final = WaitQueue()
 """Replaces the waiting tasks once the node has stopped and keeps the message for its next run."""
@@ -97,6 +99,12 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         """
         state = await self.until_ended()
         raise_unless_acknowledged(state, self.peer, self.reason, may_have_been_taken=self.may_have_been_taken)
+
+
+def copy_of_receipt(original: Receipt, peer: PeerId, lane: int, body: bytes) -> Receipt:
+    """Return a published message for another lane. It keeps its age."""
+    topic, ttl_s = original.topic, original.ttl_s
+    return Receipt(b"", 0, body, original.created_s, ttl_s=ttl_s, peer=peer, name=topic, topic=topic, lane=lane)
 
 
 class TopicPublish(BaseTopicPublish[Receipt]):

@@ -12,11 +12,11 @@ import trio
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.handler_path import handler_failures
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.topic_patterns import matches
 from dep2p.delivery.arrival import Arrival, ArrivalReader, TopicVerdict, message_of_record
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.signatures import SignedRecords
 from dep2p.errors import Dep2pError, HandlerError, ProtocolError, SealedContentError, StreamClosedError
-from dep2p.gossipsub.patterns import matches
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.messaging.worker_pool import restore_context

@@ -6,7 +6,7 @@ from dep2p.delivery.arrival import ArrivalReader
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receive_link import ReceiveLink, Wanted
 from dep2p.host.interface import ByteStream
-from dep2p.protocols.delivery.lanes import LANES_MAX, lane_key, split_key
+from dep2p.protocols.delivery.lanes import LINKS_MAX, lane_key, split_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.wire.payload import PayloadReader
 from dep2p.realm.links.pull_link import SessionLink
@@ -48,7 +48,7 @@ class DeliveryInbound:
     async def _serve(self, stream: ByteStream) -> None:
         context, peer = self._context, stream.connection.peer
         links = self._receiving.setdefault(peer, [])
-        if len(links) >= LANES_MAX + _LINKS_PER_LANE_MAX:
+        if len(links) >= LINKS_MAX + _LINKS_PER_LANE_MAX:
             context.counts["links_refused_per_peer_max"] += 1
             stream.reset()
             return

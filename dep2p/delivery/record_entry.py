@@ -6,8 +6,8 @@ from typing import Final
 import trio
 
 from dep2p.delivery.entry import LogEntry
-from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import LaneUploads, PeerSender
+from dep2p.delivery.receipts import Receipt, copy_of_receipt
+from dep2p.delivery.sender import PeerSender
 from dep2p.protocols.delivery.records import TopicRecord, encode_topic_record
 from dep2p.pubsub.logged import mark_of
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
@@ -37,7 +37,6 @@ class RecordEntry(LogEntry):
         record: TopicRecord,
         ttl_s: float,
         lanes_of: Callable[[str], list[PeerSender]],
-        uploads: LaneUploads | None = None,
     ) -> None:
         self.name: str = record.topic
         self.ttl_s = ttl_s
@@ -45,7 +44,6 @@ class RecordEntry(LogEntry):
         self._record = record
         self.is_long_lived = True
         self._lanes_of = lanes_of
-        self._uploads = uploads
 
     def lanes(self) -> list[PeerSender]:
         return self._lanes_of(self.name)
@@ -54,5 +52,23 @@ class RecordEntry(LogEntry):
         return bool(lane.backlog) and lane.is_gone(self.name, is_known_down=False)
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
-        self._record.run = b"" if self._uploads is None else self._uploads.run_for(lanes)
+        self._record.run = b""
         return record_receipts(self._record, self.ttl_s, lanes)
+
+
+class MovedEntry(LogEntry):
+    """A message that leaves its lane for another. It takes no new room, so it needs no admission."""
+
+    def __init__(self, original: Receipt, record: TopicRecord, target: PeerSender) -> None:
+        self.original = original
+        self._record = record
+        self._target = target
+
+    def lanes(self) -> list[PeerSender]:
+        return [self._target]
+
+    def may_skip(self, lane: PeerSender) -> bool:
+        return False
+
+    def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        return [copy_of_receipt(self.original, self._target.peer, self._target.lane, encode_topic_record(self._record))]

@@ -3,6 +3,7 @@
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import Final, Protocol
 
 import trio
@@ -16,7 +17,7 @@ from dep2p.delivery.receipts import UNSTORED, Receipt
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, SLOW_LANES, UNASKED_LANE, lane_key
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, has_link, lane_key
 from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -42,6 +43,7 @@ _BATCH_ITEMS: Final = 64
 """The most messages in one write."""
 _WINDOW_BYTES: Final = 1 << 20
 """The memory that a lane with a link may always use."""
+READ_BYTES: Final = 131_072
 _WAITING_ITEMS_MAX: Final = 16_384
 """How many messages that wait for a program the others of their lane can pass."""
 _PASSED_OVER: Final = f"no program there accepted it, while {REACH:,} later messages were sent"
@@ -104,6 +106,8 @@ class LaneOwner(Protocol):
     uploads: LaneUploads | None
     parcels: Callable[[], HeldParcels]
 
+    def outlasts_member(self, lane: "PeerSender") -> bool: ...
+    def fail_all(self, lane: "PeerSender", reason: str) -> None: ...
     def created(self, receipt: Receipt) -> None: ...
     def changed(self, lane: "PeerSender", receipt: Receipt) -> None: ...
     def acknowledged(self, lane: "PeerSender", receipts: list[Receipt]) -> None: ...
@@ -133,7 +137,7 @@ class PeerSender:
         self.last_topic_number: int = 0
         """No published message in the lane has a higher number."""
         self._owner = owner
-        self._uploads = None if peer == context.gate.rights.own else owner.uploads
+        self._uploads = owner.uploads if peer != context.gate.rights.own and has_link(lane) else None
         self.is_forwarded: bool = False
         """Whether this leaf's hub serves the reader now."""
         self._unexpired_until_s = -_NEVER
@@ -141,7 +145,14 @@ class PeerSender:
         self._is_durable = context.journal.is_durable
         self._is_paging = False
         self.came: WaitQueue = WaitQueue()
-        """Woken after each page, and in the lane without a link by each message."""
+        """Woken after each page, each commit of a message, and the last pin."""
+        self.pins: int = 0
+        """How many backfills copy from this lane."""
+        self._after_pins: list[Callable[[], None]] = []
+        self.is_paused: bool = False
+        """Whether it opens no link until `resume`."""
+        self.idle_at_s: float = -_NEVER
+        """When the receiver last said that it has reported all results."""
         self._used_until = 0
         self._reach = 0
         self.link: SessionLink | None = None
@@ -194,11 +205,14 @@ class PeerSender:
         """Undo `reserve`."""
         self.core.release(receipt.number)
         self.count(-1, -receipt.size_bytes)
+        self.came.wake_all()
         self._context.admission.admit()
 
     def add(self, receipt: Receipt) -> None:
         """Accept a message: it goes out with other waiting ones."""
         self._owner.created(receipt)
+        if self.came.tasks:
+            self.came.wake_all()
         if self._context.nursery is None:
             receipt.left()
         if not self._is_durable or (not self.tail.items and self._has_room(1, receipt.number)):
@@ -221,7 +235,7 @@ class PeerSender:
         if (held := self.tail.held.get(number)) is not None:
             self.tail.end(held, DeliveryState.FAILED, reason)
         was_there = held is not None or self.core.drop(number, reason)
-        self._go_on()
+        self.go_on()
         return was_there
 
     def finish(self, receipts: list[Receipt]) -> None:
@@ -232,12 +246,30 @@ class PeerSender:
         if self.link is None:
             self.core.unsent.clear()  # a link begins with all that is unsettled
         self._acknowledged(receipts)
-        self._go_on()
+        self.go_on()
+
+    def drop_read(self, receipt: Receipt, reason: str) -> None:
+        """Fail a message that `read` has returned, unless it has ended."""
+        if not self.core.drop(receipt.number, reason):
+            self.tail.end(receipt, DeliveryState.FAILED, reason)
+
+    def take_out(self, receipts: list[Receipt]) -> list[Receipt]:
+        """Remove messages that `read` has returned, without reporting it. Returns those that had not ended."""
+        taken: list[Receipt] = []
+        for each in receipts:
+            if (found := self.core.unsettled.pop(each.number, None)) is not None:
+                self.count(-1, -found.size_bytes)
+                taken.append(found)
+            elif self.tail.take_out(each):
+                taken.append(each)
+        if self.link is None:
+            self.core.unsent.clear()
+        return taken
 
     def drop_all(self, reason: str) -> int:
         """Fail all messages; return how many."""
         dropped = self.tail.clear(reason) + sum(self.core.drop(number, reason) for number in list(self.core.unsettled))
-        self._go_on()
+        self.go_on()
         return dropped
 
     async def flush(self) -> None:
@@ -276,11 +308,43 @@ class PeerSender:
             self.waiting_for_programs = 0
         self._owner.acknowledged(self, receipts)
 
-    def _go_on(self) -> None:
-        """Act on messages that have ended."""
+    def go_on(self) -> None:
+        """Act on messages that have ended, or that a backfill has stored."""
         self.leave_old_epoch()
         self._page_if_needed()
         self._context.admission.admit()
+
+    # Reading without sending
+
+    async def read(self, after: int, items_max: int = PAGE_ITEMS) -> list[Receipt]:
+        """Return the next messages, also of those that are only on disk. Raises StoreError."""
+        later = list(takewhile(lambda each: each.number > after, reversed(self.core.unsettled.values())))
+        page, size = later[::-1][:items_max], 0
+        for at, each in enumerate(page):
+            if (size := size + len(each.body)) > READ_BYTES:
+                return page[: at or 1]
+        return page or await self.tail.peek(after + 1, items_max, READ_BYTES)
+
+    async def until_stored(self, end: int) -> None:
+        """Wait until `read` finds all messages with lower numbers."""
+        while self.core.is_storing(end) or any(each < end for each in self.tail.unfilled.values()):
+            await self.came.wait()
+
+    def when_unpinned(self, action: Callable[[], None]) -> None:
+        """Do something once no backfill needs the stored messages."""
+        if self.pins:
+            self._after_pins.append(action)
+        else:
+            action()
+
+    def unpin(self) -> None:
+        """Note the end of a backfill from this lane."""
+        self.pins -= 1
+        if not self.pins:
+            actions, self._after_pins = self._after_pins, []
+            for each in actions:
+                each()
+            self.came.wake_all()
 
     # Paging
 
@@ -298,7 +362,7 @@ class PeerSender:
 
     def _page_if_needed(self) -> None:
         core = self.core
-        if not self.tail.items or self._is_paging:
+        if not self.tail.is_readable or self._is_paging:
             return
         if self.lane and self._has_answered and core.paged_from > core.settled + REACH:
             for each in [each for each in core.unsettled.values() if each.number + REACH <= core.paged_from]:
@@ -325,13 +389,13 @@ class PeerSender:
             self.added()
         self._is_paging = False
         self.came.wake_all()
-        self._go_on()
+        self.go_on()
 
     def removed(self, number: int) -> None:
         """Note that the removal of a failed message is on disk."""
         self.core.left(number)
         if not self.core.is_leaving:
-            self._go_on()
+            self.go_on()
 
     # Sending
 
@@ -363,9 +427,9 @@ class PeerSender:
 
     def resume(self) -> None:
         """Send the messages of an earlier run."""
-        if self.lane == UNASKED_LANE or self.lane in SLOW_LANES:
+        self._page_if_needed()
+        if not has_link(self.lane) or self.is_paused or self._is_orphaned:
             self.core.unsent.clear()
-            self.came.wake_all()
             self._context.due.schedule(self)
         elif self.core.unsettled and not self._is_kept:
             self._is_kept = True
@@ -377,7 +441,7 @@ class PeerSender:
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits, and there is no link."""
-        return self.core.is_settled and self.link is None and not self._is_kept and not self.came
+        return self.core.is_settled and self.link is None and not self._is_kept and not self.came and not self.pins
 
     def peer_came(self) -> None:
         """Try at once: the peer can be reached now."""
@@ -386,12 +450,16 @@ class PeerSender:
         if self._dialing is not None and self._context.gate.verified_connection(self.peer) is not None:
             self._dialing.deadline = min(self._dialing.deadline, trio.current_time() + _LAST_DIAL_S)
 
+    @property
+    def _is_orphaned(self) -> bool:
+        return self._context.gate.rights.removal(self.peer) is not None and self._owner.outlasts_member(self)
+
     def fail_if_removed(self) -> bool:
         """Fail all messages if the receiver or this node was removed, since they would only wait until they expire."""
         rights = self._context.gate.rights
         removal = None if self.peer == rights.own else rights.removal(self.peer)
         if removal is not None:
-            self.drop_all(removal)
+            self._owner.fail_all(self, removal)
             self._link_needed.set()
         return removal is not None
 
@@ -426,6 +494,7 @@ class PeerSender:
         names = Counter(each.name for each in self.core.unsettled.values() if each.number <= received)
         until_s = now + RESTART_S if self._has_results else now
         self._unserved = {name: self._unserved.get(name, until_s) for name in names}
+        self.idle_at_s = now
         self.waiting_for_programs = min(_WAITING_ITEMS_MAX, names.total())
         self._context.admission.admit()  # senders also check whether `RESTART_S` is over
 
@@ -465,7 +534,7 @@ class PeerSender:
     async def _keep_linked(self) -> None:
         failures = 0
         try:
-            while self.core.unsettled:
+            while self.core.unsettled and not self._is_orphaned:
                 if self.fail_if_removed():
                     await trio.lowlevel.checkpoint()
                     continue  # senders that waited for room have added more
@@ -527,7 +596,7 @@ class PeerSender:
         link.start()
         link.pulled.wake()
         context.due.schedule(self)
-        self._go_on()
+        self.go_on()
         await link.run()
         if link.error is not None:
             self.last_error = str(link.error)
@@ -634,7 +703,7 @@ class PeerSender:
             self.core.link_down()
             # If resent, the message would break the next link too, and block later messages until it expires.
             if link.refused_id and self.core.drop(link.refused_id, f"rejected: {error}", is_refused=True):
-                self._go_on()
+                self.go_on()
 
     # Time
 
@@ -668,7 +737,7 @@ class PeerSender:
         self.core.on_deadline(now)
         if now >= self.tail.expiry_s:
             self.tail.expire(now)
-        self._go_on()
+        self.go_on()
         if self.core.has_unsent and self.link is not None:
             self.link.pulled.wake()
         if self._counters["messages_retried"] != before:

@@ -22,13 +22,13 @@ from dep2p.delivery.log import DROPPED, MessageLog
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiver import DeliveryInbound
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.types import DeliveryStats, OutboxItem
+from dep2p.delivery.types import AWAITS_CAPTURE, DeliveryStats, OutboxItem
 from dep2p.errors import StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
 from dep2p.identity import Identity
 from dep2p.messaging.service import Messaging
-from dep2p.protocols.delivery.lanes import LANE_SPAN, UNASKED_LANE
+from dep2p.protocols.delivery.lanes import LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
@@ -61,9 +61,11 @@ def checked_ttl_s(ttl_s: float) -> float:
     return ttl_s
 
 
-def _why_waiting(lane: PeerSender) -> str:
+def _why_waiting(log: MessageLog, lane: PeerSender) -> str:
     if lane.lane == UNASKED_LANE:
-        return "kept until a hub says who else subscribes" + (lane.last_error and f": {lane.last_error}")
+        return "kept until a hub says who else subscribes"
+    if lane.lane != MAIN_LANE and log.succession.is_orphaned(lane):
+        return AWAITS_CAPTURE
     return "" if lane.link is not None else lane.last_error
 
 
@@ -80,6 +82,9 @@ def _body_to_replay(message: LostMessage) -> bytes:
 
 class DeliveryOfTopics(Protocol):
     """The sending end of reliable publishes."""
+
+    def restore(self) -> None:
+        """Load who reads what, after the log and before any lane sends."""
 
     async def publish(
         self,
@@ -132,6 +137,11 @@ class _ReplayEntry(_DirectEntry):
         )
         super().__init__(log, receipt, False)
         self._lost = lost
+
+    def lanes(self) -> list[PeerSender]:
+        if self._receipt.lane == UNASKED_LANE:
+            return [self._log.unaddressed.lane_for_replay(self._receipt.topic)]
+        return super().lanes()
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         self._receipt.created_s = trio.current_time()  # it may have waited for room
@@ -210,7 +220,9 @@ class ReliableDelivery:
                 self._takes_now = not self._is_durable
                 try:
                     self.host.set_stream_handler(self.context.protocol, self.inbound.accept)
-                    for sending in self._sending.values():
+                    if self.topics is not None:
+                        self.topics.restore()
+                    for sending in list(self._sending.values()):
                         sending.resume()
                     task_status.started()
                     nursery.start_soon(self._close_idle)
@@ -421,8 +433,14 @@ class ReliableDelivery:
 
     def drop(self, message_id: str | None = None, *, peer: PeerId | None = None) -> int:
         """Drop one message, all messages for a peer, or all messages; they end as failed. Returns how many."""
-        lanes = [each for each in self._sending.values() if peer in (None, each.peer)]
+        lanes = [each for each in self._log.listed_lanes() if peer in (None, each.peer)]
+        if self.topics is not None and peer in (None, self.own_peer):
+            self._log.unaddressed.note_missing()
+            if message_id is None:
+                self._log.lane(self.own_peer, PRECAUTION_LANE).drop_all(DROPPED)
         if message_id is None:
+            if self.topics is not None:
+                self._log.succession.give_up(peer)
             return sum(each.drop_all(DROPPED) for each in lanes)
         named, _, digits = message_id.rpartition(":")
         lane, number = divmod(int(digits[:20]) if digits.isdecimal() else 0, LANE_SPAN)
@@ -502,7 +520,7 @@ class ReliableDelivery:
 
     def outbox(self) -> list[OutboxItem]:
         """List the messages that wait, oldest first for each reader. Of a long backlog, only the start is listed."""
-        sizes = [len(each.core.unsettled) for each in self._sending.values() if each.core.unsettled]
+        sizes = [len(each.core.unsettled) for each in self._log.listed_lanes() if each.core.unsettled]
         most = 2 * max(self._items_max, _LISTED_MIN)
         return self._first_of_each(most if sum(sizes) <= most else max(1, most // len(sizes)))
 
@@ -522,16 +540,16 @@ class ReliableDelivery:
                 size_bytes=_payload_bytes(message),
                 tries=message.tries,
                 age_s=now - message.created_s,
-                last_error=_why_waiting(lane),
+                last_error=_why_waiting(self._log, lane),
                 backlog=lane.backlog - at,
             )
-            for lane in self._sending.values()
+            for lane in self._log.listed_lanes()
             for at, message in enumerate(islice(lane.core.unsettled.values(), count))
         ]
 
     def stats(self) -> DeliveryStats:
         """Return counts of this moment."""
-        sendings = self._sending.values()
+        sendings = self._log.listed_lanes()
         return DeliveryStats(
             self._journal.is_durable,
             sum(each.backlog for each in sendings),

@@ -50,14 +50,14 @@ class SlowPrograms:
             used = {each.lane for each in self._lanes.values()}
             if (
                 free := next((each for each in SLOW_LANES if each not in used), None)
-            ) is None or not log.has_spare_room:
+            ) is None or not log.bounds.has_spare_room:
                 return False
             lane = self._lanes[subscription] = log.lane(self._context.gate.rights.own, free)
             self._context.start(partial(self._feed, subscription, lane))
         record = TopicRecord(message.topic, message.seqno, message.headers.encoded, message.data, author=author)
         entry = _SlowEntry(record, TTL_MAX_S, lambda _topic: [lane])
         entry.on_refused = partial(self._miss, subscription, message.id)
-        if not (log.has_spare_room and log.try_append(entry) and entry.kept):
+        if not (log.bounds.has_spare_room and log.try_append(entry) and entry.kept):
             entry.on_refused()
         return True
 

@@ -48,7 +48,7 @@ class SpareCopies:
         if (
             not spare
             or not self._is_reachable(peer)
-            or log.is_full(log.lane(peer, spare[-1].lane), "", size_bytes, 0.0)
+            or log.bounds.is_full(log.lane(peer, spare[-1].lane), "", size_bytes, 0.0)
         ):
             for each in self._spare.pop(peer, ()):
                 if not each.has_ended:

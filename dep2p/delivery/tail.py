@@ -51,6 +51,8 @@ class DiskTail:
         self.held: WeakValueDictionary[int, Receipt] = WeakValueDictionary()
         self.expiry_s: float = math.inf
         """When a held receipt may expire. Other messages expire when they are read."""
+        self.unfilled: dict[int, int] = {}
+        """The next number of each backfill, by the end of its numbers. Nothing from the lowest one on is read."""
         self._last = 0
         self._gone: set[int] = set()
         """Messages that have ended here. A page may be read before their removal is written."""
@@ -65,11 +67,50 @@ class DiskTail:
         core.release(number)
         if number != self._last + 1 and (self.items or number > core.settled + REACH):
             self._context.note(SPARSE_NOTE + self._key, b"")
-        core.paged_from, self._last = min(core.paged_from, number), number
+        core.paged_from, self._last = min(core.paged_from, number), max(self._last, number) if self.items else number
+        self._hold(receipt)
+
+    def _hold(self, receipt: Receipt) -> None:
         self.items += 1
         self.size_bytes += receipt.size_bytes
-        self.held[number] = receipt
+        self.held[receipt.number] = receipt
         self.expiry_s = min(self.expiry_s, self._expiry_of(receipt))
+
+    def set_aside(self, count: int) -> range:
+        """Return the lane's next numbers for a backfill. New messages follow them."""
+        numbers = range(self._core.next_number, self._core.next_number + count)
+        self.await_filling(numbers)
+        return numbers
+
+    def await_filling(self, numbers: range) -> None:
+        """Read nothing from these numbers on before it is filled. Until `end_filling` they count as one message."""
+        core = self._core
+        self._last = max(self._last if self.items else 0, numbers.stop - 1)
+        core.next_number, core.paged_from = max(core.next_number, numbers.stop), min(core.paged_from, numbers.start)
+        self.unfilled[numbers.stop] = numbers.start
+        self.items += 1
+        self._context.note(SPARSE_NOTE + self._key, b"")
+
+    def fill(self, end: int, receipts: list[Receipt]) -> None:
+        """Count the next messages of a backfill, which are on disk now."""
+        assert self.unfilled[end] == receipts[0].number
+        self.unfilled[end] = receipts[-1].number + 1
+        for each in receipts:
+            self._hold(each)
+
+    def end_filling(self, end: int) -> None:
+        """Leave the remaining numbers of a backfill unused."""
+        if self.unfilled.pop(end, None) is not None:
+            self._took(1, 0)
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether `read` has work to do."""
+        return bool(self.items) and (not self.unfilled or self._core.paged_from < self._end)
+
+    @property
+    def _end(self) -> int:
+        return min(self.unfilled.values(), default=self._last + 1)
 
     def _expiry_of(self, receipt: Receipt) -> float:
         return receipt.created_s + (receipt.ttl_s or self._context.limits.delivery_age_max_s)
@@ -77,7 +118,7 @@ class DiskTail:
     async def read(self, bytes_max: int) -> list[Receipt]:
         """Take out the next messages. The caller must give them to the window in this step. Raises StoreError."""
         context, core = self._context, self._core
-        numbers = range(core.paged_from, self._last + 1)
+        numbers = range(core.paged_from, self._end)
         rows = await context.journal.read(context.realm_id, self._key, numbers, PAGE_ITEMS, bytes_max)
         if core.paged_from != numbers.start:  # it was cleared meanwhile
             return []
@@ -91,14 +132,14 @@ class DiskTail:
                 page.append(self.held.pop(each.number, each))
             self._gone.discard(each.number)
         self._took(len(page), sum(each.size_bytes for each in page))
-        if core.paged_from > self._last:
+        if core.paged_from > self._last and not self.unfilled:
             self._end_all("the outbox was damaged: see `dep2p losses`")
         return page
 
     async def peek(self, first: int, items_max: int, bytes_max: int) -> list[Receipt]:
         """Return the messages from a number on, and keep them. Raises StoreError."""
         context, page = self._context, list[Receipt]()
-        numbers = range(max(first, self._core.paged_from), self._last + 1)
+        numbers = range(max(first, self._core.paged_from), self._end)
         while numbers and not page:
             rows = await context.journal.read(context.realm_id, self._key, numbers, items_max, bytes_max)
             found = stored_receipts(context, self._key, (each for each in rows if each.number not in self._gone))
@@ -110,14 +151,21 @@ class DiskTail:
         """Until `read` has seen the end, the tail does not count as empty: damage can make a count wrong."""
         self.items, self.size_bytes = max(1, self.items - items), max(0, self.size_bytes - size_bytes)
 
-    def end(self, receipt: Receipt, state: DeliveryState, reason: str) -> None:
-        """End a message that is `held`."""
-        del self.held[receipt.number]
+    def take_out(self, receipt: Receipt) -> bool:
+        """Count a message no more that is `held` or was peeked. Returns False if it has left already."""
+        if not self._core.paged_from <= receipt.number <= self._last or receipt.number in self._gone:
+            return False
+        self.held.pop(receipt.number, None)
         self._gone.add(receipt.number)
         self._context.note(SPARSE_NOTE + self._key, b"")
         self._took(1, receipt.size_bytes)
-        receipt.state, receipt.reason = state, reason
-        self._on_ended(receipt)
+        return True
+
+    def end(self, receipt: Receipt, state: DeliveryState, reason: str) -> None:
+        """End such a message."""
+        if self.take_out(receipt) or self.held.pop(receipt.number, None) is not None:
+            receipt.state, receipt.reason = state, reason
+            self._on_ended(receipt)
 
     def expire(self, now: float) -> None:
         """End the held messages that are too old."""
@@ -127,11 +175,12 @@ class DiskTail:
 
     def clear(self, reason: str) -> int:
         """Remove all messages without reading them, and return how many they were."""
-        context, core, first, items = self._context, self._core, self._core.paged_from, self.items
-        if items:
+        context, core, first, items = self._context, self._core, self._core.paged_from, self.items - len(self.unfilled)
+        if self.items:
             core.leave(first)
             context.journal.clear(context.realm_id, self._key, first, self._last, lambda: core.left(first))
             context.counts["messages_failed"] += max(0, items - len(self.held))
+            self.unfilled.clear()
             self._end_all(reason)
         return items
 

@@ -1,12 +1,13 @@
 """A new published message on its way into the log."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct, structs
 
 from dep2p.delivery.audience import Audience, ReaderLanes
+from dep2p.delivery.audience_finder import AudienceFinder
 from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
@@ -14,18 +15,22 @@ from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.record_entry import record_receipts
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import MessageTooLargeError, StoreError
-from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.topic_types import PublishResult
-from dep2p.protocols.delivery.lanes import UNASKED_LANE
-from dep2p.protocols.delivery.records import TopicRecord
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, TOPIC_LANES
+from dep2p.protocols.delivery.records import NO_GROUP, TopicRecord
 from dep2p.pubsub.capture.service import Captures
-from dep2p.pubsub.logged import with_marks
+from dep2p.pubsub.logged import GroupChoice, with_marks
 from dep2p.pubsub.service import PubSub
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.types import PeerId
 
 _SIGNED_OVERHEAD_BYTES: Final = 512
 """Bytes that the signature, its proof and a seal add to a message in a capture."""
+
+
+def _is_of_reader(lane: PeerSender) -> bool:
+    return lane.lane == CLIENT_LANE or lane.lane in TOPIC_LANES
 
 
 class PublisherParts(Struct, frozen=True):
@@ -37,6 +42,7 @@ class PublisherParts(Struct, frozen=True):
     captures: Captures
     lanes: ReaderLanes
     programs: ProgramFeed
+    finder: AudienceFinder
 
 
 class TopicEntry(LogEntry):
@@ -47,6 +53,8 @@ class TopicEntry(LogEntry):
     """The payload without a seal."""
     is_gossiped: bool = False
     origin: object | None = None
+    readdress: Callable[[], Audience] | None = None
+    """Finds the audience again. A reader that is learnt while the message waits gets it by no backfill."""
 
     def __init__(
         self, parts: PublisherParts, audience: Audience, topic: str, data: bytes, headers: MessageHeaders, ttl_s: float
@@ -55,21 +63,35 @@ class TopicEntry(LogEntry):
         self.size_bytes: int = len(data) + headers.size_bytes + OVERHEAD_BYTES
         self.ttl_s = ttl_s
         self._parts = parts
-        self._audience = audience
+        self.audience = audience
         self.is_from_client: bool = audience.is_from_client
         self.is_long_lived: bool = audience.is_from_client
         self._data = data
         self._headers = headers
 
     def lanes(self) -> list[PeerSender]:
-        audience, lane = self._audience, self._parts.lanes.lane
-        found = [lane(peer, self.name, audience.is_from_client) for peer in audience.readers]
-        return found if audience.served is None else [*found, self._parts.log.lane(self._parts.own, UNASKED_LANE)]
+        """Return the lanes of the readers, then of each group's worker, then of the readers that are not known."""
+        parts = self._parts
+        if self.readdress is not None and self.audience.version != parts.finder.version:
+            self.audience = self.readdress()
+        audience = self.audience
+        found = [parts.lanes.lane(peer, self.name, audience.is_from_client) for peer in audience.readers]
+        found += [parts.lanes.choose_worker(key, workers) for key, workers in audience.groups.items()]
+        if audience.is_provisional:
+            found.append(parts.log.unaddressed.lane_for(self.name))
+        return found
+
+    def is_dispensable(self, lane: PeerSender) -> bool:
+        return lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.plain and _is_of_reader(lane))
+
+    def is_awaited(self, lane: PeerSender) -> bool:
+        return not (lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.unawaited and _is_of_reader(lane)))
 
     def may_skip(self, lane: PeerSender) -> bool:
-        parts, audience, topic = self._parts, self._audience, self.name
+        parts, audience, topic = self._parts, self.audience, self.name
         has_left = lane.is_waiting_for_program(topic) and not (
-            lane.peer in (*audience.capturing, *parts.pubsub.peers(topic))
+            lane.peer in audience.capturing
+            or parts.finder.is_subscribed(lane.peer, topic)
             or (lane.peer == parts.own and parts.pubsub.joined.has_subscription(topic))
         )
         return parts.lanes.may_skip(audience, lane, topic if has_left else "")
@@ -77,43 +99,61 @@ class TopicEntry(LogEntry):
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         if self.refusals:
             raise StoreError(str(self.refusals[0]))
-        parts, audience, topic, logged = self._parts, self._audience, self.name, self._parts.pubsub.logged
+        parts, audience, topic, logged = self._parts, self.audience, self.name, self._parts.pubsub.logged
         headers, is_own_reader = self._signed_headers(lanes), parts.own in audience.readers
-        message, self.result = logged.publish(topic, self._data, headers, self.origin, is_own_reader=is_own_reader)
+        message, self.result = logged.publish(
+            topic, self._data, headers, self.origin, is_own_reader=is_own_reader or parts.own in audience.workers
+        )
         if audience.capturing:
             parts.captures.published(message, audience.patterns)
         sent_to = audience.sent_to
+        # A group that is learnt later gets its jobs by a backfill, so it must not take this copy.
+        has_jobs = bool(audience.groups) or (audience.is_provisional and not audience.has_undeclared)
         if is_own_reader and self.notes:  # QoS 2: if the commit fails, its client sends it again
             parts.programs.leave_to_lane()
         elif is_own_reader:
             parts.programs.offer_early(
-                message, parts.own, self.body, self.origin, sent_to, is_caught_up=parts.log.is_caught_up(parts.own)
+                message,
+                parts.own,
+                self.body,
+                self.origin,
+                GroupChoice(not has_jobs, sent_to),
+                is_caught_up=parts.log.is_caught_up(parts.own),
             )
         record = TopicRecord(
-            topic, message.seqno, headers.encoded, self._data, audience.is_from_client, sent_to=sent_to
+            topic,
+            message.seqno,
+            headers.encoded,
+            self._data,
+            audience.is_from_client,
+            sent_to=sent_to,
+            group=NO_GROUP if has_jobs else None,
         )
         if parts.log.uploads is not None:
             record.run = parts.log.uploads.run_for(lanes)
         receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
-        if audience.served is not None:
-            receipts += record_receipts(structs.replace(record, served=audience.served), self.ttl_s, lanes[-1:])
-        else:
-            parts.log.context.gaps.assign_unasked(topic, audience.readers)
+        for key, lane in zip(audience.groups, lanes[len(audience.readers) :], strict=False):
+            receipts += record_receipts(structs.replace(record, group=key), self.ttl_s, [lane])
+        if audience.is_provisional:
+            receipts += record_receipts(record, self.ttl_s, lanes[-1:])
+        for peer in audience.lapsed:
+            parts.log.context.gaps.add(peer, topic)
         return receipts
 
     def published(self, receipts: list[Receipt]) -> TopicPublish:
         """Return what the publisher gets."""
-        result = (
-            self.result if self.is_gossiped else structs.replace(self.result, sent_to=tuple(self._audience.present))
-        )
-        return TopicPublish(result, receipts, self._audience.wait_for)
+        result, audience = self.result, self.audience
+        if not self.is_gossiped:
+            workers = [each for each in audience.workers if each != self._parts.own and each not in audience.present]
+            result = structs.replace(result, sent_to=(*audience.present, *workers))
+        return TopicPublish(result, receipts, self.audience.wait_for)
 
     def refuse(self, error: Exception) -> None:
         self._parts.pubsub.router_trace.not_accepted(self.result.id, self.name)
         super().refuse(error)
 
     def _signed_headers(self, lanes: Sequence[PeerSender]) -> MessageHeaders:
-        parts, audience, headers = self._parts, self._audience, self._headers
+        parts, audience, headers = self._parts, self.audience, self._headers
         most = parts.pubsub.params.message_bytes_max
         if audience.capturing:
             headers = parts.captures.headers(headers, self.name, audience.patterns, audience.capturing)
@@ -122,6 +162,11 @@ class TopicEntry(LogEntry):
                     f"a reliable publish to a captured topic has {size} bytes with its topic and headers: at most "
                     f"{most - _SIGNED_OVERHEAD_BYTES} are allowed"
                 )
+        elif not audience.is_from_client:  # a client's message has the time among MQTT's fields
+            with suppress(ValueError):
+                dated = message_headers(headers, {**headers.own, OwnHeader.PUBLISHED_US: parts.captures.clock.now_us()})
+                if len(self._data) + dated.size_bytes <= most - _SIGNED_OVERHEAD_BYTES:
+                    headers = dated
         if self.is_gossiped:
             with suppress(ValueError):
                 marked = with_marks(headers, parts.lanes.ignoring_gossip(audience, lanes))

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from msgspec import msgpack, structs
 
+from dep2p.base.topic_patterns import matches
 from dep2p.delivery.arrival import Arrival
+from dep2p.delivery.job_feed import JobFeed
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
 from dep2p.delivery.receive_link import STORE_RETRY_S
@@ -31,8 +33,8 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.gossipsub.absent_subscribers import RETURN_S
-from dep2p.gossipsub.patterns import matches
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, PROGRAM_LANES, split_key
+from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import is_brought_to
@@ -62,7 +64,13 @@ class TopicReceiver:
     """The receiving end of reliable publishes in one realm."""
 
     def __init__(
-        self, log: MessageLog, pubsub: PubSub, membership: Membership, captures: Captures, programs: ProgramFeed
+        self,
+        log: MessageLog,
+        pubsub: PubSub,
+        membership: Membership,
+        captures: Captures,
+        programs: ProgramFeed,
+        jobs: JobFeed,
     ) -> None:
         self.broker: BrokerReader | None = None
         self._log = log
@@ -74,6 +82,7 @@ class TopicReceiver:
         self._router_trace = pubsub.router_trace
         self._captures = captures
         self._programs = programs
+        self._jobs = jobs
         self._rights = log.context.gate.rights
         self._mark = mark_of(self._rights.own)
         self._broker_due_s = trio.current_time() + RETURN_S
@@ -86,14 +95,18 @@ class TopicReceiver:
         if names is not None:
             self._context.note(_BROKER_NOTE, msgpack.encode(names) if names else None)
 
+    def broker_names(self) -> list[str]:
+        """Return the topics and patterns that the broker has last read."""
+        return msgpack.decode(self._context.notes.get(_BROKER_NOTE, b"\x90"), type=list[str])
+
     def is_broker_expected(self, topic: str) -> bool:
         """Whether a broker that reads the topic has yet to start."""
-        if self.broker is not None or (names := self._context.notes.get(_BROKER_NOTE)) is None:
+        if self.broker is not None or _BROKER_NOTE not in self._context.notes:
             return False
         if trio.current_time() >= self._broker_due_s:  # its listener was turned off
             self._context.note(_BROKER_NOTE, None)
             return False
-        return any(matches(name, topic) for name in msgpack.decode(names, type=list[str]))
+        return any(matches(name, topic) for name in self.broker_names())
 
     async def receive(self, arrivals: list[Arrival]) -> None:
         """Take the next messages of one link. Raises ProtocolError."""
@@ -116,14 +129,18 @@ class TopicReceiver:
     async def _deliver(self, arrivals: list[Arrival]) -> None:
         source = arrivals[0].source
         arrivals = [each for each in arrivals if await self._admit(each)]
-        new = [each for each in arrivals if not each.is_for_programs]
+        new = [each for each in arrivals if not (each.is_for_programs or each.job_of)]
         while not (source.is_over or await self._keep(new)):  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
         later: list[Arrival] = []
         for each in arrivals:
             if source.is_over:
                 return
-            if (
+            if each.job_of:
+                await self._jobs.offer(each, each.job_of)
+            elif each.purpose is CopyPurpose.ONLY_CAPTURES:
+                source.settle(each, "kept" if each.is_kept else "rejected", each.refusal)
+            elif (
                 each.is_kept
                 and self._programs.is_unused
                 and not (each.refusal or self._programs.may_come_by_gossip(each))
@@ -227,10 +244,17 @@ class TopicReceiver:
 
     def _is_for_broker(self, arrival: Arrival) -> bool:
         programs = self._programs
+        if arrival.purpose is CopyPurpose.ONLY_CAPTURES:
+            return False
         return arrival.payload is not None and not (programs.may_come_by_gossip(arrival) and programs.has_come(arrival))
 
     async def _capture(self, arrivals: list[Arrival]) -> bool:
         captured = {topic for topic in {each.message.topic for each in arrivals} if self._captures.captures_here(topic)}
+        for each in arrivals:
+            if each.message.topic not in captured and self._is_due_at_capture(each):
+                if any(matches(one.pattern, each.message.topic) for one in self._captures.own_captures()):
+                    return False  # its queue is there, and has yet to start
+                each.refusal = NOT_CAPTURED
         signed = [each for each in arrivals if each.message.topic in captured and await self._prove(each)]
         if not signed:
             return True
@@ -244,6 +268,9 @@ class TopicReceiver:
                 each.refusal = f"it was not captured: {error}"
                 self._router_trace.not_captured("a capturing queue", [each.message])
         return True
+
+    def _is_due_at_capture(self, arrival: Arrival) -> bool:
+        return arrival.purpose is not CopyPurpose.READERS or is_brought_to(arrival.message.headers, self._mark)
 
     async def _prove(self, arrival: Arrival) -> bool:
         """Check the signature that a capture keeps, and return whether the message has one. Raises ProtocolError."""
@@ -268,11 +295,12 @@ class TopicReceiver:
         That is only for what MQTT clients publish: a receipt means that a program has handled the message.
         """
         topic, programs = arrival.message.topic, self._programs
+        subscribed = self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open)
         is_late = programs.filters.is_overdue(topic) and programs.filters.was_read(topic)
         return (
             arrival.is_from_client
             and not arrival.is_for_programs
-            and (bool(self._pubsub.logged.programs(topic)) or programs.filters.is_returning(topic) or is_late)
+            and (bool(subscribed) or programs.filters.is_returning(topic) or is_late)
             and (self._context.journal.is_durable or self.broker is not None)
             and not programs.has_come(arrival)
         )
@@ -288,7 +316,7 @@ class TopicReceiver:
                 await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
                 if entry.kept and each.payload is not None and not self._programs.has_come(each):
                     self._programs.offer_early(
-                        each.message, each.author, each.payload, None, each.sent_to, is_caught_up=is_caught_up
+                        each.message, each.author, each.payload, None, each.groups, is_caught_up=is_caught_up
                     )
                 appended.append((each, entry))
                 if self._programs.may_come_by_gossip(each):
@@ -325,8 +353,6 @@ class TopicReceiver:
             if self._programs.may_come_by_gossip(arrival):
                 self._pubsub.logged.mark_seen(message)
             settle(arrival, "kept")
-        elif is_brought_to(message.headers, self._mark):
-            settle(arrival, "rejected", "no queue there captures the topic now")
         elif self._captures.captures_here(message.topic):
             settle(arrival, "absent")
         elif arrival.departure and not self._programs.filters.was_read(message.topic):

@@ -1,9 +1,13 @@
 """Human-readable views of an outbox."""
 
 from dataclasses import dataclass
+from typing import Final
 
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
+
+AWAITS_CAPTURE: Final = "its capture has ended: it is kept until a member captures its topic"
+"""An `OutboxItem.last_error`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -863,8 +863,11 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
     async def _watch_topic_peers(self, at: TopicChoice) -> AsyncGenerator[AsyncIterator[frozenset[PeerId]], None]:
         from dep2p.node.topic_peer_watch import TopicPeerWatch
 
-        realm = at.realm if at.public else self.membership(at.realm).realm_id  # this node may join another meanwhile
-        yield TopicPeerWatch(lambda: self.topic_peers(at.topic, realm=realm, public=at.public))
+        if at.public:
+            yield TopicPeerWatch(lambda: self.pubsub(at.realm, public=True).peers(at.topic))
+        else:
+            realm = self.membership(at.realm).realm_id  # this node may join another meanwhile
+            yield TopicPeerWatch(lambda: self.services(realm).reliable_topics.parts.finder.reading_now(at.topic))
 
     def topic_peers(self, topic: str, *, realm: RealmChoice = None, public: bool = False) -> TopicPeers:
         """The neighbours that are in a topic, those in the mesh, and their scores.

@@ -1,12 +1,10 @@
-"""Follows the peers of a topic by sampling, so that it agrees with `Node.topic_peers` whatever feeds that."""
+"""Follows the readers of a topic by sampling, because a member's presence can change without an event."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, Self
 
 import trio
 
-from dep2p.api.control.replies import TopicPeers
-from dep2p.errors import TopicNotFoundError
 from dep2p.types import PeerId
 
 _SAMPLE_S: Final = 0.5
@@ -15,7 +13,7 @@ _SAMPLE_S: Final = 0.5
 class TopicPeerWatch:
     """Yields the peers at once, and then whenever they differ. It buffers nothing, so a slow reader cannot lag."""
 
-    def __init__(self, look: Callable[[], TopicPeers]) -> None:
+    def __init__(self, look: Callable[[], Iterable[PeerId]]) -> None:
         """Raises the errors of ``look``, such as NotInRealmError."""
         self._look = look
         self._reported: frozenset[PeerId] | None = None
@@ -32,7 +30,4 @@ class TopicPeerWatch:
         return peers
 
     def _peers(self) -> frozenset[PeerId]:
-        try:
-            return frozenset(self._look().peers)
-        except TopicNotFoundError:
-            return frozenset()
+        return frozenset(self._look())

@@ -32,6 +32,8 @@ class PubSubHubs:
         self.is_hub: bool = False
         self.on_busy: Callable[[Sequence[str]], None] = lambda _names: None
         """Called every few seconds with the topics that have traffic."""
+        self.subscribers: Callable[[str], list[PeerId]] = router.peers
+        """As far as they are known without `watch`."""
         self.mesh_shortfall: Callable[[str], int] = router.mesh_shortfall
         self.gossiping: Callable[[Sequence[str]], list[PeerId]] = router.gossiping
         self._waiting = trio.lowlevel.ParkingLot()

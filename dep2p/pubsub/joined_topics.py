@@ -1,7 +1,7 @@
 """The topics and patterns that this node has joined in one network, and who reads them here."""
 
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Final, Protocol
 
@@ -46,6 +46,8 @@ class JoinedTopics:
         """Which readers of a group get a message; None on the public network."""
         self.outcomes: ProgramOutcomes | None = None
         """None on the public network."""
+        self.on_readers_changed: Callable[[], None] = lambda: None
+        self.readers_version: int = 0
         self.by_name: dict[str, SharedTopic] = {}
         self.recorders: dict[TopicRecorder, str] = {}
         self._topic_bytes_max = topic_bytes_max
@@ -68,6 +70,7 @@ class JoinedTopics:
             self.held_topics += 1
             self._network.topics_changed()
         state.handles += 1
+        self.readers_changed()
         return state
 
     def join_name(self, name: str) -> SharedTopic:
@@ -82,6 +85,7 @@ class JoinedTopics:
             state = self._add(SharedTopic(self, pattern, is_pattern=True))
             self._network.topics_changed()
         state.handles += 1
+        self.readers_changed()
         return state
 
     @contextmanager
@@ -98,6 +102,7 @@ class JoinedTopics:
     def leave(self, state: SharedTopic) -> None:
         """Give up one handle; the last one leaves the topic or pattern."""
         state.handles -= 1
+        self.readers_changed()
         if state.handles == 0 and self.by_name.get(state.name) is state:
             self._network.validation.by_topic.pop(state.name, None)
             self._network.handle(Leave(state.name))
@@ -129,6 +134,11 @@ class JoinedTopics:
         if state.is_pattern:
             self._patterns.remove(pattern_tokens(state.name))
             self._matched.clear()
+
+    def readers_changed(self) -> None:
+        """Note that a handle, a subscription or a capture has begun or ended."""
+        self.readers_version += 1
+        self.on_readers_changed()
 
     def subscription_opened(self, topic: str) -> None:
         """Report that an app reads the topic. Called by subscriptions."""

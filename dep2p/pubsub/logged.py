@@ -10,6 +10,7 @@ from hashlib import sha256
 from typing import Final, Protocol
 
 import trio
+from msgspec import Struct
 
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.router import Router
@@ -24,6 +25,15 @@ from dep2p.types import PeerId, peer_id_bytes
 
 _MARK_BYTES: Final = 6
 MARKS_MAX: Final = 1_024
+
+
+class GroupChoice(Struct, frozen=True, gc=False):
+    """What a copy of a message means to the groups of a node."""
+
+    is_open: bool
+    """Whether they choose their worker themselves. Otherwise each gets a copy of its own from the author."""
+    sent_to: bytes | None
+    """See `TopicRecord.sent_to`."""
 
 
 class LoggingPubSub(Protocol):
@@ -118,20 +128,20 @@ class LoggedTopics:
         marks = headers.own.get(OwnHeader.LOGGED_FOR)
         return isinstance(marks, bytes) and self._mark in marks
 
-    def programs(self, topic: str) -> list[Subscription]:
+    def programs(self, topic: str, *, with_groups: bool = True) -> list[Subscription]:
         """Return the subscriptions of this node's programs to a topic."""
-        return [one for state in self._matching(topic) for one in state.subscriptions if one.is_program]
+        found = [one for state in self._matching(topic) for one in state.subscriptions if one.is_program]
+        return found if with_groups else [one for one in found if one.group is None]
 
-    def chosen(self, message: RpcMessage, origin: object | None, sent_to: bytes | None) -> list[Subscription]:
+    def chosen(self, message: RpcMessage, origin: object | None, groups: GroupChoice) -> list[Subscription]:
         """Return those of the `programs` that get a message: of a group, one in the realm."""
-        return [
-            one
-            for state in self._matching(message.topic)
-            for one in (
-                state.chosen(message.id, self._pubsub.joined.groups, sent_to) if state.groups else state.subscriptions
-            )
-            if one.is_program and one.hears(origin)
-        ]
+        found: list[Subscription] = []
+        for state in self._matching(message.topic):
+            if state.groups and groups.is_open:
+                found += state.chosen(message.id, self._pubsub.joined.groups, groups.sent_to)
+            else:
+                found += [one for one in state.subscriptions if one.group is None]
+        return [one for one in found if one.is_program and one.hears(origin)]
 
     def count(self, message: RpcMessage, author: PeerId | None) -> None:
         """Show a message in the monitor."""

@@ -57,7 +57,7 @@ from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
 
 logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
-_LISTS_OF_READERS: Final = frozenset({OwnHeader.CAPTURED_BY, OwnHeader.LOGGED_FOR})
+_AUTHORS_OWN: Final = frozenset({OwnHeader.CAPTURED_BY, OwnHeader.LOGGED_FOR, OwnHeader.PUBLISHED_US})
 
 
 def params_from(limits: Limits) -> GossipParams:
@@ -401,8 +401,8 @@ class PubSub:
         if isinstance(headers, MessageHeaders) and OwnHeader.RETAIN in headers.own:
             stamp = headers.own[OwnHeader.RETAIN]  # a received message's stamp must not be passed on
             return headers if type(stamp) is int and self.retaining.get(stamp) == [] else message_headers(headers)
-        # A program that republishes a received message's headers must not pass on its author's list of receivers.
-        if isinstance(headers, MessageHeaders) and _LISTS_OF_READERS.isdisjoint(headers.own):
+        # A program that republishes a received message's headers must not pass on its author's receivers or time.
+        if isinstance(headers, MessageHeaders) and _AUTHORS_OWN.isdisjoint(headers.own):
             return headers
         return message_headers(headers, bytes_max=self._limits.headers_bytes_max)
 

@@ -9,6 +9,7 @@ import trio
 from dep2p.api.topics import BaseSubscription
 from dep2p.gossipsub.topic_types import Lagged, OnFull, TopicMessage
 from dep2p.protocols.realm.statement import TopicGroup
+from dep2p.pubsub.job_outcomes import JobOutcomes
 from dep2p.pubsub.unconfirmed import ConfirmationWanted, MessageOutcomes, Unconfirmed
 from dep2p.tracing.event_log import PROGRAM
 
@@ -88,6 +89,7 @@ class Subscription(BaseSubscription):
         if on_full not in ("drop_oldest", "drop_newest", "pause"):
             raise ValueError(f'on_full is {on_full!r}: it must be "drop_oldest", "drop_newest" or "pause"')
         self._owner = owner
+        self._outcomes: MessageOutcomes = owner if group is None else JobOutcomes(owner)
         self.origin = origin
         self.group: TopicGroup | None = group
         """The group whose messages it shares."""
@@ -139,14 +141,14 @@ class Subscription(BaseSubscription):
 
     async def __aexit__(self, kind: object, *_exc: object) -> None:
         if kind is None and (given := self._given.pop(trio.lowlevel.current_task(), None)) is not None:
-            self._owner.message_handled(given.id)  # the loop was left, not broken by an error
+            self._outcomes.message_handled(given.id)  # the loop was left, not broken by an error
             self._finish_batch()
         self.close()
         if self._unconfirmed is not None:
             self._unconfirmed.return_all()
         for item in (*self._given.values(), *self._given_batch, *self._items):
             if isinstance(item, TopicMessage):
-                self._owner.message_returned(item.id)
+                self._outcomes.message_returned(item.id)
         self._given.clear()
         if self.trace is not None:
             for item in self._items:
@@ -156,11 +158,11 @@ class Subscription(BaseSubscription):
 
     async def _reject(self, reason: str) -> None:
         if (given := self._given.pop(trio.lowlevel.current_task(), None)) is not None:
-            self._owner.message_failed(given.id, reason)
+            self._outcomes.message_failed(given.id, reason)
 
     def pass_on(self) -> Unconfirmed:
         """Count messages as handled only when the returned object confirms them. For the daemon, before it iterates."""
-        self._unconfirmed = Unconfirmed(self._owner)
+        self._unconfirmed = Unconfirmed(self._outcomes)
         return self._unconfirmed
 
     def want_confirmation(self, message_id: bytes) -> None:
@@ -218,6 +220,14 @@ class Subscription(BaseSubscription):
     def put_logged(self, message: TopicMessage, on_dropped: Callable[[bytes], None]) -> None:
         """Add a message whose sender waits until it is handled. Called by the router's shell."""
         self._on_dropped = on_dropped
+        if self._unconfirmed is not None:
+            self._unconfirmed.expect(message.id)
+        self.put(message)
+
+    def put_job(self, message: TopicMessage, outcomes: MessageOutcomes) -> None:
+        """Add a job of this subscription's group. Called by the router's shell."""
+        assert isinstance(self._outcomes, JobOutcomes)
+        self._outcomes.jobs[message.id] = outcomes
         if self._unconfirmed is not None:
             self._unconfirmed.expect(message.id)
         self.put(message)
@@ -317,7 +327,9 @@ class Subscription(BaseSubscription):
             self.trace.discarded(message.id, message.topic, "buffer full")
         self.lagged_total += 1
         self._owner.count_lagged(self._on_full)
-        if self._on_dropped is not None:
+        if isinstance(self._outcomes, JobOutcomes) and message.id in self._outcomes.jobs:
+            self._outcomes.message_returned(message.id)
+        elif self._on_dropped is not None:
             self._on_dropped(message.id)
 
     def _resume(self) -> None:
@@ -364,7 +376,7 @@ class Subscription(BaseSubscription):
         if self._given_batch:
             first = self._given.pop(trio.lowlevel.current_task(), None)
             handled, self._given_batch = self._given_batch, []
-            self._owner.message_handled(*[each.id for each in (handled if first is None else (first, *handled))])
+            self._outcomes.message_handled(*[each.id for each in (handled if first is None else (first, *handled))])
 
     async def __anext__(self) -> TopicMessage | Lagged:
         """Return the next item. Cancelling it loses none."""
@@ -373,7 +385,7 @@ class Subscription(BaseSubscription):
         if self._given:
             given = self._given.pop(task, None)
             if given is not None:
-                self._owner.message_handled(given.id)
+                self._outcomes.message_handled(given.id)
         if not self._taken % _ITEMS_PER_STEP or (not self._items and (self._lagged or self._is_over)):
             await trio.lowlevel.checkpoint()
         unconfirmed = self._unconfirmed
@@ -399,7 +411,7 @@ class Subscription(BaseSubscription):
                 unconfirmed.add(item.id)
             else:
                 if len(self._given) >= _TASKS_MAX:  # of tasks that ended without coming back
-                    self._owner.message_returned(self._given.pop(next(iter(self._given))).id)
+                    self._outcomes.message_returned(self._given.pop(next(iter(self._given))).id)
                 self._given[task] = item
             if self._is_pausing and self._stays_half_empty():
                 self._resume()

@@ -140,6 +140,8 @@ class SharedTopic:
         self.groups: dict[TopicGroup, dict[Subscription, None]] = {}
         """The subscriptions of each group, least recently served first."""
         self.is_over: bool = False
+        self.was_read: bool = False
+        """Whether it has had a subscription since it was joined."""
         self.activity: TopicActivity = TopicActivity()
         self.heard: dict[bytes, Heard] = {}
         """What has come from each author, for finding missed messages."""
@@ -155,6 +157,7 @@ class SharedTopic:
     def add(self, subscription: Subscription) -> None:
         """Give the topic's messages to a subscription from now on."""
         self.subscriptions[subscription] = None
+        self.was_read = True
         if subscription.group is not None:
             self.groups.setdefault(subscription.group, {})[subscription] = None
 

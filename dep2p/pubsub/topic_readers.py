@@ -7,7 +7,7 @@ records, and publishers connect to them.
 import math
 import zlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -106,10 +106,10 @@ class _Viewers:
             raise HandlerError(str(denial))
         return b"" if self._pubsub.joined.is_joined_by_program(topic) else _ONLY_VIEWS
 
-    async def among(self, peers: Sequence[PeerId], topic: str) -> set[PeerId]:
+    async def among(self, peers: Sequence[PeerId], topic: str, *, looks_up: bool = True) -> set[PeerId]:
         """Return those of a topic's subscribers that only view it. One that does not answer counts as a reader."""
         membership, found = self._membership, set[PeerId]()
-        if peers and membership.topology.hubs():
+        if looks_up and peers and membership.topology.hubs():
             await membership.look_up(MemberQuery("group", "", VIEWER_NAME))
         announced = membership.announced(VIEWER_NAME).items()
         for peer in dict.fromkeys(peer for name, some in announced if matches(name, topic) for peer in some):
@@ -140,6 +140,8 @@ class TopicReaders:
         self._membership = membership
         self._topology = membership.topology
         self.must_connect: bool = self._topology.is_leaf
+        self.first_contact: Callable[[str], Awaitable[None]] | None = None
+        """Set while the node starts: waits briefly for the subscribers of a topic to become known."""
         self._announced: Mapping[str, Sequence[PeerId]] = {}
         self._patterns: PatternSet[str] = PatternSet()
         self._version = -1
@@ -233,18 +235,20 @@ class TopicReaders:
         viewers = await self._viewers.among(peers, topic)
         return [peer for peer in peers if peer not in viewers or peer in absent]
 
-    def known(self, topic: str, ttl_s: float) -> list[PeerId]:
-        """Do `expected` without asking any member."""
-        absent = self._pubsub.interest.absent_subscribers(topic, trio.current_time(), ttl_s)
-        return self._readers(
-            topic, absent if self._topology.is_leaf else [*filter(self._topology.is_expected_back, absent)]
-        )
+    def present(self, topic: str) -> list[PeerId]:
+        """Return the subscribers that pub/sub or their records show now, without asking any member."""
+        return self._readers(topic, [])
+
+    async def viewers(self, topic: str) -> frozenset[PeerId]:
+        """Return those of `present` that confirm that they only view the topic."""
+        return frozenset(await self._viewers.among(self.present(topic), topic, looks_up=False))
 
     def _readers(self, topic: str, others: list[PeerId]) -> list[PeerId]:
         others += [peer for name in self._routes(topic) for peer in self._announced[name] if self._has_record(peer)]
         if not self._topology.is_leaf:
             others = [peer for peer in others if self._is_member(peer)]
-        return [peer for peer in dict.fromkeys([*self._pubsub.peers(topic), *others]) if self._may_read(peer, topic)]
+        peers = [*self._pubsub.hubs.subscribers(topic), *others]
+        return [peer for peer in dict.fromkeys(peers) if self._may_read(peer, topic)]
 
     def _is_member(self, peer: PeerId) -> bool:
         return self._membership.rights.of(peer) is not None or self._membership.lapsed_rights_of(peer) is not None
@@ -290,6 +294,8 @@ class TopicReaders:
 
     async def connect(self, topic: str) -> None:
         """Connect to the members that name a route of a topic in their records, unless messages reach them anyway."""
+        if self.first_contact is not None:
+            await self.first_contact(topic)
         await self._look_up(topic)
         for name in self._routes(topic):
             candidates = self._candidates(name)
@@ -335,7 +341,7 @@ class TopicReaders:
             for name in filter(has_wildcard, self._announced):
                 with suppress(ValueError):  # a malformed pattern matches nothing
                     self._patterns.add(pattern_tokens(name), name)
-        self.must_connect = self._topology.is_leaf or bool(self._announced)
+        self.must_connect = self._topology.is_leaf or bool(self._announced) or self.first_contact is not None
 
     def _routes(self, topic: str) -> list[str]:
         self._refresh()

@@ -96,6 +96,8 @@ class Topology:
         self._lookups: dict[MemberQuery, _Lookup] = {}
         self._one_verified = trio.Event()
         self._has_ended = False
+        self._reviewed_book = -1
+        self._expects_full_member = False
         self._spares_at = 0.0
         self._created_at = math.inf
         self._started_at = math.inf
@@ -208,6 +210,26 @@ class Topology:
         """Whether a member keeps its identity over restarts, and has neither left nor been forgotten."""
         entry = self._table.book.get(peer)
         return entry is not None and entry.is_lasting
+
+    def has_heard_of(self, peer: PeerId) -> bool:
+        """Whether a record of this member has come, also if it has gone since."""
+        entry = self._table.book.get(peer)
+        return entry is not None and entry.seq > 0
+
+    def has_met_members(self) -> bool:
+        """Whether this node has ever been connected to a member that it remembers."""
+        return any(each.is_met for each in self._table.book)
+
+    def expects_informant(self) -> bool:
+        """Whether some member may know of readers that this node does not. Its own leaves do not."""
+        book = self._table.book
+        if self._reviewed_book != book.version:
+            self._reviewed_book = book.version
+            self._expects_full_member = any(each.is_lasting and not each.is_leaf for each in book)
+        if self.is_leaf or self._expects_full_member:
+            return True
+        named = (*self._seeds, *self.introducers, *self.bootstrap)
+        return any(peer != self._host.peer_id and not self.has_heard_of(peer) for peer in named)
 
     # For Membership
 

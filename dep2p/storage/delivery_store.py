@@ -6,7 +6,9 @@ accepted only when it is on disk. Design: docs/design/messaging.md.
 
 import contextlib
 import itertools
+import math
 import os
+import shutil
 import sqlite3
 import struct
 from collections import Counter
@@ -60,6 +62,11 @@ SPARSE_NOTE: Final = "sparse "
 RELIABLE: Final = "reliable messages"
 OVERHEAD_BYTES: Final = 512
 """The memory of a waiting message besides its head and body."""
+_NOTABLE_BYTES: Final = 2 << 20
+"""Dropping messages from a smaller outbox would not relieve its disk."""
+_UNUSED_BYTES_MAX: Final = 8 << 20
+_REWRITTEN_BYTES_MAX: Final = 32 << 20
+"""Rewriting a file with more in it would delay the next commit too long."""
 _LOST_PAGE_BYTES: Final = 262_144
 _PAGE_BYTES_MIN: Final = 512
 _RANGE: Final = struct.Struct(">II")
@@ -132,6 +139,8 @@ class DeliveryBatch:
     """Small values by (realm, key); None removes one."""
     copies: list[int] = field(default_factory=list[int])
     """How many rows of ``added`` belong to each message; empty if each has one."""
+    may_spend: bool = False
+    """Whether ``added`` may use the reserve of a full disk, because only that lets a backlog leave."""
 
     @property
     def is_empty(self) -> bool:
@@ -187,6 +196,11 @@ class DeliveryStore(Protocol):
         """The space that it took on disk at the last commit."""
         ...
 
+    @property
+    def capacity_bytes(self) -> float:
+        """The space that it could take before the disk is full. Infinite while it takes next to none."""
+        ...
+
     def load(self, realm: str, items_max: int = ..., bytes_max: int = ...) -> StoredDelivery:
         """Return the state of a realm, with so many messages of each lane, and bytes of all. Raises StoreError."""
         ...
@@ -218,6 +232,7 @@ class MemoryDeliveryStore:
     is_durable = False
     location = "memory"
     used_bytes = 0
+    capacity_bytes = math.inf
 
     def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
         """Return no messages."""
@@ -488,6 +503,9 @@ class SqliteDeliveryStore:
         self._db.text_factory = _text
         self._bodies = SharedBodies(self._db)
         self.used_bytes: int = 0
+        self.capacity_bytes: float = math.inf
+        self._unused_bytes = 0
+        self._copies_running = 0
         self._reserve_bytes = reserve_bytes
         try:
             self._prepare()
@@ -532,6 +550,23 @@ class SqliteDeliveryStore:
             self._db.execute(f"pragma {each}").fetchone()[0] for each in ("page_count", "freelist_count", "page_size")
         )
         self.used_bytes = max(0, (pages - free) * size - self._reserve_bytes)
+        self._unused_bytes, self.capacity_bytes = free * size, math.inf
+        if self.used_bytes > _NOTABLE_BYTES:
+            with contextlib.suppress(OSError):
+                self.capacity_bytes = self.used_bytes + self._unused_bytes + shutil.disk_usage(self.path).free
+
+    def _shrink_if_drained(self) -> None:
+        """Give back the space of a backlog that has gone, by rewriting the little that is left.
+
+        With ``auto_vacuum``, each commit would write a further page, and older files could not do it at all.
+        """
+        is_drained = self._unused_bytes > max(_UNUSED_BYTES_MAX, 4 * self.used_bytes)
+        if is_drained and self.used_bytes <= _REWRITTEN_BYTES_MAX and not self._copies_running:
+            with contextlib.suppress(sqlite3.Error, StoreError):  # on a full disk, a later commit tries again
+                self._reserve.uncover()
+                self._db.execute("vacuum")
+                self._measure()
+                self._reserve.shrink_log()
 
     def _drop_damaged(self, table: str) -> None:
         """Report and drop the damaged rows of all realms: the damage may be in the realm's id.
@@ -700,14 +735,20 @@ class SqliteDeliveryStore:
 
     def copy_to(self, target: Path, pause: Callable[[], None]) -> None:
         """Copy the store into an empty file; other calls may run during each ``pause``. Raises StoreError."""
-        copy_in_steps(self._db, target, pause)
+        self._copies_running += 1
+        try:
+            copy_in_steps(self._db, target, pause)
+        finally:
+            self._copies_running -= 1
 
     def commit(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction."""
         self._deletion.check(has_messages=bool(batch.added))
-        if batch.added:
+        may_spend = batch.may_spend or not batch.added
+        if not may_spend:
             self._reserve.fill()
-        self._reserve.with_room(lambda: self._write(batch, "commit"), may_spend=not batch.added)
+        self._reserve.with_room(lambda: self._write(batch, "commit"), may_spend=may_spend)
+        self._shrink_if_drained()
 
     def check(self, batch: DeliveryBatch) -> None:
         """Write the batch in one transaction that is undone."""

@@ -8,23 +8,31 @@ from collections.abc import Iterable, Mapping
 from itertools import takewhile
 from typing import Final
 
+from msgspec import Struct
+
 from dep2p.types import PeerId
 
 MAIN_LANE: Final = 0
-"""Messages to handlers, and everything for a member that is not known to have lanes."""
+"""Messages to handlers and queues."""
 CLIENT_LANE: Final = 1
 """What MQTT clients have published."""
 UNASKED_LANE: Final = 2
-"""From a leaf to itself: publishes whose readers it could not ask for."""
+"""Without a link: what a node has accepted while it could not know the readers."""
 TOPIC_LANES: Final = range(3, 19)
 """What programs have published, by the member's subscriptions."""
 PROGRAM_LANES: Final = range(19, 35)
 """From a node to itself: received messages that wait for its programs, by their subscriptions."""
 PARCEL_LANES: Final = range(35, 37)
 """From a hub: what the programs of leaves have published, and what their MQTT clients have."""
-LANES_MAX: Final = PARCEL_LANES.stop
-SLOW_LANES: Final = range(LANES_MAX, LANES_MAX + 64)
+SLOW_LANES: Final = range(37, 101)
 """Without a link: what one subscription of this node has handled, and a slower one has not."""
+PRECAUTION_LANE: Final = SLOW_LANES.stop
+"""As `UNASKED_LANE`, where the node knew the readers until it lost touch. Nobody waits for it or is told of it."""
+UNCAPTURED_LANE: Final = PRECAUTION_LANE + 1
+"""Without a link: what a member has refused because it no longer captures it."""
+JOB_LANES: Final = range(128, 144)
+"""The jobs of groups for which this node has chosen the member."""
+LINKS_MAX: Final = PARCEL_LANES.stop + len(JOB_LANES)
 LANE_SPAN: Final = 10**10
 """The number in a message's id is its lane times this, plus its number in the lane."""
 
@@ -50,22 +58,59 @@ def prefixes_of(filters: Iterable[str]) -> frozenset[str]:
     return frozenset("".join(f"{token}." for token in tokens) for tokens in literal)
 
 
-def choose_lane(topic: str, lanes: range, busy: Mapping[str, int], subscribed: frozenset[str]) -> tuple[str, int]:
-    """Return the prefix and the lane for a topic.
+def has_link(lane: int) -> bool:
+    """Whether a lane's messages are sent."""
+    return (lane < PARCEL_LANES.stop and lane != UNASKED_LANE) or lane in JOB_LANES
 
-    ``busy`` has the lanes with waiting messages, by prefix: a topic follows its earlier messages. Otherwise the
-    shortest ``subscribed`` prefix decides, which puts all topics of one subscription into the same lane. The first
-    lane takes whatever has no other.
 
-    >>> choose_lane("sensors.hall.temp", range(3, 6), {"alarm.": 4}, prefixes_of(["sensors.>", "sensors.hall.*"]))
-    ('sensors.', 5)
-    """
-    candidates = [""]
+def is_of_author(lane: int) -> bool:
+    """Whether a lane has messages that this node has accepted for the member, and not those of others."""
+    return lane < PROGRAM_LANES.start or lane in JOB_LANES
+
+
+class LanePrefixes(Struct, frozen=True):
+    """What separates a member's readers into lanes."""
+
+    subscribed: frozenset[str]
+    shared: frozenset[str] = frozenset()
+    """Those of them that expect one order together, as the filters of MQTT sessions do."""
+
+    def root_of(self, topic: str) -> str:
+        """Return the shortest subscribed prefix of a topic, which all topics of one subscription have in common."""
+        return next((each for each in _prefixes_of_topic(topic) if each in self.subscribed), "")
+
+
+def _prefixes_of_topic(topic: str) -> list[str]:
+    found = [""]
     for token in topic.split("."):
-        candidates.append(f"{candidates[-1]}{token}.")
-    for prefix in reversed(candidates):
+        found.append(f"{found[-1]}{token}.")
+    return found
+
+
+def free_lane(lanes: range, busy: Mapping[str, int]) -> int:
+    """Return a lane without messages. The first lane takes whatever has no other."""
+    return next((lane for lane in lanes[1:] if lane not in busy.values()), lanes[0])
+
+
+def choose_lane(topic: str, lanes: range, busy: Mapping[str, int], prefixes: LanePrefixes) -> tuple[list[str], int]:
+    """Return the prefixes that a topic's lane takes on, and that lane.
+
+    ``busy`` has the lanes with waiting messages, by prefix: a topic follows its earlier messages.
+
+    >>> readers = LanePrefixes(prefixes_of(["sensors.>", "sensors.hall.*", "a", "b"]), prefixes_of(["a", "b"]))
+    >>> choose_lane("sensors.hall.temp", range(3, 6), {"alarm.": 4}, readers)
+    (['sensors.'], 5)
+    >>> choose_lane("b", range(3, 6), {"a.": 4}, readers)
+    (['b.'], 4)
+    """
+    for prefix in reversed(_prefixes_of_topic(topic)):
         if prefix in busy:
-            return prefix, busy[prefix]
-    prefix = next((each for each in candidates if each in subscribed), "")
-    free = next((lane for lane in lanes[1:] if lane not in busy.values()), None)
-    return (prefix, free) if prefix and free is not None else ("", lanes[0])
+            return [], busy[prefix]
+    root = prefixes.root_of(topic)
+    if not root:
+        return [], lanes[0]
+    roots = [root]
+    if any(each.startswith(root) for each in prefixes.shared):
+        roots = sorted({prefixes.root_of(each[:-1]) for each in prefixes.shared})
+    lane = next((busy[each] for each in roots if each in busy), free_lane(lanes, busy))
+    return [each for each in roots if each not in busy and lane != lanes[0]], lane

@@ -1,5 +1,6 @@
 """Reliable messages that were lost: they failed or expired. Kept within bounds, to look at and to send again. Pure."""
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -58,13 +59,14 @@ class LostMessages:
     def __len__(self) -> int:
         return len(self._messages)
 
-    def add(self, message: LostMessage) -> list[LostMessage]:
+    def add(self, message: LostMessage, room_bytes: float = math.inf) -> list[LostMessage]:
         """Keep a message; return those that are forgotten for it. One that is larger than the bound is among them."""
+        bytes_max = min(self._bytes_max, room_bytes)
         self.take(message.id)
         self._messages[message.id] = message
         self._bytes += message.size_bytes
         forgotten: list[LostMessage] = []
-        while self._messages and (len(self._messages) > self._items_max or self._bytes > self._bytes_max):
+        while self._messages and (len(self._messages) > self._items_max or self._bytes > bytes_max):
             oldest = self.take(next(iter(self._messages)))
             assert oldest is not None
             forgotten.append(oldest)

@@ -7,7 +7,7 @@ from typing import Annotated, Final, TypeVar
 from msgspec import DecodeError, Meta, Struct, msgpack
 
 from dep2p.errors import ProtocolError
-from dep2p.protocols.delivery.lanes import PROGRAM_LANES
+from dep2p.protocols.delivery.lanes import JOB_LANES
 from dep2p.protocols.delivery.records import GAPS_MAX, RECORDS_MAX, TopicRecord
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.protocols.wire.compression import Compression, Zstd
@@ -24,7 +24,7 @@ _PARCEL_BYTES: Final = 32_768
 
 _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 _Member = Annotated[bytes, Meta(min_length=38, max_length=38)]
-_Lane = Annotated[int, Meta(ge=0, lt=PROGRAM_LANES.start)]
+_Lane = Annotated[int, Meta(ge=0, lt=JOB_LANES.stop)]
 _Cursor = Annotated[bytes, Meta(max_length=CURSOR_BYTES_MAX)]
 K = TypeVar("K")
 T = TypeVar("T")

@@ -5,6 +5,7 @@ signatures as a burst does, and the disk holds none (docs/spec/delivery.md).
 """
 
 from collections.abc import Sequence
+from enum import IntEnum
 from itertools import accumulate, pairwise
 from typing import Annotated, Final
 
@@ -26,6 +27,22 @@ _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 
 
+NO_GROUP: Final = b""
+"""As `TopicRecord.group`: each group gets a copy of its own."""
+NOT_CAPTURED: Final = "no queue there captures the topic now"
+"""The rejection of a message that is due at a capture which has ended. Its author keeps it for another."""
+
+
+class CopyPurpose(IntEnum):
+    """For which of a member's readers a record is."""
+
+    READERS = 0
+    """All. It is due at a capture if its headers say so."""
+    ALSO_CAPTURES = 1
+    """All. It is due at a capture that its author learnt of later."""
+    ONLY_CAPTURES = 2
+
+
 class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     """One published message."""
 
@@ -40,11 +57,14 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     author: str = ""
     """Set when a node keeps a received message for its own programs, and when the data is a leaf's parcel."""
     served: tuple[str, ...] | None = None
-    """Set while a leaf has yet to ask who reads the message: the readers that it knew."""
+    """The members that have it, in a message that was lost before its author knew all readers. It is never sent."""
     sent_to: bytes | None = None
     """The marks of the members that get it, among which a group chooses. Empty for a single one; None if not known."""
     run: Annotated[bytes, Meta(max_length=8)] = b""
     """Set if a hub may forward the message: see `RunOutcomes`."""
+    purpose: CopyPurpose = CopyPurpose.READERS
+    group: Annotated[bytes, Meta(max_length=8)] | None = None
+    """The key of the group whose job it is, and of no other reader. None: the groups choose by ``sent_to``."""
 
 
 class RecordBatch(Struct, array_like=True, omit_defaults=True):

@@ -207,6 +207,10 @@ class SendWindow(Generic[M]):
         self._reserved[number] = None
         return number
 
+    def is_storing(self, end: int) -> bool:
+        """Whether a message with a lower number is on its way to the disk."""
+        return next(iter(self._reserved), end) < end
+
     def leave(self, number: int) -> None:
         """Leave a message that has failed or expired. A crash brings it back until its removal is on disk: see `left`.
 

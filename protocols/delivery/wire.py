@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.errors import ProtocolError
-from dep2p.protocols.delivery.lanes import LANES_MAX
+from dep2p.protocols.delivery.lanes import has_link
 from dep2p.protocols.wire.frame import HEADER, HEADERS, VERSION, Frame, FrameType, encode_frame
 from dep2p.protocols.wire.headers import HeaderMap
 
@@ -91,7 +91,7 @@ def encode_hello(hello: Hello) -> bytes:
 def decode_hello(frame: Frame) -> Hello:
     """Decode a HELLO frame. Raises :class:`ProtocolError`."""
     lane = int.from_bytes(frame.payload[_HELLO.size : _HELLO.size + 1])
-    if frame.flags or len(frame.payload) != _HELLO.size + bool(lane) or lane >= LANES_MAX:
+    if frame.flags or len(frame.payload) != _HELLO.size + bool(lane) or not has_link(lane):
         raise ProtocolError(f"invalid HELLO with flags 0x{frame.flags:04x} and {len(frame.payload)} bytes")
     epoch, settled = _HELLO.unpack_from(frame.payload)
     return Hello(epoch, settled, lane)

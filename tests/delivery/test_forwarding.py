@@ -120,7 +120,11 @@ async def test_a_rejection_comes_back_through_the_hub(fleet):
     async def refuse(_message):
         return False
 
-    async with fleet.running("reader") as reader, reader.subscribe("a"), fleet.running("d", is_leaf=True) as device:
+    async with (
+        fleet.running("reader", is_leaf=True) as reader,
+        reader.subscribe("a"),
+        fleet.running("d", is_leaf=True) as device,
+    ):
         (await reader.pubsub().join("a")).add_validator(refuse)
         with pytest.raises(DeliveryFailedError, match="validator"):
             await (await device.publish_reliably("a", b"")).wait()

@@ -56,6 +56,7 @@ async def _add(journal, number, body=b"body"):
         rows=[OutboxRow(REALM, ANN, number, 1_000, "news", "", b"head", 8, body)],
         notes={},
         refusals=None,
+        may_spend=False,
         windows=lambda: {(REALM, ANN): SendWindowRow(b"epoch678", number + 1)},
         accept=lambda: send.send_nowait(None),
         refuse=send.send_nowait,

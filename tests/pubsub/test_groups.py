@@ -185,7 +185,7 @@ async def test_a_pattern_has_groups_over_all_its_topics(autojump_clock: Clock) -
         nursery.cancel_scope.cancel()
 
 
-async def test_a_reliable_publish_is_acknowledged_by_the_whole_group(autojump_clock: Clock) -> None:
+async def test_a_reliable_publish_is_acknowledged_by_the_worker_that_has_it(autojump_clock: Clock) -> None:
     async with pubsub_nodes(3) as nodes, AsyncExitStack() as stack, trio.open_nursery() as nursery:
         publisher, *workers = nodes
         readers = Readers(nursery)
@@ -198,7 +198,8 @@ async def test_a_reliable_publish_is_acknowledged_by_the_whole_group(autojump_cl
             published = await topic.publish(body, reliable=True)
             with trio.fail_after(30):
                 await published.wait()
-            assert set(published.acknowledged_by) == {worker.peer_id for worker in workers}
+            [owner] = [each.peer_id for each, got in zip(workers, readers.got, strict=True) if body in got]
+            assert published.acknowledged_by == (owner,)
         await trio.sleep(5)
         assert readers.counts() == Counter(numbers(40)) and all(readers.got)
         nursery.cancel_scope.cancel()

@@ -10,7 +10,7 @@ import trio
 
 from dep2p.daemon.mqtt.interest_wait import InterestWait
 from dep2p.daemon.mqtt.store import BrokerStore
-from dep2p.delivery.readers import SITE_KIND
+from dep2p.delivery.previous_release.inferred_readers import SITE_KIND
 from dep2p.errors import Dep2pError, HandlerError
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.messaging.incoming import Request
@@ -64,7 +64,7 @@ class SiteLinks:
         self._membership = joined.membership
         self._messaging = joined.messaging
         self._broker = broker
-        self._readers = joined.services.reliable_topics.known
+        self._readers = joined.services.reliable_topics.inferred
         self._directory = broker.federation.directory
         self._ask_at_s = trio.current_time() + _HUB_S
         self._has_asked = False

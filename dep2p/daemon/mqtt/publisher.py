@@ -26,7 +26,6 @@ from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.patterns import matches
-from dep2p.gossipsub.rpc import Extent
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.delivery.lanes import CLIENT_LANE
 from dep2p.protocols.mqtt.broker import MqttBroker
@@ -164,7 +163,7 @@ class RealmPublisher:
         (name, message), *others = dict(zip(names, messages, strict=True)).items()
         audience = await self._audience(name, message)
         for each in others:
-            if not audience.readers or audience.served is not None or await self._audience(*each) != audience:
+            if not audience.readers or audience.is_provisional or await self._audience(*each) != audience:
                 return False
         headers = native_headers(MqttMessage(b"", b"", 1), client, self._clock())
         window = ClientWindow(self._topics.parts, audience, headers, self._ttl_s, self)
@@ -251,7 +250,7 @@ class RealmPublisher:
         if not sites or not all(self._is_reachable(each.peer) and has_lanes(each.peer) for each in sites):
             return False
         is_short = all(all(map(lt, self.backlog_of(each.peer), _VALUES_BACKLOG_MAX)) for each in sites)
-        return is_short and not self._pubsub.hubs.watch(name, Extent.ALL)  # the client must not wait for a hub
+        return is_short and self._topics.touch.knows(name)  # the client must not wait for a hub
 
     def _note_gossip(self, client: str, messages: list[MqttMessage]) -> None:
         seqnos: dict[PeerId, int] = {}
@@ -314,15 +313,18 @@ class RealmPublisher:
             for name, message in dict(zip(batch.names, batch.messages, strict=True)).items():
                 if not self._dispatch.table.route(message.topic).sites and self._declining(name, message):
                     audience = await self._audience(name, message)
-                    if (
-                        audience.served is None
-                        and not audience.capturing
-                        and {*audience.readers, *audience.present} <= {self._own}
-                    ):
+                    if not (audience.is_provisional or audience.capturing or audience.groups) and {
+                        *audience.readers,
+                        *audience.present,
+                    } <= {self._own}:
                         found.add(name)
         return found
 
     async def _audience(self, name: str, message: MqttMessage) -> Audience:
+        await self._topics.prepare_for_client(name)
+        return self._audience_now(name, message)
+
+    def _audience_now(self, name: str, message: MqttMessage) -> Audience:
         realm, declining = self._dispatch.realm, self._declining(name, message)
 
         def is_left_out(peer: PeerId) -> bool:
@@ -331,7 +333,7 @@ class RealmPublisher:
             return lacks_lanes or peer in declining or not realm.allows(peer, RightKind.SUBSCRIBE, name)
 
         sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
-        audience = await self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)
+        audience = self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)
         return replace(audience, present=[peer for peer in audience.present if peer not in declining])
 
     def _reachable_of(self, audience: Audience) -> Audience:
@@ -341,7 +343,7 @@ class RealmPublisher:
             for peer in audience.readers
             if (self._is_reachable(peer) or peer in audience.present) and self._dispatch.realm.has_lanes(peer)
         ]
-        return replace(audience, readers=readers, capturing=[], served=None)
+        return replace(audience, readers=readers, capturing=[], is_provisional=False)
 
     def backlog_of(self, peer: PeerId) -> tuple[int, int]:
         """Return the number and the bytes of the clients' messages that wait in the log for a member."""
@@ -385,6 +387,8 @@ class RealmPublisher:
         )
         entry = await self._topics.entry_of_client(audience, name, message.payload, headers, ttl_s)
         entry.origin = self
+        if audience is not _ONLY_HERE and (message.qos or message.will_id):
+            entry.readdress = partial(self._audience_now, name, message)
         if message.qos:
             entry.refusals = batch.log_refusals
         elif not message.will_id:

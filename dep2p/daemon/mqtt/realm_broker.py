@@ -309,7 +309,7 @@ class RealmBroker:
         self.publisher.publish_soon(name, message, updated)
 
     def has_lanes(self, peer: PeerId) -> bool:
-        return self._topics.known.has_lanes(peer)
+        return self._topics.inferred.has_lanes(peer)
 
     def is_leaf(self, peer: PeerId) -> bool:
         topology = self._joined.membership.topology

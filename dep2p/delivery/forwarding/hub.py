@@ -16,7 +16,7 @@ from dep2p.delivery.record_entry import RecordEntry
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, PARCEL_LANES
 from dep2p.protocols.delivery.parcels import (
     SIGNATURE_BYTES,
     LaneReport,
@@ -135,14 +135,14 @@ class ParcelKeeper:
                 for held, receipt in entries[0].kept:
                     if held.backlog == 1 and self._log.is_connected(held.peer):
                         await receipt.until_ended()
-        if not self._log.has_spare_room:
+        if not self._log.bounds.has_spare_room:
             self._context.counts["parcels_refused_full"] += 1
         leaf.answer()
 
     def _serves(self, reader: PeerId) -> bool:
         context, connection = self._context, self._membership.verified_connection(reader)
         return (
-            self._log.has_spare_room
+            self._log.bounds.has_spare_room
             and (reader == self._rights.own or self._membership.member(reader) is not None)
             and (connection is None or context.has_lanes(connection))
             and reader not in self._failing
@@ -212,7 +212,7 @@ class ParcelKeeper:
         self._failing.remove(reader)
 
     def _has_parcels(self, reader: PeerId, author: PeerId) -> bool:
-        return any(self._held.get(_key(reader, author, lane)) for lane in range(PARCEL_LANES.start))
+        return any(self._held.get(_key(reader, author, lane)) for lane in range(JOB_LANES.stop))
 
 
 class _ParcelEntry(RecordEntry):

@@ -13,12 +13,12 @@ from dep2p.delivery.forwarding.packing import Pages, first_to_go, pack_parcels
 from dep2p.delivery.forwarding.upload_link import UploadLink
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane, run_of
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.readers import KnownReaders
+from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.lanes import lane_key
+from dep2p.protocols.delivery.lanes import JOB_LANES, lane_key
 from dep2p.protocols.delivery.parcels import ADDRESSES_MAX, LaneReport, ParcelUpload
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.protocols.realm.hub_messages import MemberQuery
@@ -45,7 +45,7 @@ _UPLOADS_MAX: Final = 4
 class LeafUploads:
     """A `LaneUploads`."""
 
-    def __init__(self, log: MessageLog, known: KnownReaders, membership: Membership) -> None:
+    def __init__(self, log: MessageLog, known: InferredReaders, membership: Membership) -> None:
         context = self._context = log.context
         self._log = log
         self._known = known
@@ -97,7 +97,7 @@ class LeafUploads:
 
     def reaches(self, peer: PeerId) -> bool:
         """See `LaneUploads`."""
-        is_refused = peer in self._lanes and self._lanes[peer].direct_until_s > -math.inf
+        is_refused = any(self._state(each).direct_until_s > -math.inf for each in self._log.lanes_of(peer))
         is_connected = self._context.gate.verified_connection(peer) is not None
         return not (is_refused or is_connected or self._failures) and self._hub() is not None
 
@@ -163,6 +163,8 @@ class LeafUploads:
     def _record_for(self, hub: PeerId, message: Receipt) -> TopicRecord | None:
         """Return a message's record if the hub may see it."""
         if message.head or not self._context.gate.rights.allows(hub, RightKind.SUBSCRIBE, message.topic):
+            return None
+        if message.lane in JOB_LANES and self._known.is_old(hub):
             return None
         record = decode_topic_record(message.body)
         return record if record.run and record.served is None else None
@@ -266,7 +268,7 @@ class LeafUploads:
     async def _pages(self, hub: PeerId, lanes: list[UploadedLane]) -> Pages:
         pages: Pages = {}
         for state in lanes:
-            for each in await state.read(state.held or 0):
+            for each in await state.lane.read(state.held or 0):
                 if (record := self._record_for(hub, each)) is None:
                     break
                 pages.setdefault(state, []).append((each, record))
@@ -282,7 +284,8 @@ class LeafUploads:
                 state.held, state.direct_until_s = None, trio.current_time() + _DIRECT_S * 2**state.refusals
                 state.refusals = min(state.refusals + 1, 6)
             else:
-                state.refusals *= state in asked
+                if state not in asked:
+                    state.refusals = 0
                 if (first := state.first) is not None and first.number > (state.held or 0):
                     state.progress_s = trio.current_time()
                 held = last[state] if state in last else await state.checked(*report.held or (b"", 0))

@@ -6,9 +6,10 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
-from dep2p.delivery.forwarding.uploaded_lane import UPLOAD_BYTES, UploadedLane
+from dep2p.delivery.forwarding.uploaded_lane import UploadedLane
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import READ_BYTES
 from dep2p.delivery.signatures import sign_records
 from dep2p.protocols.delivery.parcels import Parcel, ParcelAddress, shared_runs, signed_with
 from dep2p.protocols.delivery.records import TopicRecord
@@ -32,13 +33,9 @@ def first_to_go(pages: Pages) -> Pages:
 def pack_parcels(log: MessageLog, pages: Pages) -> tuple[list[bytes], dict[UploadedLane, int]]:
     """Return signed parcels that fit one frame, and the last number that they have of each lane."""
     context, parcels, last = log.context, list[bytes](), dict[UploadedLane, int]()
-    room = min(2 * UPLOAD_BYTES, context.limits.message_bytes_max)
+    room = min(2 * READ_BYTES, context.limits.message_bytes_max)
     outlines = {
-        # The gaps of a lane name topics, so its parcels are for no other reader.
-        lane: [
-            (each.number, one.seqno + one.run + lane.lane.key.encode() * context.gaps.has(each.peer), len(each.body))
-            for each, one in page
-        ]
+        lane: [(each.number, _sharing_key(log, lane, one), len(each.body)) for each, one in page]
         for lane, page in pages.items()
     }
     for starts, count in shared_runs(outlines):
@@ -55,6 +52,12 @@ def pack_parcels(log: MessageLog, pages: Pages) -> tuple[list[bytes], dict[Uploa
                     log.notify_watchers(each, DeliveryState.SENDING)
             context.counts["messages_sent"] += count
     return parcels, last
+
+
+def _sharing_key(log: MessageLog, state: UploadedLane, record: TopicRecord) -> bytes:
+    """Return what is equal in the copies that share a parcel. Gaps name topics, so they are not shared."""
+    private = state.lane.key if log.context.gaps.has(state.lane.peer) else ""
+    return record.seqno + msgpack.encode((record.run, record.purpose, record.group, private))
 
 
 def _signed_parcel(log: MessageLog, parts: Pages) -> bytes:

@@ -2,7 +2,6 @@
 
 import math
 from itertools import takewhile
-from typing import Final
 
 import trio
 
@@ -10,15 +9,12 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.tail import PAGE_ITEMS
 from dep2p.errors import ProtocolError
 from dep2p.identity import verify
 from dep2p.protocols.delivery.lanes import LANE_SPAN
 from dep2p.protocols.delivery.outcomes import RunOutcomes
 from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, cursor_text, decoded
 from dep2p.protocols.delivery.records import decode_topic_record
-
-UPLOAD_BYTES: Final = 131_072
 
 
 def run_of(head: bytes, body: bytes) -> bytes:
@@ -49,18 +45,9 @@ class UploadedLane:
         """The oldest message."""
         return next(iter(self.lane.core.unsettled.values()), None)
 
-    async def read(self, after: int, items_max: int = PAGE_ITEMS) -> list[Receipt]:
-        """Return the next messages, also of those that are only on disk. Raises StoreError."""
-        unsettled, size = self.lane.core.unsettled, 0
-        page = [*takewhile(lambda each: each.number > after, reversed(unsettled.values()))][: -items_max - 1 : -1]
-        for at, each in enumerate(page):
-            if (size := size + len(each.body)) > UPLOAD_BYTES:
-                return page[: at or 1]
-        return page or await self.lane.tail.peek(after + 1, items_max, UPLOAD_BYTES)
-
     async def checked(self, run: bytes, number: int) -> int:
         """Return how much a hub holds that names its last message. A restored leaf has another with that number."""
-        found = await self.read(number - 1, 1)
+        found = await self.lane.read(number - 1, 1)
         return number if found and (run_of(found[0].head, found[0].body), found[0].number) == (run, number) else 0
 
     def take_cursor(self, signed: bytes) -> None:

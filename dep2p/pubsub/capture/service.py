@@ -133,7 +133,8 @@ class Captures:
         on_loss: OnLoss,
     ) -> None:
         self._on_loss = on_loss
-        self._chain = Chain(RealmClock(membership).now_us, outbox)
+        self.clock: RealmClock = RealmClock(membership)
+        self._chain = Chain(self.clock.now_us, outbox)
         self._membership = membership
         self._messaging = messaging
         self._pubsub = pubsub
@@ -332,9 +333,16 @@ class Captures:
         found = self._captures(lambda pattern: matches(pattern, topic), with_lapsed=True)
         return list({each[0]: None for each in found}), list({each[1]: None for each in found})
 
-    def own_queues(self) -> tuple[object, ...]:
-        """Return a value that changes when this node begins or ends a capture."""
-        return tuple(self._running)
+    def own_captures(self) -> list[Capture]:
+        """Return the captures of this node's queues, also those that cannot run now."""
+        return [_capture_of(each) for each in self._queues()]
+
+    def announced(self) -> dict[PeerId, list[Capture]]:
+        """Return the captures in the members' records."""
+        found: dict[PeerId, list[Capture]] = {}
+        for peer, pattern, is_last_only in self._captures(bool, with_lapsed=True):
+            found.setdefault(peer, []).append(Capture(pattern, is_last_only))
+        return found
 
     def without_programs(self, topic: str) -> list[PeerId]:
         """Return the members that capture a topic, and on which no program subscribes to it."""

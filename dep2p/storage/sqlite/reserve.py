@@ -57,6 +57,13 @@ class Reserve:
             with self._explained():  # or its zeros would take up half of the log
                 self._db.execute("pragma wal_checkpoint").fetchall()
 
+    def shrink_log(self) -> None:
+        """Fold the log into the file, and give back what it has beyond the reserve. Raises StoreError."""
+        with self._explained():
+            self._db.execute("pragma wal_checkpoint(truncate)").fetchall()
+        self.is_whole = not self._size_bytes
+        self.fill()
+
     def with_room(self, commit: Callable[[], T], *, may_spend: bool) -> T:
         """Run a transaction that calls `cover`. On a full disk, restart the log, and then spend the reserve in parts.
 

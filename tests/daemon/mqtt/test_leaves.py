@@ -112,9 +112,10 @@ async def test_a_restarted_leaf_logs_messages_for_its_absent_hub(autojump_clock)
     network = MemoryNetwork()
     async with hub_and_leaves(1, network) as (hub, leaf):
         await hub.subscriber("a")
+        await (await leaf.connect()).publish("a", b"first", 1)
+        await trio.sleep(1)
         isolate(network, hub, [leaf])
         await leaf.crash()
-        leaf.node.joined_realms(None)[0].services.reliable_topics.known._with_lanes.discard(hub.node.peer_id)
         await leaf.start()
         await (await leaf.connect()).publish("a", b"x", 1)
         assert leaf.server.site.publisher.backlog_of(hub.node.peer_id)[0] == 1

@@ -173,6 +173,7 @@ PEER_PROTOCOLS = {
     "ledger": (),  # entries are signed by admins
     "tunnel": (),  # carries only the handshakes and encrypted bytes of two members
     "members": (),  # records are signed by their members
+    "readers": (),  # so are tables of readers, and a row counts only within its member's rights
     "clock": (),
     "msg": ("request", "notify"),
     "stream": ("stream",),

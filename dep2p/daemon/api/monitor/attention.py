@@ -8,7 +8,7 @@ from typing import Final
 from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, MemberRow, NodeFigures, TableName
 from dep2p.api.control.replies import StoreCheckSummary
 from dep2p.daemon.api.monitor.store_faults import StoreFault
-from dep2p.delivery.types import OutboxItem
+from dep2p.delivery.types import AWAITS_CAPTURE, OutboxItem
 from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.aging.retention import DISK, ShortHistory
 from dep2p.protocols.queues.hosts import HostedQueue
@@ -188,7 +188,14 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
     if names := [f"{name!r} ({_age(wait_s)})" for name, wait_s in node.durables if wait_s > _BEHIND_S]:
         todo = "Its program hangs or keeps failing. Fix it before the capture's retention removes the messages."
         yield _warn("delays", f"A durable subscription is stuck at one message: {_some(names)}", todo, "topics")
-    if behind := sorted((each for each in node.readers if each.age_s > _BEHIND_S), key=lambda each: -each.age_s):
+    if uncaptured := [each for each in node.readers if each.last_error == AWAITS_CAPTURE]:
+        count = _counted(sum(each.backlog for each in uncaptured), "message waits", "messages wait")
+        todo = "Run `dep2p queue create --capture` on any member, or give them up with `dep2p outbox drop --peer`."
+        yield _warn(
+            "delays", f"{count} for a capture that has ended, such as on {uncaptured[0].topic!r}", todo, "outbox"
+        )
+    waiting = [each for each in node.readers if each.age_s > _BEHIND_S and each.last_error != AWAITS_CAPTURE]
+    if behind := sorted(waiting, key=lambda each: -each.age_s):
         labels = {member.peer: _label(member) for member in node.members}
         names = [
             f"{labels.get(each.peer, f'…{each.peer[-4:]}')} ({each.backlog:,} for {_age(each.age_s)})"

@@ -286,6 +286,11 @@ SHOWN: Final = (
         "limits.delivery_queue_bytes_max. A publish waits for an absent receiver that it names as a critical peer.",
     ),
     ShownCounters(
+        "delivery_reader_tables_refused", "drops", "topics",
+        "The subscriptions of some members were not stored, so they may miss reliable messages",
+        "The members subscribe to about a million topics together. Have their programs use patterns.",
+    ),
+    ShownCounters(
         "delivery_messages_lost_forgotten", "drops", "failed",
         "Failed reliable messages were deleted to make room for newer ones",
         "Replay or drop the failed ones, or raise limits.delivery_lost_items_max and limits.delivery_lost_bytes_max.",

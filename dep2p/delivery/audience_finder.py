@@ -1,0 +1,172 @@
+"""Answers "who wants this message" from the directory of readers, without asking anybody."""
+
+from collections.abc import Callable, Collection, Sequence
+
+from msgspec import Struct
+
+from dep2p.base.topic_patterns import matches
+from dep2p.delivery.audience import Audience
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.succession import CaptureSuccession
+from dep2p.delivery.touch import RealmTouch
+from dep2p.gossipsub.topic_types import WaitFor
+from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address
+from dep2p.protocols.delivery.readers.rows import (
+    ORDERED_KINDS,
+    ReaderKind,
+    ReaderRow,
+    RowState,
+    check_filter,
+    rows_of_topic,
+)
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.service import PubSub
+from dep2p.pubsub.topic_readers import TopicReaders
+from dep2p.types import PeerId
+
+
+class ProgramPublish(Struct, frozen=True):
+    """What the audience of a program's message depends on."""
+
+    topic: str
+    ttl_s: float
+    wait_for: WaitFor
+    is_read_here: bool
+    named: tuple[PeerId, ...] | None = None
+    viewers: frozenset[PeerId] = frozenset()
+    """The members that have just confirmed that they only view the topic."""
+
+
+class AudienceFinder:
+    """The directory decides. While this node is in touch, it adds the subscribers whose tables are on their way."""
+
+    def __init__(
+        self,
+        known: KnownReaders,
+        touch: RealmTouch,
+        succession: CaptureSuccession,
+        pubsub: PubSub,
+        subscribers: TopicReaders,
+        captures: Captures,
+        absent_subscriber_s: float,
+    ) -> None:
+        self._known = known
+        self._own = known.own
+        self._touch = touch
+        self._succession = succession
+        self._pubsub = pubsub
+        self._subscribers = subscribers
+        self._captures = captures
+        self._absent_subscriber_s = absent_subscriber_s
+
+    @property
+    def version(self) -> int:
+        """Grows when an audience may have changed."""
+        return self._known.directory.version + self._touch.version
+
+    def of_program(self, publish: ProgramPublish) -> Audience:
+        """Return the audience of a reliable publish."""
+        topic, is_in_touch = publish.topic, self._touch.knows(publish.topic)
+        early = [peer for peer in self._subscribers.present(topic) if peer not in publish.viewers]
+        found = self._address(topic, publish.ttl_s, early if is_in_touch else None, publish.is_read_here)
+        if publish.named is not None:
+            return Audience(
+                readers=list(dict.fromkeys([*publish.named, *found.capturing])),
+                capturing=found.capturing,
+                patterns=found.patterns,
+                present=self._pubsub.peers(topic),
+                named=publish.named,
+                counted=publish.named,
+                wait_for=publish.wait_for,
+                version=self.version,
+            )
+        return Audience(
+            readers=found.readers,
+            capturing=found.capturing,
+            patterns=found.patterns,
+            present=self._present(found.readers, [*found.viewers, *sorted(publish.viewers)]),
+            groups=found.workers,
+            plain=frozenset(found.plain),
+            lapsed=found.lapsed if is_in_touch else (),
+            counted=found.capturing if isinstance(publish.wait_for, int) else found.readers,
+            wait_for=publish.wait_for,
+            has_undeclared=found.has_undeclared,
+            is_provisional=not is_in_touch,
+            version=self.version,
+        )
+
+    def of_client(
+        self,
+        topic: str,
+        ttl_s: float,
+        sites: Sequence[PeerId],
+        is_left_out: Callable[[PeerId], bool],
+        is_read_here: bool,
+    ) -> Audience:
+        """Return the audience of an MQTT client's message. ``sites``: those whose clients are known to want it."""
+        is_in_touch = self._touch.knows(topic)
+        early = self._subscribers.present(topic) if is_in_touch else None
+        found, vacancies = self._address(topic, ttl_s, early, is_read_here), self._succession.vacancies(topic)
+        wanting = dict.fromkeys([*sites, *found.readers] if is_in_touch else found.readers)
+        readers = [peer for peer in wanting if peer in found.capturing or peer == self._own or not is_left_out(peer)]
+        vacant = [peer for peer in vacancies if peer not in readers]
+        patterns = [*found.patterns, *(row.filter for rows in vacancies.values() for row in rows)]
+        return Audience(
+            readers=[*readers, *vacant],
+            capturing=[*found.capturing, *vacant],
+            patterns=list(dict.fromkeys(patterns)),
+            present=self._present(readers, found.viewers),
+            groups=found.workers,
+            plain=frozenset([*found.plain, *vacant]).difference(sites),
+            is_from_client=True,
+            has_undeclared=found.has_undeclared,
+            is_provisional=not is_in_touch,
+            version=self.version,
+        )
+
+    def reading_now(self, name: str) -> frozenset[PeerId]:
+        """Return the other members that are up, and on which a program or a client reads a topic or pattern."""
+        check_filter(name)
+        self._touch.knows(name)
+        members = (each for each in self._known.members_of(name) if each.is_up)
+        return frozenset(
+            each.peer for each in members if any(_is_reading(row) and not row.is_capture for row in each.rows)
+        )
+
+    def is_subscribed(self, peer: PeerId, topic: str) -> bool:
+        """Whether another member declares a reader of the topic that has not ended."""
+        rows = rows_of_topic(self._known.directory.get(peer).rows, topic)
+        return peer != self._own and any(map(_is_reading, rows))
+
+    def _present(self, readers: Sequence[PeerId], viewers: Sequence[PeerId]) -> list[PeerId]:
+        return [peer for peer in dict.fromkeys([*readers, *viewers]) if peer != self._own and self._known.is_up(peer)]
+
+    def _address(self, topic: str, ttl_s: float, early: Collection[PeerId] | None, is_read_here: bool) -> Addressees:
+        """``early``: the subscribers that pub/sub shows; None while out of touch."""
+        members = {each.peer: each for each in self._known.members_of(topic)}
+        if early is not None and not self._succession.is_pending(topic):
+            for peer in early:
+                if peer not in members or not any(map(_explains_subscription, members[peer].rows)):
+                    members[peer] = TopicMember(peer, [ReaderRow(">", ReaderKind.UNDECLARED)], is_up=True, away_s=0)
+        own = TopicMember(self._own, self._own_rows(topic, is_read_here), is_up=True, away_s=0)
+        return address([*members.values(), own], max(self._absent_subscriber_s, ttl_s))
+
+    def _own_rows(self, topic: str, is_read_here: bool) -> list[ReaderRow]:
+        """This node sees its own readers sooner than its table does."""
+        rows = [ReaderRow(">")] if is_read_here else []
+        for each in self._captures.own_captures():
+            if matches(each.pattern, topic):
+                rows.append(ReaderRow(each.pattern, ReaderKind.CAPTURE))
+        for state in self._pubsub.joined.matching(topic):
+            rows += [ReaderRow(each.topic, ReaderKind.WORKER, group=each.group) for each in state.groups]
+        declared = self._known.directory.get(self._own).rows
+        return rows + rows_of_topic((each for each in declared if each.state is RowState.RETURNING), topic)
+
+
+def _is_reading(row: ReaderRow) -> bool:
+    return row.state is RowState.OPEN and (row.kind in ORDERED_KINDS or row.kind is ReaderKind.WORKER)
+
+
+def _explains_subscription(row: ReaderRow) -> bool:
+    """A worker that has closed is not taken for a new subscriber: its jobs would go to every member of its group."""
+    return _is_reading(row) or row.kind in (ReaderKind.WORKER, ReaderKind.NOBODY)

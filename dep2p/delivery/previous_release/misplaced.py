@@ -1,0 +1,43 @@
+"""Moves the publishes that release 0.5.0 stored among a member's reliable sends to their own lanes.
+
+There a send that waits for its handler cannot block them, and new publishes follow them.
+"""
+
+from functools import partial
+from typing import Final
+
+from dep2p.delivery.backfill import Backfill
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import PeerSender
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, MAIN_LANE, TOPIC_LANES
+from dep2p.protocols.delivery.late_readers import MisplacedPublishes
+from dep2p.protocols.delivery.records import decode_topic_record
+
+_DONE_NOTE: Final = "sends apart"
+_MOVING_NOTE: Final = "misplaced "
+
+
+def move_misplaced(log: MessageLog, backfill: Backfill) -> None:
+    """Begin at the first start of this release, and go on after a restart. Call it before any lane has a link."""
+    context = log.context
+    for lane in [each for each in log.lanes.values() if each.lane == MAIN_LANE]:
+        if _DONE_NOTE not in context.notes and lane.backlog and lane.last_topic_number:
+            context.note(_MOVING_NOTE + lane.key, b"%d" % lane.core.next_number)
+            for number in (CLIENT_LANE, TOPIC_LANES[0]):
+                backfill.plan(lane, log.lane(lane.peer, number), MisplacedPublishes())
+        if _MOVING_NOTE + lane.key in context.notes:
+            lane.is_paused = True
+            context.start(partial(_remove_moved, log, lane))
+    context.note(_DONE_NOTE, b"")
+
+
+async def _remove_moved(log: MessageLog, lane: PeerSender) -> None:
+    await log.sweep(lane, int(log.context.notes[_MOVING_NOTE + lane.key]), _moved)
+    log.context.note(_MOVING_NOTE + lane.key, None)
+    lane.is_paused = False
+    lane.resume()
+
+
+def _moved(page: list[Receipt]) -> list[Receipt]:
+    return [each for each in page if not each.head and not decode_topic_record(each.body).run]

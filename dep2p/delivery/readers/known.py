@@ -1,0 +1,239 @@
+"""The readers that this node knows, kept with its log. Accepting a message reads them, and asks nobody.
+
+Invariant: a listing on disk is never newer than the plans that it has caused. Both are notes, and the subscribers make
+theirs in the step of the change, so they share a commit.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+from msgspec import Struct, msgpack
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.errors import ProtocolError
+from dep2p.identity import verify
+from dep2p.protocols.delivery.addressing import TopicMember
+from dep2p.protocols.delivery.readers.directory import UNLISTED, MemberReaders, ReaderDirectory
+from dep2p.protocols.delivery.readers.rows import VERSION_MAX, ReaderRow, ReaderTable
+from dep2p.protocols.delivery.readers.wire import TableNews
+from dep2p.protocols.rights.right_set import RightKind, RightSet
+from dep2p.pubsub.hubs import PubSubHubs
+from dep2p.realm.membership import Membership
+from dep2p.types import PeerId
+
+_NOTE: Final = "readers "
+_BYTES_MAX: Final = 256 << 20
+"""The memory of all tables. Those of members that this node has no record of get a sixteenth of it."""
+_RECORD_S: Final = 600.0
+"""How long a table waits for its member's record, and is kept after that member has gone."""
+_PAUSE_S: Final = 0.25
+_MEMBERS_PER_S: Final = 500
+"""A large realm is reviewed less often."""
+
+ListingChanged = Callable[[PeerId, MemberReaders, MemberReaders], None]
+
+
+class _Hearsay(Struct, frozen=True):
+    """What a neighbour has said about a member whose record has not come yet."""
+
+    is_up: bool
+    until_s: float
+
+
+class KnownReaders:
+    """A `TableHolder`."""
+
+    def __init__(self, context: DeliveryContext, membership: Membership, hubs: PubSubHubs) -> None:
+        self.own: PeerId = membership.rights.own
+        self.directory: ReaderDirectory = ReaderDirectory()
+        self.subscribers: list[ListingChanged] = []
+        self._context = context
+        self._membership = membership
+        self._topology = membership.topology
+        self._rights = membership.rights
+        self._hubs = hubs
+        self._hearsay: dict[PeerId, _Hearsay] = {}
+        self._gone_since_s: dict[PeerId, float] = {}
+        self._needs_review = trio.Event()
+
+    # Life
+
+    def restore(self) -> None:
+        """Load the listings of the last run."""
+        for key, value in self._context.notes.items():
+            if key.startswith(_NOTE):
+                self.directory.set(PeerId(key.removeprefix(_NOTE)), msgpack.decode(value, type=MemberReaders))
+        self.directory.on_change = self._on_change
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Follow the members' presence and rights until cancelled."""
+        ends = (
+            self._membership.subscribe(lambda event: self.review(event.peer)),
+            self._rights.subscribe(self._on_rights),
+        )
+        try:
+            self.review_all()
+            task_status.started()
+            while True:
+                with trio.move_on_after(_RECORD_S):
+                    await self._needs_review.wait()
+                self._needs_review = trio.Event()
+                self.review_all()
+                await trio.sleep(_PAUSE_S + len(self.directory.members) / _MEMBERS_PER_S)
+        finally:
+            for end in ends:
+                end()
+
+    def review_soon(self) -> None:
+        """Note that any member may have come or gone."""
+        self._needs_review.set()
+
+    def _on_rights(self) -> None:
+        for member in list(self.directory.capturing):  # no reading may fall between a capture and its vacancy
+            self.review(member)
+        self.review_soon()
+
+    def _on_change(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
+        self._context.note(_NOTE + member, None if new == UNLISTED else msgpack.encode(new))
+        if new.rows and not old.rows and member != self.own and not self._topology.is_leaf:
+            self._membership.save_soon()  # after a restart, messages are kept only for known members
+        for each in self.subscribers:
+            each(member, old, new)
+
+    # Questions
+
+    def is_up(self, member: PeerId) -> bool:
+        """Whether a member is up. A leaf goes by what its hub has last said, because it holds few records."""
+        if member == self.own or self._membership.verified_connection(member) is not None:
+            return True
+        if self._hubs.is_leaf:
+            return bool(self._topology.hubs()) and self.directory.get(member).away_since_s is None
+        if member in self._hearsay and not self._topology.has_heard_of(member):
+            return self._hearsay[member].is_up
+        return self._topology.is_reachable(member)
+
+    def is_gone(self, member: PeerId) -> bool:
+        """See `TableHolder`."""
+        if member == self.own:
+            return False
+        if self._membership.is_removed(member):
+            return True
+        if self._hubs.is_leaf:
+            return self.directory.get(member).is_gone
+        if self._topology.is_reachable(member) or self._topology.is_expected_back(member):
+            return False
+        return self._topology.has_heard_of(member) or member not in self._hearsay
+
+    def away_s(self, member: PeerId) -> int | None:
+        """See `TableHolder`."""
+        since_s = self.directory.get(member).away_since_s
+        return None if since_s is None else max(0, int(self._context.ages.now_s() - since_s))
+
+    def members_of(self, topic: str) -> list[TopicMember]:
+        """Return the other members that read a topic, and may."""
+        found: list[TopicMember] = []
+        for member, rows in self.directory.of_topic(topic).items():
+            is_denied = self._rights.lacks(member, RightKind.SUBSCRIBE, topic) or self._rights.is_shut_out(member)
+            if member != self.own and not is_denied and not self.is_gone(member):
+                found.append(TopicMember(member, rows, self.is_up(member), self.away_s(member) or 0))
+        return found
+
+    def offered(self) -> list[PeerId]:
+        """See `TableHolder`. A leaf passes on only its own."""
+        members = [self.own] if self._hubs.is_leaf else self.directory.members
+        listings = ((member, self.directory.get(member)) for member in members)
+        return [member for member, each in listings if each.table.signature and not each.is_gone]
+
+    # Changes
+
+    def declare(self, rows: tuple[ReaderRow, ...], *, above: int = 0) -> None:
+        """Sign this node's table, with a version above its last one and the given one."""
+        version = min(VERSION_MAX, max(above, self.directory.get(self.own).table.version) + 1)
+        signature = self._context.sign(ReaderTable(version, rows).signed_text(self._context.realm_id))
+        self._list(self.own, ReaderTable(version, rows, signature), away_s=None, is_gone=False)
+
+    def take_table(self, member: PeerId, news: TableNews) -> None:
+        """See `TableHolder`."""
+        table, held = news.table, self.directory.get(member).table
+        if table.stamp <= held.stamp or self._membership.is_removed(member):
+            return
+        if not verify(member, table.signed_text(self._context.realm_id), table.signature):
+            raise ProtocolError("a table of readers does not have its member's signature")
+        if member == self.own:  # this node was restored, or keeps nothing on disk
+            self.declare(held.rows, above=table.version)
+        elif self._has_room(member, table):
+            if not self._topology.has_heard_of(member):
+                self._hearsay[member] = _Hearsay(news.away_s is None, trio.current_time() + _RECORD_S)
+            is_up = self.is_up(member)
+            away_s = None if is_up else news.away_s or 0
+            self._list(member, table, away_s=away_s, is_gone=not is_up and self.is_gone(member))
+
+    def take_excerpt(self, member: PeerId, news: TableNews) -> None:
+        """See `TableHolder`."""
+        if not (news.table.rows or news.is_gone):
+            self.directory.set(member, UNLISTED)
+        elif self._has_room(member, news.table):
+            self._list(member, news.table, away_s=news.away_s, is_gone=news.is_gone)
+
+    def take_inferred(self, member: PeerId, rows: tuple[ReaderRow, ...], away_s: float | None) -> None:
+        """Keep what pub/sub shows of a member that declares nothing. Any table that it signs is newer."""
+        is_gone = not self._hubs.is_leaf and self.is_gone(member)
+        if rows or is_gone:
+            self._list(member, ReaderTable(0, rows), away_s=away_s, is_gone=is_gone)
+        else:
+            self.directory.set(member, UNLISTED)
+
+    def _has_room(self, member: PeerId, table: ReaderTable) -> bool:
+        is_known = self._hubs.is_leaf or self._topology.has_heard_of(member)
+        if member not in self.directory.members and not is_known:
+            has_place = len(self._hearsay) < self._context.limits.members_per_realm_max
+        else:
+            has_place = True
+        size_bytes = self.directory.size_bytes + table.size_bytes - self.directory.get(member).table.size_bytes
+        if has_place and size_bytes <= (_BYTES_MAX if is_known else _BYTES_MAX // 16):
+            return True
+        self._context.counts["reader_tables_refused"] += 1
+        return False
+
+    def review(self, member: PeerId) -> None:
+        """Bring a member's listing up to date with its presence and its rights."""
+        if (listing := self.directory.members.get(member)) is not None:
+            # A leaf without a hub cannot see who is up, and takes nobody for absent because of that.
+            is_up = listing.away_since_s is None if self._hubs.is_leaf else self.is_up(member)
+            self._list(member, listing.table, away_s=None if is_up else 0, is_gone=self.is_gone(member))
+
+    def review_all(self) -> None:
+        """Do `review` for all, and forget those that have been gone for a while."""
+        now = trio.current_time()
+        self._hearsay = {member: each for member, each in self._hearsay.items() if now < each.until_s}
+        for member in list(self.directory.members):
+            self.review(member)
+        gone = [member for member, each in self.directory.members.items() if each.is_gone]
+        self._gone_since_s = {member: self._gone_since_s.get(member, now) for member in gone}
+        for member, since_s in self._gone_since_s.items():
+            if now >= since_s + _RECORD_S:
+                self.directory.set(member, UNLISTED)
+
+    def _list(self, member: PeerId, table: ReaderTable, *, away_s: float | None, is_gone: bool) -> None:
+        since_s = self.directory.get(member).away_since_s
+        if away_s is None:
+            since_s = None
+        elif since_s is None:
+            since_s = self._context.ages.now_s() - away_s
+        rows = () if is_gone else self._allowed(member, table.rows)
+        self.directory.set(member, MemberReaders(table, rows, since_s, is_gone))
+
+    def _allowed(self, member: PeerId, rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
+        rights = self._membership.rights_of(member) or self._membership.lapsed_rights_of(member)
+        if rights is None:  # a leaf has few certificates, and its hub has checked
+            return rows if self._hubs.is_leaf or member == self.own else ()
+        if rights.allows(RightKind.SUBSCRIBE) and rights.allows_some(RightKind.QUEUE_HOST):
+            return rows
+        return tuple(each for each in rows if _may_read(rights, each))
+
+
+def _may_read(rights: RightSet, row: ReaderRow) -> bool:
+    if row.is_capture:
+        return rights.allows(RightKind.SUBSCRIBE, row.filter) and rights.allows_some(RightKind.QUEUE_HOST)
+    return bool(rights.within(RightKind.SUBSCRIBE, row.filter))

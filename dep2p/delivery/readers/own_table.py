@@ -1,0 +1,97 @@
+"""Keeps this node's own table of readers up to date with its subscriptions and captures."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import trio
+
+from dep2p.base.token_bucket import TokenBucket
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
+from dep2p.protocols.delivery.readers.own_rows import OwnRows
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.joined_topics import JoinedTopics
+from dep2p.pubsub.subscription import Subscription
+from dep2p.pubsub.topic import SharedTopic
+
+_ROWS_PER_S: Final = 2_000
+"""A change goes out at once, unless a program makes so many that whole tables would fill the links."""
+_SIGNATURE_ROWS: Final = 50
+"""What a table costs besides its rows."""
+
+
+def _rows_after_start(stored: Iterable[ReaderRow]) -> OwnRows:
+    return OwnRows(stored, trio.current_time(), shutdown_s=SHUTDOWN_S, return_s=RETURN_S)
+
+
+def _row_of(name: str, subscription: Subscription) -> ReaderRow:
+    if subscription.group is not None:
+        return ReaderRow(name, ReaderKind.WORKER, group=subscription.group.group)
+    return ReaderRow(name, ReaderKind.PROGRAM if subscription.is_program else ReaderKind.SESSIONS)
+
+
+def _kind_of_holders(topic: SharedTopic) -> ReaderKind:
+    if topic.handles > topic.viewers and not topic.was_read:
+        return ReaderKind.JOINED
+    return ReaderKind.VIEWER if topic.viewers else ReaderKind.NOBODY
+
+
+class OwnTable:
+    """``undeclared``: the readers of a last run under release 0.5.0."""
+
+    def __init__(
+        self, known: KnownReaders, joined: JoinedTopics, captures: Captures, undeclared: Iterable[ReaderRow]
+    ) -> None:
+        self._known = known
+        self._joined = joined
+        self._captures = captures
+        stored = known.directory.get(known.own).table
+        self._rows = _rows_after_start(stored.rows if stored.version else undeclared)
+        self._changed = trio.Event()
+        self._is_frozen = False
+        joined.on_readers_changed = self._note_change
+        self._update(self._running())
+
+    def _note_change(self) -> None:
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Serve until cancelled."""
+        budget = TokenBucket(_ROWS_PER_S)
+        while True:
+            with trio.move_on_at(self._rows.next_change_s()):
+                await self._changed.wait()
+            if self._is_frozen:
+                return
+            self._changed = trio.Event()
+            self._update(self._running())
+            budget.spend(_SIGNATURE_ROWS + len(self._declared))
+            await trio.sleep(budget.wait_s(trio.current_time()))
+
+    def freeze(self) -> None:
+        """Declare the readers as the next run will, because this node stops: messages must go on waiting for them."""
+        self._rows = _rows_after_start([*self._declared, *self._running()])
+        self._update(self._capturing())
+        self._is_frozen = True
+
+    @property
+    def _declared(self) -> tuple[ReaderRow, ...]:
+        return self._known.directory.get(self._known.own).table.rows
+
+    def _update(self, running: Iterable[ReaderRow]) -> None:
+        rows = self._rows.update(running, trio.current_time())
+        if rows != self._declared:
+            self._known.declare(rows)
+
+    def _capturing(self) -> Iterator[ReaderRow]:
+        for each in self._captures.own_captures():
+            yield ReaderRow(each.pattern, ReaderKind.LAST_VALUES if each.is_last_only else ReaderKind.CAPTURE)
+
+    def _running(self) -> Iterator[ReaderRow]:
+        yield from self._capturing()
+        recorded = self._joined.recorders.values()
+        for name, topic in self._joined.by_name.items():
+            yield from (_row_of(name, each) for each in topic.subscriptions)
+            if not topic.subscriptions and name not in recorded:
+                yield ReaderRow(name, _kind_of_holders(topic))

@@ -1,0 +1,141 @@
+"""Puts together the parts that know a realm's readers, and that move waiting messages when those change."""
+
+from typing import Final
+
+import trio
+
+from dep2p.delivery.audience import ReaderLanes
+from dep2p.delivery.audience_finder import AudienceFinder
+from dep2p.delivery.backfill import Backfill
+from dep2p.delivery.eviction import evict_when_short
+from dep2p.delivery.job_moves import JobMoves
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.previous_release.inferred_readers import InferredReaders
+from dep2p.delivery.previous_release.misplaced import move_misplaced
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.readers.links import ReaderLinks
+from dep2p.delivery.readers.own_table import OwnTable
+from dep2p.delivery.record_entry import sent_to_marks
+from dep2p.delivery.succession import CaptureSuccession
+from dep2p.delivery.touch import RealmTouch
+from dep2p.delivery.unaddressed import UnaddressedMessages
+from dep2p.host.interface import Host
+from dep2p.protocols.delivery.lanes import CLIENT_LANE
+from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.service import PubSub
+from dep2p.pubsub.topic_readers import TopicReaders
+from dep2p.realm.interface import MemberEvent
+from dep2p.realm.membership import Membership
+
+_FIRST_CONTACT_S: Final = 4.0
+_POLL_S: Final = 0.05
+
+
+class RealmReaders:
+    """Call `restore` after the log's, and then `run`."""
+
+    def __init__(
+        self,
+        log: MessageLog,
+        host: Host,
+        pubsub: PubSub,
+        membership: Membership,
+        subscribers: TopicReaders,
+        captures: Captures,
+    ) -> None:
+        context = log.context
+        self._log = log
+        self._pubsub = pubsub
+        self._membership = membership
+        self._subscribers = subscribers
+        self._captures = captures
+        self._first_turn = trio.StrictFIFOLock()
+        known = KnownReaders(context, membership, pubsub.hubs)
+        self.known: KnownReaders = known
+        self._own_table: OwnTable | None = None
+        self._links = ReaderLinks(context, host, known, pubsub.hubs)
+        self.inferred: InferredReaders = InferredReaders(
+            log, pubsub, membership, known, self._links, subscribers, captures
+        )
+        self.touch: RealmTouch = RealmTouch(host, membership, pubsub.hubs, self._links, self.inferred)
+        self.lanes: ReaderLanes = ReaderLanes(log, known, self.inferred, membership)
+        self._backfill = Backfill(log, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
+        self._unaddressed = UnaddressedMessages(log, known, self.touch, self.lanes, self._backfill)
+        self._succession = CaptureSuccession(
+            log, known, self.lanes, self._backfill, lambda: self._unaddressed.whole_since_s
+        )
+        # In the order of their messages: what waits for another capture is older.
+        known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
+        self.finder: AudienceFinder = AudienceFinder(
+            known,
+            self.touch,
+            self._succession,
+            pubsub,
+            subscribers,
+            captures,
+            context.limits.pubsub_absent_subscriber_s,
+        )
+
+    def restore(self) -> None:
+        """Load who reads what, and go on with the backfills of the last run."""
+        self.known.restore()
+        self._links.restore()
+        self.lanes.restore()
+        self._succession.restore()
+        self._unaddressed.restore()
+        self._backfill.resume()
+        move_misplaced(self._log, self._backfill)
+        self.inferred.restore()
+
+    async def run(
+        self, undeclared: list[ReaderRow], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled. ``undeclared``: see `OwnTable`."""
+        end = self._membership.subscribe(self._on_member)
+        try:
+            async with trio.open_nursery() as nursery:
+                self._own_table = OwnTable(self.known, self._pubsub.joined, self._captures, undeclared)
+                nursery.start_soon(self._own_table.run)
+                for serve in (self.known.run, self._links.run, self.inferred.run):
+                    await nursery.start(serve)
+                self.touch.start()
+                if not self._pubsub.hubs.is_leaf:
+                    self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
+                nursery.start_soon(self._unaddressed.run)
+                nursery.start_soon(self._succession.run)
+                nursery.start_soon(JobMoves(self._log, self.known, self.lanes).run)
+                nursery.start_soon(evict_when_short, self._log, self.known)
+                task_status.started()
+        finally:
+            end()
+
+    def freeze(self) -> None:
+        """Have messages go on waiting for this node's readers, because it stops."""
+        self.inferred.save()
+        if self._log.context.journal.is_durable and self._own_table is not None:
+            self._own_table.freeze()
+            self._pubsub.interest.keep_own()
+
+    def _on_member(self, event: MemberEvent) -> None:
+        if event.kind != "changed" and not self._links.is_complete:
+            self.touch.changed()
+        is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
+        for lane in self._log.lanes_of(event.peer) if is_gone else ():
+            if lane.lane == CLIENT_LANE and not self._membership.topology.is_expected_back(event.peer):
+                self._log.fail_all(lane, "the receiver has left the realm")
+
+    async def _meet_subscribers(self, topic: str) -> None:
+        """Have the first plain publishes wait briefly, until pub/sub has a way to the readers that are up."""
+        async with self._first_turn:  # concurrent publishes keep their order
+            if self.touch.is_starting:
+                await self.touch.learn(topic, _FIRST_CONTACT_S)
+            while self.touch.is_starting and self._lacks_way(topic):  # noqa: ASYNC110  (once in a life)
+                await trio.sleep(_POLL_S)
+            if not self._first_turn.statistics().tasks_waiting:
+                self._subscribers.first_contact = None
+
+    def _lacks_way(self, topic: str) -> bool:
+        members = self.known.members_of(topic)
+        reading = {each.peer for each in members if each.is_up and any(row.state is RowState.OPEN for row in each.rows)}
+        return not reading.issubset(self._subscribers.present(topic))

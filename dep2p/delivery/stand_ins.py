@@ -1,0 +1,95 @@
+"""Receipts for messages that may move to other lanes: the publisher holds one that ends as the moved messages do."""
+
+from collections.abc import Sequence
+from functools import partial
+from weakref import WeakValueDictionary
+
+from dep2p.delivery.receipts import Receipt
+from dep2p.protocols.delivery.states import DeliveryState
+
+
+class StandInReceipt(Receipt, eq=False, kw_only=True):
+    """It ends when its parts decide the outcome."""
+
+    needs_all: bool
+    parts: Sequence[Receipt] = ()
+    outcome: DeliveryState
+    """What it reports if no part is left."""
+
+    def follow(self, part: Receipt) -> None:
+        """Also wait for this message."""
+        self.parts = (*self.parts, part)
+        part.watch(partial(self._review, part))
+        self._review(part)
+
+    def let_go(self, part: Receipt) -> None:
+        """Stop waiting for a message whose copies it follows."""
+        self.parts = [each for each in self.parts if each.id != part.id]
+        if not self.parts:
+            self._end()
+
+    def _review(self, part: Receipt) -> None:
+        if not part.has_ended or part not in self.parts:
+            return
+        self.outcome, self.tries, self.was_refused = part.state, part.tries, part.was_refused
+        self.reason = f"{part.peer}: {part.reason}" if part.reason and part.peer != self.peer else part.reason
+        is_success = part.state is DeliveryState.ACKNOWLEDGED
+        if is_success != self.needs_all:  # the first failure decides "all", and the first success "any"
+            self._end()
+        else:
+            self.let_go(part)
+
+    def _end(self) -> None:
+        if not self.has_ended:
+            self.state, self.parts = self.outcome, ()
+            if self.state is DeliveryState.FAILED and not self.reason:
+                self.reason = "no member subscribes to its topic"
+            self.ended()
+
+
+class StandIns:
+    """Finds the stand-in of a message for as long as a program holds it."""
+
+    def __init__(self) -> None:
+        self._by_part: WeakValueDictionary[str, StandInReceipt] = WeakValueDictionary()
+
+    def make(self, part: Receipt, *, needs_all: bool = True, has_other_readers: bool = False) -> StandInReceipt:
+        """Return the receipt to give out in place of a message's own."""
+        made = self._by_part[part.id] = StandInReceipt(
+            part.head,
+            part.flags,
+            part.body,
+            part.created_s,
+            ttl_s=part.ttl_s,
+            number=part.number,
+            peer=part.peer,
+            name=part.name,
+            topic=part.topic,
+            lane=part.lane,
+            needs_all=needs_all,
+            outcome=DeliveryState.ACKNOWLEDGED if has_other_readers else DeliveryState.FAILED,
+        )
+        made.follow(part)
+        return made
+
+    def copied(self, original: Receipt, copy: Receipt) -> None:
+        """Have a message's stand-in wait for a copy too."""
+        if self._by_part and (found := self._by_part.get(original.id)) is not None and not found.has_ended:
+            self._by_part[copy.id] = found
+            found.follow(copy)
+
+    def moved(self, original: Receipt, copy: Receipt) -> None:
+        """Do `copied`, and have the stand-in name the new receiver."""
+        if (found := self._by_part.get(original.id)) is not None and found.id == original.id and not found.has_ended:
+            found.peer, found.lane, found.number = copy.peer, copy.lane, copy.number
+        self.copied(original, copy)
+
+    def released(self, original: Receipt) -> None:
+        """Note that a message leaves the log, because all its copies are made."""
+        if self._by_part and (found := self._by_part.pop(original.id, None)) is not None:
+            found.let_go(original)
+
+    def stop(self) -> None:
+        """Wake all that wait, because the node stops."""
+        for each in list(self._by_part.values()):
+            each.left()

@@ -1,0 +1,98 @@
+"""Whether this node is in touch with its realm, so that it knows who reads a topic now."""
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.delivery.previous_release.inferred_readers import InferredReaders
+from dep2p.delivery.readers.links import ReaderLinks
+from dep2p.host.interface import Host
+from dep2p.pubsub.hubs import PubSubHubs
+from dep2p.realm.membership import Membership
+
+_STARTING_S: Final = 3.0
+"""For this long after its start, a node waits for the members that it dials."""
+_LOOK_S: Final = 0.05
+
+
+class RealmTouch:
+    """Its waits only make receipts and errors exact. A message that outlasts them goes to `UnaddressedMessages`."""
+
+    def __init__(
+        self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks, inferred: InferredReaders
+    ) -> None:
+        self.version: int = 0
+        """Grows when an answer may have changed."""
+        self.on_change: Callable[[], None] = lambda: None
+        self._host = host
+        self._membership = membership
+        self._topology = membership.topology
+        self._hubs = hubs
+        self._links = links
+        self._inferred = inferred
+        self._waiting = WaitQueue()
+        self._started_s = math.inf
+        self._is_answer_overdue = False
+        links.on_change = inferred.on_change = self.changed
+
+    def start(self) -> None:
+        """Note that the node begins to look for its members."""
+        self._started_s = trio.current_time()
+        self.changed()
+
+    def changed(self) -> None:
+        """Note that an exchange, or a member, has come or gone."""
+        self.version += 1
+        if self.is_complete:
+            self._is_answer_overdue = False
+        self.on_change()
+        self._waiting.wake_all()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the directory is up to date for all topics that `knows` was asked about."""
+        return self._links.is_complete or self._inferred.is_complete or not self._topology.expects_informant()
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether, out of touch, the directory may lack readers that have been there for long."""
+        if self._hubs.is_leaf:
+            return True
+        return bool(self._topology.introducers) and not self._topology.has_met_members()
+
+    def knows(self, topic: str) -> bool:
+        """Whether the readers of a topic are known now. If not, a leaf asks for them."""
+        self._links.want(topic)
+        self._inferred.want(topic)
+        return self.is_complete
+
+    async def learn(self, topic: str, timeout_s: float, *, waits_again: bool = False) -> None:
+        """Wait until `knows` holds, while an answer is on its way.
+
+        ``waits_again``: wait even for a neighbour that has left an earlier publish without an answer.
+        """
+        if self.knows(topic) or (self._is_answer_overdue and not waits_again):
+            return
+        with trio.move_on_after(timeout_s) as scope:
+            while not self.knows(topic) and self._is_answer_expected():
+                with trio.move_on_after(_LOOK_S):  # a dial fails without an event
+                    await self._waiting.wait()
+        self._is_answer_overdue = scope.cancelled_caught
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the node has only just begun to look for its members."""
+        return trio.current_time() < self._started_s + _STARTING_S
+
+    def _is_answer_expected(self) -> bool:
+        host, topology = self._host, self._topology
+        if self._hubs.is_leaf:
+            return bool(topology.hubs()) or (self.is_starting and topology.expects_hub())
+        equals = [each for each in host.connections() if topology.is_leaf or not topology.is_leaf_peer(each.peer)]
+        if any(map(self._membership.is_verified, equals)):
+            return True
+        has_begun_to_dial = trio.current_time() > self._started_s + _LOOK_S
+        return self.is_starting and bool(equals or host.dials_in_progress() or not has_begun_to_dial)
