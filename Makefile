@@ -33,9 +33,12 @@ test: test-tools  ## set up, then everything that CI runs, the fast tests first
 test-spark: spark  ## the tests of trace analysis, which share one Spark session
 	$(PYTEST) -m "spark and not long" $(SPARK_TESTS)
 
-test-long: test-tools wine home-assistant  ## the matrices, soaks and benchmark runs that `make test` leaves out
+test-long: export DEP2P_TEST_SEED := $(or $(DEP2P_TEST_SEED),$(shell date +%s))
+test-long: test-tools wine home-assistant  ## what `make test` leaves out, and the fast tests with a new seed
+	@echo "DEP2P_TEST_SEED=$$DEP2P_TEST_SEED"
 	$(PYTEST) -n 2 -m "long and not spark"
 	$(PYTEST) -m "long and spark" $(SPARK_TESTS)
+	@$(MAKE) --no-print-directory quick
 
 test-tools: setup
 	@$(MAKE) -j --no-print-directory services interop-peer linters spark

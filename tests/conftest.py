@@ -1,4 +1,4 @@
-"""For every test: which Node.js the js peers run on, and that a child can be interrupted."""
+"""For every test: its seed, which Node.js the js peers run on, and that a child can be interrupted."""
 
 import gc
 import importlib.util
@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 
 from dep2p.base.concurrency.imports import lasting_objects
 from tests.jumping_clock import waiting_for_threads
+from tests.seeding import RUN_SEED, seeded_entropy, seeded_runs
 
 
 def _prefer_bundled_node() -> None:
@@ -50,6 +51,28 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "long_except(*ids): `make test` runs these cases of a matrix; the rest is `long`"
     )
+    config.addinivalue_line("markers", "threads: keeps real threads on virtual time, so its seed does not decide all")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Many modules make their keys when they are imported."""
+    with seeded_entropy(collector.nodeid):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    marks = {each.name for each in item.iter_markers()}
+    if marks & {"real", "interop", "spark", "fuzz"}:
+        return (yield)
+    with seeded_entropy(item.nodeid), seeded_runs(item.nodeid, keeps_threads="threads" in marks):
+        return (yield)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if "DEP2P_TEST_SEED" in os.environ:
+        terminalreporter.write_line(f"To repeat this run, set DEP2P_TEST_SEED={RUN_SEED}")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -86,16 +86,24 @@ async def _work_inline(work: Callable[[], T]) -> T:
     return result
 
 
+@contextlib.contextmanager
+def virtual_seams(seed: int, clocks: VirtualClocks) -> Generator[None, None, None]:
+    """Replace the clocks, the threads and the order of tasks for one run of trio."""
+    with contextlib.ExitStack() as stack:
+        stack.callback(time.replace, time.replace(clocks))
+        stack.callback(threads.replace, threads.replace(_work_inline))
+        stack.enter_context(seeded_task_order(seed))
+        stack.enter_context(patch.object(MemoryConnection, "_ids", itertools.count(1)))
+        yield
+
+
 def run_with_clocks(main: Callable[[], Awaitable[T]], seed: int, clocks: VirtualClocks) -> T:
     """As `run_seeded`, with clocks that the caller can set."""
     if threads.inline is not None:
         raise RuntimeError("a seeded run is already in progress: a process can have only one at a time")
     with contextlib.ExitStack() as stack:
-        stack.callback(time.replace, time.replace(clocks))
         stack.callback(entropy.replace, entropy.replace(Random(f"bytes {seed}")))
-        stack.callback(threads.replace, threads.replace(_work_inline))
-        stack.enter_context(seeded_task_order(seed))
-        stack.enter_context(patch.object(MemoryConnection, "_ids", itertools.count(1)))
+        stack.enter_context(virtual_seams(seed, clocks))
         return trio.run(main, clock=clocks.loop, instruments=[_InheritMachine()])
 
 

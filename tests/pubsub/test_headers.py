@@ -1,12 +1,11 @@
 """Headers of messages: they reach every subscriber, whole and checked, and count against every bound."""
 
-import time
-
 import pytest
 import trio
 import trio.testing
 
 from dep2p import MessageTooLargeError, Node, NotInRealmError, PublishRefusedError, Subscription, TopicMessage
+from dep2p.base.seams import time
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.nodes import host_of, joined, pubsub_nodes, until
 

@@ -58,10 +58,15 @@ def test_the_system_has_its_seams_back_after_a_run_that_fails():
     async def nested():
         run_seeded(trio.sleep, 1)
 
-    monotonic = time.monotonic
+    rng, monotonic = entropy.rng(), time.monotonic
     with pytest.raises(RuntimeError, match="already in progress"):
         run_seeded(nested)
-    assert (type(entropy.rng()), threads.inline, time.monotonic) == (random.SystemRandom, None, monotonic)
+    assert (entropy.rng(), threads.inline, time.monotonic) == (rng, None, monotonic)
+
+
+@pytest.mark.real
+def test_outside_a_seeded_run_randomness_comes_from_the_system():
+    assert type(entropy.rng()) is random.SystemRandom
 
 
 def test_no_shell_goes_around_a_seam_or_replaces_one():

@@ -331,13 +331,12 @@ async def test_nsq_1107_a_deferred_message_keeps_its_time_over_a_restart(autojum
         assert await client.ask("DPUB t 60000", b"later") == "OK"
         await client.subscribe()
         assert await client.silent(20)
-    # The time of the day, by which the message is due, has hardly moved meanwhile: only trio's clock has jumped.
     async with nsq_world(store=store) as world:
         client = await world.client()
         await client.subscribe()
         started_s = trio.current_time()
         assert (await client.message()).body == b"later"
-        assert 58 <= trio.current_time() - started_s <= 61
+        assert 38 <= trio.current_time() - started_s <= 41
 
 
 async def test_nsq_755_what_was_in_flight_comes_back_after_a_restart_with_its_attempts(autojump_clock: Clock) -> None:

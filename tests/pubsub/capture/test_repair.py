@@ -1,7 +1,5 @@
 """Capturing members repair each other, an absent one stops nobody, and gaps are exact."""
 
-import time
-from functools import partial
 from random import Random
 
 import pytest
@@ -9,21 +7,16 @@ import trio
 
 from bench.history.virtual import simulate, start_with_key
 from dep2p import DeliveryFailedError, Identity, InviteTerms, Limits, Node, NotCapturedError, Realm
+from dep2p.base.seams import time
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.pubsub.capture.envelope import attributes_of, envelope_in, message_of
-from dep2p.realm.membership import MembershipOptions
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
 
 
 @pytest.fixture
-def network(autojump_clock, monkeypatch):
-    """A network whose wall clock follows the virtual one."""
-    began_s = time.time()
-    monkeypatch.setattr(time, "time", lambda: began_s + autojump_clock.current_time())
-    monkeypatch.setattr(time, "time_ns", lambda: int(time.time() * 1e9))
-    monkeypatch.setattr("dep2p.node.node.MembershipOptions", partial(MembershipOptions, wall_clock_s=time.time))
+def network(autojump_clock):
     return MemoryNetwork()
 
 

@@ -1,6 +1,5 @@
 """Retained values: who keeps them, how copies come to agree, and what a subscriber gets."""
 
-import time
 from functools import partial
 
 import pytest
@@ -20,6 +19,7 @@ from dep2p import (
     Realm,
     SealedNames,
 )
+from dep2p.base.seams import time
 from dep2p.gossipsub.headers import OwnHeader, message_headers
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.protocols.capture.retained_wire import (

@@ -1,6 +1,5 @@
 """The engine on real stores: restarts, full disks, failing stores, clocks that jump, bounds. Bug reports by name."""
 
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -8,6 +7,7 @@ import pytest
 import trio
 import trio.testing
 
+from dep2p.base.seams import time
 from dep2p.errors import NotInFlightError, QueueFullError, StoreError, StoreFullError, StoreLockedError
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
