@@ -11,8 +11,16 @@ _OVERHEAD = 0.5
 def large_stores(plan, events):
     """A machine that only publishes has nothing to keep once its readers have everything."""
     for event in events:
-        actors = [each for each in plan.actors.values() if event.who in (*each.machines, each.peer)]
-        if event.detail > IDLE_STORE_BYTES and all(each in plan.senders for each in actors):
+        actors = [
+            each
+            for each in plan.actors.values()
+            if event.who in each.machines or (each.has_peer and event.who == each.peer)
+        ]
+        if (
+            event.detail > IDLE_STORE_BYTES
+            and actors
+            and all(each in plan.senders and each.channel.startswith("topic") for each in actors)
+        ):
             yield "large store", f"machine {event.who} keeps {event.detail // 10**6} MB with an empty outbox"
 
 

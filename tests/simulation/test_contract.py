@@ -4,8 +4,9 @@ import pytest
 
 from dep2p import Lagged
 from tests.simulation.contract import breaches_of
+from tests.simulation.features import RULES
 from tests.simulation.history import Event, Fault, History
-from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, Report
+from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, OVERFLOW, Report
 from tests.simulation.plan import Actor, Plan, Step
 
 ONE, TWO = ("s", 1), ("s", 2)
@@ -14,6 +15,8 @@ FIRST, SECOND = (3, "r", "got", ONE), (4, "r", "got", TWO)
 ACKNOWLEDGED = [(1, "s", "receipts", ONE, [1]), (2, "s", "receipt", ONE, (1, "acknowledged", ""))]
 UNASKED = [(1, "s", "receipts", ONE, [0, 0]), (2, "s", "receipt", ONE, (0, "acknowledged", ""))]
 GAP = (4, "r", "gap", None, Lagged(1))
+REPEATED = [(5, "r", "interrupted"), (7, "r", "got", TWO)]
+HELD_UP = [(6, "s", "tried", ("s", 3), 0), (50, "s", "accepted", ("s", 3)), (51, "r", "got", ("s", 3))]
 LONG_OUTAGE, STRANGERS_OUTAGE = (Fault(Step(0, "kill", machine), 0, 400) for machine in (1, 2))
 
 
@@ -21,9 +24,15 @@ def reported(machine=0, cause=EXPIRY, receiver=1, name="data.topic0.s", count=1)
     return 900, machine, "losses", None, {Report(cause, receiver, name): count}
 
 
+def overflowed(count):
+    return 900, 0, "losses", None, {OVERFLOW: 1, Report("the list had no room"): count}
+
+
 def rules_broken(events, faults, **shape):
     senders, readers = (Actor("s", "publish", 0, "topic0"),), (Actor("r", "program", 1, "topic0"),)
-    history = History(Plan(0, **{"machines": 3, "hubs": 3, "senders": senders, "readers": readers} | shape))
+    history = History(
+        Plan(0, **{"machines": 3, "hubs": 3, "senders": senders, "readers": readers} | shape, options=tuple(RULES))
+    )
     set_up = (-2, "r", "subscribed"), (-1, "operator", "began")
     history.events, history.faults = [Event(*each) for each in (*set_up, *SENT, *events)], faults
     return [each.kind.partition(":")[0] for each in breaches_of(history)]
@@ -60,6 +69,21 @@ def rules_broken(events, faults, **shape):
         ("delay", [FIRST, (40, "r", "got", TWO)], [STRANGERS_OUTAGE]),
         (None, [FIRST, (410, "r", "got", TWO)], [LONG_OUTAGE]),
         ("late", [FIRST, (460, "operator", "deadline"), (470, "r", "got", TWO)], [LONG_OUTAGE]),
+        ("false gap", [FIRST, SECOND, GAP], [LONG_OUTAGE]),
+        ("false gap", [SECOND, GAP, GAP, reported()], [LONG_OUTAGE]),
+        ("false loss", [FIRST, SECOND, reported()], [LONG_OUTAGE]),
+        ("false loss", [SECOND, GAP, reported(count=2)], [LONG_OUTAGE]),
+        ("silent loss", [GAP, GAP, overflowed(1)], [LONG_OUTAGE]),
+        (None, [GAP, GAP, overflowed(2)], [LONG_OUTAGE]),
+        (None, [], [Fault(Step(0, "removal", 1), 3, 4)]),
+        ("needless loss", [SECOND, GAP], [Fault(Step(0, "removal", 1), 30, 31)]),
+        ("needless loss", [SECOND, GAP, reported()], [Fault(Step(0, "clock", 0, amount=86_400), 1.5, 3)]),
+        (None, [FIRST, SECOND, *REPEATED], [Fault(Step(0, "kill", 1), 5, 6)]),
+        ("repeat", [FIRST, SECOND, *REPEATED], [Fault(Step(0, "stop", 1), 5, 6)]),
+        ("publisher held up", [FIRST, SECOND, *HELD_UP], [Fault(Step(0, "stuck", 1, "r"), 5, 50)]),
+        (None, [FIRST, SECOND, *HELD_UP], [Fault(Step(0, "full-disk", 0), 5, 50)]),
+        ("silent rejection", [FIRST, SECOND, (4, "r", "rejected", TWO)], []),
+        ("large store", [FIRST, SECOND, (900, 0, "stored", None, 40_000_000)], []),
         ("wrong message", [FIRST, SECOND, (5, "r", "got", ("damaged", 0))], []),
         ("check stays red", [FIRST, SECOND, (900, 0, "last check", None, [("store", "")])], []),
     ],
