@@ -123,6 +123,7 @@ def has_secret(folder: Path) -> bool:
     return any(b"dep2p-ed25519-seed" in each or b"dep2p-realm" in each for each in contents(folder).values())
 
 
+@pytest.mark.long_except("15")
 @pytest.mark.real
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
 def test_a_backup_that_is_stopped_after_it_has_written_the_key_leaves_none(cli, out, number):

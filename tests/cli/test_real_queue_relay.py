@@ -47,6 +47,7 @@ def test_it_publishes_reports_a_refused_row_and_exits_when_another_relay_takes_o
         assert [each.body for each in client.queues.peek("jobs")] == [b"1"]
 
 
+@pytest.mark.long_except("words0-D1001", "words2-D5301")
 @pytest.mark.parametrize(
     ("words", "code"),
     [

@@ -38,6 +38,7 @@ def run(main, backend="asyncio"):
     anyio.run(bounded, backend=backend)
 
 
+@pytest.mark.long_except("3-asyncio")
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("daemons", [1, 3])
 def test_a_rolling_restart_of_three_workers_under_load_fails_no_request(sockets, daemons, backend):

@@ -43,6 +43,7 @@ def test_a_step_reads_only_the_bodies_of_its_batch(app):
             tracemalloc.stop()
 
 
+@pytest.mark.long_except("asyncio")
 @pytest.mark.real
 def test_a_relay_reports_a_frozen_database_and_ends_without_it(run, app, monkeypatch):
     thawed, stuck, claim = threading.Event(), [], OutboxDatabase._claim

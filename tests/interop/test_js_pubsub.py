@@ -70,6 +70,7 @@ async def exchange(ours: Topic, messages: Subscription, js: JsPeer, number: int 
     assert message.received_from == js.peer
 
 
+@pytest.mark.long_except("1.1.0-js", "1.2.0-we")
 @pytest.mark.parametrize("who_dials", ["js", "we"])
 @pytest.mark.parametrize("version", ["1.1.0", "1.2.0"])
 async def test_signed_messages_both_ways(version: str, who_dials: str) -> None:

@@ -28,6 +28,7 @@ class Resolver:
         return socket.getaddrinfo(self.ip, port, family, kind, proto, socket.AI_NUMERICHOST)
 
 
+@pytest.mark.long_except("2001:db8:64::-2001:db8:64::c000:aa-tcp/4001", "64:ff9b::-None-udp/4001/quic-v1")
 @pytest.mark.parametrize("transport", ["tcp/4001", "tcp/4001/ws", "udp/4001/quic-v1"])
 @pytest.mark.parametrize(("prefix", "answer"), [("2001:db8:64::", "2001:db8:64::c000:aa"), ("64:ff9b::", None)])
 def test_an_ipv4_address_is_dialed_through_nat64(lab, transport, prefix, answer):

@@ -34,6 +34,7 @@ def sent(source: socket.socket, destination: socket.socket) -> tuple[str, int]:
     return seen
 
 
+@pytest.mark.long_except("4-cone", "6-symmetric")
 @pytest.mark.parametrize("kind", ["cone", "restricted", "symmetric"])
 @pytest.mark.parametrize("family", [4, 6])
 def test_a_router_behaves_as_its_kind(lab: Lab, kind: Kind, family: int) -> None:
@@ -213,6 +214,7 @@ def test_frames_are_lost_in_bursts(lab: Lab) -> None:
         assert lost > 2 * gaps > 0  # by itself, each frame makes 0.7 gaps
 
 
+@pytest.mark.long_except("True-4")
 @pytest.mark.parametrize("family", [4, 6])
 @pytest.mark.parametrize("has_errors", [True, False])
 def test_a_hole_of_mtu_swallows_large_packets(lab: Lab, family: int, has_errors: bool) -> None:

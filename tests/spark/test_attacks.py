@@ -16,6 +16,7 @@ from dep2p.traces import schema
 from tests.spark.app_trace import START_US, write_node
 
 
+@pytest.mark.long_except("cold-boot-eclipse", "message-spam")
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_each_attack_of_the_simulator_is_named(attack: str) -> None:
     counts = judge(attack, 18, 2, sybils_per_node=1)
@@ -23,8 +24,8 @@ def test_each_attack_of_the_simulator_is_named(attack: str) -> None:
     assert counts["found"] >= 0.9 * counts["sybils"]
 
 
+@pytest.mark.long_except("churn")
 @pytest.mark.parametrize("name", HEALTHY)
-@pytest.mark.long_except("healthy", "churn", "partition")
 def test_faults_and_missing_traces_are_no_attack(name: str) -> None:
     assert not judge(name, 18, 2)["named"]
 

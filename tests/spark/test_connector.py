@@ -315,6 +315,7 @@ def test_a_batch_that_is_cut_off_and_comes_again_in_other_tasks_is_published_onc
     assert not stage_files(hub)
 
 
+@pytest.mark.long_except("staged")
 @pytest.mark.parametrize("way", ["staged", "another daemon", "no daemon", "old daemon"])
 def test_a_distributed_queue_gets_each_row_once_whatever_the_tasks_can_reach(hub, way, tmp_path, caplog):
     hub.queues.create(name := way.replace(" ", "-"), {"partitions": 3}, nodes=["self"])
@@ -516,6 +517,7 @@ def test_a_stream_moves_between_copies_without_loss_or_repeats_also_within_a_bat
             two.stream("copy").slices(start, end)
 
 
+@pytest.mark.long_except("local")
 @pytest.mark.parametrize("checkpoint", ["local", "remote", "moved-driver"])
 def test_a_queue_that_has_lost_finished_batches_is_reported(hub, tmp_path, caplog, monkeypatch, checkpoint):
     pytest.importorskip("pyspark.sql.datasource")
@@ -607,6 +609,7 @@ def test_a_batch_that_comes_again_with_other_rows_loses_none(hub, again, caplog)
     assert numbers(hub.read(name)) == [5, 6, *again, 7] and "may repeat" in caplog.text
 
 
+@pytest.mark.long_except("null")
 @pytest.mark.parametrize(
     ("key", "headers", "words"),
     [("", [("a", None)], "is null"), ("", [("a", "1"), ("a", "2")], "twice"), ("k" * 20_000, None, "at most")],

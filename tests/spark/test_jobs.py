@@ -50,6 +50,7 @@ def test_small_traces_need_no_spark_and_a_full_disk_keeps_the_earlier_report(ask
     assert "expected at 3 nodes, lost at 0" in without_spark("why", "bWVzc2FnZS0x", *asked.places).stdout
 
 
+@pytest.mark.long_except("writing")
 @pytest.mark.parametrize("step", ["compacting", "finding", "writing"])
 def test_sigterm_leaves_nothing_behind_and_is_named(asked: AnalysisRequest, step: str) -> None:
     handler = signal.getsignal(signal.SIGTERM)

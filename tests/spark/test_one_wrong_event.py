@@ -89,8 +89,8 @@ def truth(tmp_path_factory: pytest.TempPathFactory) -> dict[str, float]:
     return found
 
 
+@pytest.mark.long_except("None")
 @pytest.mark.parametrize("value", WRONG, ids=lambda value: str(value)[:20])
-@pytest.mark.long_except("None", "4611686018427387904", "odd")
 def test_any_field_of_any_kind_may_be_wrong(truth: dict[str, float], value: object, tmp_path: Path) -> None:
     found = _figures(tmp_path, _files(value))
     assert [found[name] for name in ("seconds", "nodes", "runs", "clocks_corrected")] == [truth["seconds"], 2, 2, 0]

@@ -76,16 +76,9 @@ def assert_alike(report: TraceReport, truth: TraceReport, within_ms: float) -> N
     assert said == true
 
 
+@pytest.mark.long_except("0-a day ahead-delays", "0-is set at last-readings")
 @pytest.mark.parametrize("readings", [False, True], ids=["delays", "readings"])
 @pytest.mark.parametrize("name", CLOCKS)
-@pytest.mark.long_except(
-    "0-drifts-delays",
-    "0-steps back-delays",
-    "0-a day ahead-delays",
-    "0-there and back-readings",
-    "0-in 1971-readings",
-    "0-is set at last-readings",
-)
 def test_one_wrong_clock_is_named_and_corrected(run: Run, name: str, readings: bool, tmp_path: Path) -> None:
     files, truth = run
     node = nodes_of(files)[list(CLOCKS).index(name)]

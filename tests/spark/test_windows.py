@@ -69,6 +69,7 @@ WINDOWS = {
 }
 
 
+@pytest.mark.long_except("hole")
 @pytest.mark.parametrize("window", WINDOWS)
 def test_a_window_has_the_names_subscribers_and_meshes(scene, tmp_path, window):
     report = analyze(_kept(scene, tmp_path, WINDOWS[window]))

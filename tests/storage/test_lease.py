@@ -84,6 +84,7 @@ def _seqs(store):
     return [row.seq for row in store.scan(1, 1, items_max=99, bytes_max=1 << 20)]
 
 
+@pytest.mark.long_except("postgres", "mariadb", "redis")
 @everywhere
 def test_a_replacement_takes_over_from_a_silent_owner_whose_connection_is_open(place, elsewhere):
     first = place.opened(lease_s=0.3)

@@ -262,6 +262,7 @@ def _with_messages(make):
     return store, losses, rows, dead
 
 
+@pytest.mark.long_except("postgres-body-36", "mariadb-meta-0", "redis-meta-7")
 @pytest.mark.parametrize(("field", "bit"), [("body", 36), ("meta", 0), ("meta", 7), ("meta", 20), ("meta", 50)])
 def test_a_flipped_bit_on_the_server_is_reported_once_and_never_delivered(server, make, field, bit):
     store, losses, rows, _ = _with_messages(make)

@@ -66,6 +66,7 @@ def running(program, *arguments):
             process.kill()
 
 
+@pytest.mark.long_except("threads-block", "threads-ctrl_c", "threads-serve_sigterm")
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("patch", ["", pytest.param(GEVENT, marks=pytest.mark.long)], ids=["threads", "gevent"])
 def test_a_worker_finishes_its_request_and_its_job(ending, patch, client, data_dir, me):

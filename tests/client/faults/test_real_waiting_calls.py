@@ -227,6 +227,7 @@ def scene(data_dir, kind, seed, monkeypatch):
             program.close()
 
 
+@pytest.mark.long_except("asyncio-0-loss", "blocking-2-freeze")
 @pytest.mark.parametrize("fault", ["restart", "freeze", "loss"])
 @seeded("asyncio-0-loss", "trio-1-freeze", "blocking-2-freeze", "blocking-3-restart")
 def test_calls_fail_in_time_and_readers_go_on(scene, fault):
@@ -261,6 +262,7 @@ def test_calls_fail_in_time_and_readers_go_on(scene, fault):
         assert scene.seen[name] <= getattr(error, "was_sent", True), name
 
 
+@pytest.mark.long_except("trio-2")
 @seeded("asyncio-1", "trio-2", "blocking-0")
 def test_cancelled_calls_end_at_once_and_disturb_nothing(scene):
     program = scene.program
@@ -280,6 +282,7 @@ def test_cancelled_calls_end_at_once_and_disturb_nothing(scene):
     assert not scene.changes
 
 
+@pytest.mark.long_except("blocking-0")
 @pytest.mark.parametrize(("kind", "seed"), [(kind, 0) for kind in KINDS])
 def test_a_finish_can_be_cancelled_during_a_freeze_and_the_others_still_arrive(scene):
     program = scene.program
@@ -311,6 +314,7 @@ def test_a_program_that_blocks_its_event_loop_keeps_its_link_and_its_answers(sce
     assert program.do(partial(anext, messages)).body == b"x" and not scene.changes
 
 
+@pytest.mark.long_except("asyncio-2")
 @seeded("asyncio-2", "trio-0", "blocking-1")
 def test_a_full_link_holds_up_only_the_calls_that_filled_it(scene):
     program, timeout_s = scene.program, scene.random.uniform(1, 5)

@@ -49,6 +49,7 @@ def end_worker(socket, library, how, signals):
             worker.kill()
 
 
+@pytest.mark.long_except("asyncio-serve-signals0-0", "asyncio-interrupt-signals3--2", "trio-handler exits-signals5-3")
 @pytest.mark.parametrize(
     ("how", "signals", "status"),
     [
@@ -73,6 +74,7 @@ def test_a_worker_finishes_its_jobs_sends_their_results_and_gives_back_the_rest(
     run(body)
 
 
+@pytest.mark.long_except("asyncio-2", "trio-15")
 @pytest.mark.parametrize("number", [SIGINT, SIGTERM])
 def test_a_second_signal_does_not_wait(run, served, number):
     async def body(client):

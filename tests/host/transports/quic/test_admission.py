@@ -97,6 +97,7 @@ def hello() -> bytes:
     return client.datagrams_to_send(time.time())[0][0]
 
 
+@pytest.mark.long_except("hello")
 @pytest.mark.real
 @pytest.mark.parametrize("packet", [junk, other_version, tiny, hello])
 async def test_a_flood_leaves_nothing_and_the_next_peer_is_served(

@@ -39,9 +39,9 @@ async def until(condition: Callable[[], object], pause_s: float = 0.02) -> None:
             await trio.sleep(pause_s)
 
 
+@pytest.mark.long_except("range(0, 3)-client", "range(2, 5)-server")
 @pytest.mark.parametrize("side", ["client", "server"])
 @pytest.mark.parametrize("lost", [range(first, first + count) for first in range(3) for count in (1, 3, 7)], ids=str)
-@pytest.mark.long_except("range(0, 3)-client", "range(0, 3)-server", "range(1, 2)-client", "range(2, 5)-server")
 async def test_the_first_streams_survive_lost_datagrams(open_host: Any, side: str, lost: range) -> None:
     limits = Limits(handshake_timeout_s=20.0, dial_timeout_s=20.0, stream_open_timeout_s=20.0)
     async with (
