@@ -2,6 +2,7 @@
 
 A row names a module below dep2p and some of its constants. A name that ends in _S is a timer. The module must read the
 constant when it needs it: a default argument or a derived constant keeps the old value, and shows as never reached.
+So does a bound that is used only as a size, as in a slice, and never compared.
 """
 
 import contextlib

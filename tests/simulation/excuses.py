@@ -292,9 +292,9 @@ class Excuses:
             return []
         path, handled_s = self._path(sender, group), self._handled_s(message, group)
         age_s = handled_s - tried_s
-        if "true-age" not in self._rules:
-            steps = (each.step for each in self._during(tried_s, handled_s, ["clock"]))
-            age_s += sum(abs(each.amount) for each in steps if each.machine in path)
+        for fault in self._during(tried_s, handled_s, ["clock"]):
+            if fault.step.machine in path and ("true-age" not in self._rules or self._passes_for_downtime(fault)):
+                age_s += abs(fault.step.amount)
         sharers = [group] if "independent-readers" in self._rules else map(self._readers_at, self.receivers(group))
         retentions_s = [each.retention_s for each in self._plan.readers if each.channel == sender.channel]
         denials = self._during(-math.inf, handled_s, ["rights"])
@@ -307,6 +307,11 @@ class Excuses:
             RIGHTS: any(each.step.machine in path and tried_s <= self._spread_s(each.ended_s) for each in denials),
         }
         return [cause for cause, is_true in holds.items() if is_true]
+
+    def _passes_for_downtime(self, clock):
+        """Whether a clock was put ahead while its daemon was off."""
+        outages = self._during(clock.began_s, clock.began_s, set(DAEMON_STEPS) - {"freeze"})
+        return clock.step.amount > 0 and any(each.step.machine == clock.step.machine for each in outages)
 
     def may_be_mended(self, message, group):
         return self.may_be_repaired(message, group) or self.may_be_replayed(message, group)
