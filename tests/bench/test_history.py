@@ -67,6 +67,7 @@ def test_a_pause_counts_from_the_end_of_its_fault(until_s, violations):
     assert check(history).violations == violations
 
 
+@pytest.mark.long_except("2-3")
 @pytest.mark.parametrize(("seed", "faults"), [(2, 3), (6, 2)])
 def test_three_nodes_keep_their_promises(seed, faults):
     verdict = check(run_seed(seed, faults))

@@ -55,6 +55,7 @@ async def publish(authors, numbers):
         await trio.sleep(2)
 
 
+@pytest.mark.long_except("11")
 @pytest.mark.timeout(1_000)
 @pytest.mark.parametrize("count", [11, 18, *(pytest.param(each, marks=pytest.mark.long) for each in (40, 200))])
 async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_has_none(

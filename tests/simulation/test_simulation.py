@@ -34,9 +34,10 @@ from tests.simulation.shrink import shrink
 from tests.simulation.virtual import simulate
 
 PINNED_FILES = sorted(PINNED.glob("*.json"))
+LONG_FILES = [pytest.param(each, marks=pytest.mark.long) for each in sorted(PINNED.glob("long/*.json"))]
 
 
-@pytest.mark.parametrize("path", PINNED_FILES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", [*PINNED_FILES, *LONG_FILES], ids=lambda path: path.stem)
 def test_a_pinned_plan_keeps_the_contract(path):
     history = simulate(read_plan(path))
     assert breaches_of(history) == []
