@@ -14,6 +14,7 @@ def _work_and_call_back(token):
     time.sleep(0.02)
 
 
+@pytest.mark.threads
 @pytest.mark.parametrize("kind", ["worker", "writer"])
 async def test_no_timeout_passes_while_a_thread_works(autojump_clock, kind):
     writer, token = WriterThread("test"), trio.lowlevel.current_trio_token()

@@ -132,6 +132,7 @@ async def test_started_in_the_middle_it_begins_with_how_things_are(
         assert events[-1]["reason"] == "enough"
         before = nodes[0].counters()["trace_events"]
         await nodes[0].publish("chat", b"unseen")
+        await trio.sleep(1)  # the time of its start names a run
         await tracer.start(tmp_path, BARE)
         await nodes[0].publish("chat", b"seen")
         await tracer.stop("enough")
