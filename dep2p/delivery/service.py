@@ -485,8 +485,20 @@ class ReliableDelivery:
     async def _replay(self, page: list[LostMessage]) -> None:
         """Append messages so that they share commits. Each leaves the list once it is in the outbox."""
         entries = [_ReplayEntry(self._log, each) for each in page]
+        firsts: dict[PeerSender, int] = {}
+
+        def hand_over() -> None:
+            while firsts:
+                self._log.succession.replayed(*firsts.popitem())
+
         for entry in entries:
-            await self._log.append(entry)
+            if not self._log.try_append(entry):
+                hand_over()  # before any other task can see those messages
+                await self._log.append(entry)
+            for lane, receipt in entry.kept:
+                if not receipt.head:
+                    firsts.setdefault(lane, receipt.number)
+        hand_over()
         for entry in entries:
             await entry.stored()
 

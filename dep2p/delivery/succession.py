@@ -5,6 +5,7 @@ Either it was known when the message was accepted, or it got a backfill when it 
 has ended can go if and only if the directory has another one.
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -109,13 +110,19 @@ class CaptureSuccession:
     def _hand_over(self, member: PeerId, rows: tuple[ReaderRow, ...]) -> None:
         others = dict.fromkeys([*self._ended, *self._directory.capturing])
         sources = [lane for other in others for lane in self._lanes_of(other)]
-        before_s = float("inf") if member == self._known.own else self._kept_since_s()
+        before_s = math.inf if member == self._known.own else self._kept_since_s()
         for source in sources:
             if source.peer == member and source.lane != UNCAPTURED_LANE:
                 continue
-            for target, selection in self._lanes.of_rows(member, rows):
-                if source.lane == UNCAPTURED_LANE or (source.lane == CLIENT_LANE) == (target.lane == CLIENT_LANE):
-                    self._backfill.plan(source, target, LateCaptures(selection, mark_of(source.peer), before_s))
+            self._plan(source, member, rows, before_s)
+
+    def _plan(
+        self, source: PeerSender, member: PeerId, rows: tuple[ReaderRow, ...], before_s: float, first: int = 0
+    ) -> None:
+        for target, selection in self._lanes.of_rows(member, rows):
+            if source.lane == UNCAPTURED_LANE or (source.lane == CLIENT_LANE) == (target.lane == CLIENT_LANE):
+                rule = LateCaptures(selection, mark_of(source.peer), before_s)
+                self._backfill.plan(source, target, rule, first=first)
 
     def _is_replaced(self, ended: ReaderRow) -> bool:
         rows = (row for member in self._directory.capturing for row in self._directory.get(member).captures)
@@ -154,6 +161,22 @@ class CaptureSuccession:
         """Whether the messages of a lane wait for some member to capture their topics."""
         is_gone = lane.peer in self._ended and self._ended[lane.peer].is_gone
         return lane.lane == UNCAPTURED_LANE or (is_gone and lane.lane in _LANES)
+
+    def replayed(self, lane: PeerSender, first: int) -> None:
+        """Give the messages from a number on to the captures that were learnt while they counted as lost."""
+        if lane.lane not in _LANES:
+            return
+        is_removed = self._context.gate.rights.removal(lane.peer) is not None
+        if is_removed or lane.lane == UNCAPTURED_LANE:
+            ended = self._ended.setdefault(lane.peer, _EndedCaptures())
+            ended.is_gone |= is_removed
+            if lane.lane == UNCAPTURED_LANE and lane.peer in self._directory.capturing:
+                ended.handed_back_until = lane.core.next_number
+            self._save()
+        for member in self._directory.capturing:
+            if member != lane.peer or lane.lane == UNCAPTURED_LANE:
+                self._plan(lane, member, self._directory.get(member).captures, math.inf, first)
+        self._has_work.set()
 
     def give_up(self, member: PeerId | None) -> None:
         """Keep no new readings for the captures of a member that has gone, or of any."""

@@ -77,6 +77,20 @@ async def test_a_capture_of_last_values_does_not_stand_in_for_a_full_one(fleet):
 
 
 @in_a_fleet
+async def test_a_replay_for_a_removed_capture_reaches_the_new_one(fleet):
+    old = await dead_capture(fleet)
+    async with fleet.running("site") as site:
+        await site.publish_reliably("a.b", b"late", ttl_s=1)
+        await trio.sleep(5)
+        await capture(fleet.hub)
+        await fleet.hub.governance().remove(old)
+        await trio.sleep(5)
+        assert await site.outbox.replay() == 1
+        assert await history(fleet.hub) == [b"late"]
+        assert is_clean(site)
+
+
+@in_a_fleet
 async def test_what_a_deleted_capture_refuses_waits_for_the_next(fleet):
     await dead_capture(fleet)
     async with fleet.running("site") as site:
