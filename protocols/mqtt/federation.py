@@ -381,13 +381,19 @@ class Federation:
         for text in site.record.interest.shares:
             self._dispatch.rebalance(self._table.groups[text], now)
 
-    def release_wills(self, site: MqttSite, down_s: float, now: float) -> None:
-        """Publish the due wills of a lost site. Each site serves its own clients, and one the native subscribers."""
+    def release_wills(
+        self, site: MqttSite, down_s: float, now: float, had_right: Callable[[str], bool] | None = None
+    ) -> None:
+        """Publish the due wills of a lost site. Each site serves its own clients, and one the native subscribers.
+
+        ``had_right``: for a removed site, whether it could publish to a topic until then.
+        """
         if not site.wills:
             return
         peers = sorted([self._realm.own, *(each.peer for each in self.sites.values() if each.is_up)], key=self._rank)
         for will in site.release_wills(down_s):
-            if not self._allows(site, RightKind.PUBLISH, will.message):
+            was_allowed = had_right is not None and had_right(self._table.route(will.message.topic).name)
+            if not (was_allowed or self._allows(site, RightKind.PUBLISH, will.message)):
                 continue
             message = will_message(will, now)
             route = self._table.route(message.topic)

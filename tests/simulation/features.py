@@ -10,7 +10,6 @@ from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
 NOT_PASSED = {
     "retire": "messages go on waiting for a forgotten member",
-    "retire-site": "its devices stay online",
     "rights": "a subscriber gets no gap for what a publisher's lost right has denied",
     "retention": "the loss has no count",
     "neighbours": "a stuck subscription holds up other topics",

@@ -1,8 +1,10 @@
 """Finds the other sites of a realm, and exchanges updates with them."""
 
 import logging
+import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -170,7 +172,10 @@ class SiteLinks:
             was_up, is_up = site.is_up, (entry is not None and entry.is_up) or is_reachable(site.peer)
             self._federation.set_reachable(site, is_up, now)
             down_s = 0.0 if site.record.down_at_s is None else now - site.record.down_at_s
-            if is_up and not was_up:
+            if self._membership.is_removed(site.peer):  # its devices must not stay online for ever
+                could_publish = partial(self._membership.had_right_until_removal, site.peer, RightKind.PUBLISH)
+                self._federation.release_wills(site, math.inf, now, could_publish)
+            elif is_up and not was_up:
                 self._retry_now(site)
             elif was_up and not is_up and site.wills:  # the connection may only have been idle
                 self._federation.start_over(site)

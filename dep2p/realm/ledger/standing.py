@@ -107,6 +107,13 @@ class LedgerStanding:
             return denial_text("this node", RightKind.SERVE, service)
         return "this node was removed from the realm" if self.is_removed(self._own) else None
 
+    def had_right_until_removal(self, peer: PeerId, kind: RightKind, name: str) -> bool:
+        """Whether the last certificate of a removed member gave it a right."""
+        if (last := self._core.ledger.certificates.get(peer)) is None:
+            return False
+        grant = last[1].grant
+        return grant.rights.for_name(grant.name).allows(kind, name)
+
     def lapsed_rights_of(self, peer: PeerId) -> RightSet | None:
         """Return the rights that a renewal will give back to a member whose certificate has expired; else None.
 
