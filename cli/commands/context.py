@@ -39,12 +39,24 @@ def add(
         str | None,
         typer.Option("--addr", help="The address of a remote node's control API (TLS).", metavar="HOST:PORT"),
     ] = None,
+    member: Annotated[
+        str | None,
+        typer.Option(
+            "--member",
+            help="The name or peer id of a member, reached over the realm through the local daemon: the one in use, or "
+            "that of --dir or --sock.",
+            metavar="PEER",
+        ),
+    ] = None,
+    realm: Annotated[
+        str | None, typer.Option("--realm", help="The realm of --member, if there are several.", metavar="NAME")
+    ] = None,
     token: Annotated[
         str | None,
         typer.Option(
             "--token",
-            help="The token for --addr. If omitted, the command prompts for it or reads standard input, which is "
-            "safer: other users of this machine can see arguments.",
+            help="The token for --addr or --member. If omitted, the command prompts for it or reads standard input, "
+            "which is safer: other users of this machine can see arguments.",
             metavar="TOKEN",
         ),
     ] = None,
@@ -66,7 +78,11 @@ def add(
     """Give a daemon a name."""
     from dep2p.config.contexts import SYSTEM_CA, Context, check_certificate_rule, check_token, fingerprint_of
 
-    given = {"--dir": dir_, "--sock": sock, "--addr": addr}
+    given = {"--dir": dir_, "--sock": sock, "--addr": addr, "--member": member}
+    if member is not None:  # these two then name the daemon in between
+        del given["--dir"], given["--sock"]
+    elif realm is not None:
+        raise CliError("--realm needs --member", "D1001")
     named = [option for option, value in given.items() if value is not None]
     if len(named) != 1:
         raise CliError(
@@ -76,7 +92,13 @@ def add(
         )
     if not given[named[0]]:
         raise CliError(f"{named[0]} is empty", "D1001")
-    if addr is None:
+    if member is not None:
+        if fingerprint is not None or ca is not None:
+            raise CliError("--member needs no --fingerprint or --ca: its peer id identifies it", "D1001")
+        if dir_ is not None or sock is not None:
+            run.context, run.given_data_dir, run.socket = None, dir_, sock
+        context = _member_context(run, member, realm, token)
+    elif addr is None:
         if token is not None or fingerprint is not None or ca is not None:
             raise CliError("--token, --fingerprint and --ca need --addr", "D1001")
         context = Context(data_dir=_absolute(dir_), socket=_absolute(sock))
@@ -99,6 +121,24 @@ def add(
             run.say(f"use it with: dep2p --context {name} status   or   dep2p context select {name}")
 
 
+def _member_context(run: Invocation, member: str, realm: str | None, token: str | None) -> "Context":
+    """Ask the local daemon for the ids of the member and of its realm, which stay valid when names change."""
+    from dep2p.cli.framework.resolve import joined_realm, resolve_peer
+    from dep2p.config.contexts import Context, check_token
+
+    target = run.target()
+    socket = target.socket if target.member is None else target.member.socket
+    if socket is None:
+        raise CliError("--member needs a daemon on this machine", "D1001", tries=("--dir DIR", "--context default"))
+    run.context, run.given_data_dir, run.socket = None, None, str(socket)
+    realm_id = run.with_client(lambda client: joined_realm(client, realm)).realm_id
+    peer = run.with_client(lambda client: resolve_peer(client, member))
+    if token is None:
+        run.say(f"the token will be sent to {peer}")
+    token = check_token(_ask() if token is None else token, "--token")
+    return Context(socket=_absolute(str(socket)), member=peer, realm=realm_id, token=token)
+
+
 def _absolute(path: str | None) -> str:
     return str(Path(path).expanduser().absolute()) if path else ""
 
@@ -115,6 +155,8 @@ def _ask() -> str:
 
 
 def _place(context: "Context") -> str:
+    if context.member:
+        return f"member {printable(context.member)}"
     if context.addr:
         return f"https://{printable(context.addr)}"
     return printable(context.data_dir or context.socket)
@@ -175,6 +217,8 @@ def show(
     if target.tcp:
         fields |= {"addr": target.tcp, "token": token}
         fields |= {"fingerprint": target.fingerprint} if target.fingerprint else {"ca_file": target.ca_file}
+    elif (route := target.member) is not None:
+        fields |= {"member": route.peer, "realm": route.realm, "through": str(route.socket), "token": token}
     elif target.config is not None:
         fields |= {"data_dir": str(target.config.data_dir), "socket": str(target.socket)}
     if run.json:
@@ -191,6 +235,7 @@ def register(app: typer.Typer) -> None:
         "add",
         examples=[
             ("dep2p context add bob --dir ./bob", "another node on this machine"),
+            ("dep2p context add north --member north", "a member behind a router; asks for its token"),
             (
                 "dep2p context add home --addr 192.0.2.7:4781 --fingerprint 5f3a…",
                 "a node on another machine; asks for the token",

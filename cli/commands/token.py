@@ -36,31 +36,36 @@ def show(
     from dep2p.config.contexts import certificate_fingerprint
 
     config = run.config()
-    if not config.control.tls:
+    if not config.control.tls and not config.control.over_realm:
         raise CliError(
             "the daemon is not listening for other machines",
             "D1003",
             cause="[control] tls is empty",
-            tries=('[control] tls = "0.0.0.0:4781" in ' + str(config.data_dir / "config.toml") + ", then restart it",),
+            tries=(
+                '[control] tls = "0.0.0.0:4781" in ' + str(config.data_dir / "config.toml") + ", then restart it",
+                "[control] over_realm = true, for members of its realms",
+            ),
         )
     cert_file, _ = config.tls_files
-    if not cert_file.exists() or not config.token_file.exists():
+    if (config.control.tls and not cert_file.exists()) or not config.token_file.exists():
         raise CliError(
             "there is no certificate or token yet",
             "D1003",
             exit_code=EXIT_NOT_FOUND,
             tries=("dep2p daemon, which creates both when it starts",),
         )
-    fingerprint = certificate_fingerprint(cert_file)
     try:
         token = read_text(config.token_file).strip()
     except OSError as error:
         raise cannot_read(config.token_file, error) from None
-    addr = _address(config.control.tls)
+    if config.control.tls:
+        options = {"addr": _address(config.control.tls), "fingerprint": certificate_fingerprint(cert_file)}
+    else:
+        options = {"member": run.with_calls(lambda client: client.status()).peer_id}
     if run.json:
-        run.emit({"addr": addr, "fingerprint": fingerprint, "token": token})
+        run.emit({**options, "token": token})
         return
-    run.print(f"dep2p context add {name} --addr {addr} --fingerprint {fingerprint}")
+    run.print(f"dep2p context add {name} " + " ".join(f"--{option} {value}" for option, value in options.items()))
     run.print(token)
     run.say("run the first line on the other machine; it prompts for the token, which is the second line.")
     run.say("anyone with the token controls this node: treat it like a password. `dep2p token new` replaces it.")

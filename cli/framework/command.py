@@ -107,7 +107,7 @@ class Invocation:
         target = self.target(flags, file)
         if target.config is None:
             raise ConfigError(
-                f"the daemon at {target.tcp} is on another machine ({target.origin}), and this command needs the "
+                f"the daemon at {target.remote} is on another machine ({target.origin}), and this command needs the "
                 "files of a local node. Select one with --data-dir, or --context default."
             )
         return target.config

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 from dep2p.base.text.member_names import is_member_name
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import peer_matches
-from dep2p.errors import Dep2pError
+from dep2p.errors import Dep2pError, NotInRealmError
 from dep2p.errors.codes import EXIT_USAGE
 from dep2p.errors.outside_text import printable
 from dep2p.types import PeerId, parse_peer_id
 
 if TYPE_CHECKING:
+    from dep2p.api.control.replies import RealmSummary
     from dep2p.client import Client
 
 
@@ -22,6 +23,20 @@ def whole_peer_id(text: str) -> PeerId | None:
         return parse_peer_id(text)
     except ValueError:
         return None
+
+
+async def joined_realm(client: "Client", text: str | None) -> "RealmSummary":
+    """Return the realm with that name or id; for None, the only one. Raises NotInRealmError."""
+    realms = await client.realms()
+    found = [each for each in realms if text in (None, each.name)]
+    if text and not found:
+        found = [each for each in realms if each.realm_id.startswith(text)]
+    if len(found) == 1:
+        return found[0]
+    joined = ", ".join(each.name for each in realms) or "none"
+    if text is None or found:
+        raise NotInRealmError(f"choose one realm with --realm, by its name or id (joined: {joined})")
+    raise NotInRealmError(f"this node is not in a realm {text!r} (joined: {joined})")
 
 
 async def refuse_self(client: "Client", peer: str) -> None:

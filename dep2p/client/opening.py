@@ -31,7 +31,8 @@ def transport_for(
         from dep2p.client.tls import TlsTrust  # with OpenSSL
 
         trust = TlsTrust(target.fingerprint, target.ca_file)
-    transport = Transport(target.socket, target.tcp or None, target.token or None, trust, bounds, make_link)
+    socket = target.socket if target.member is None else target.member.socket
+    transport = Transport(socket, target.tcp or None, target.token or None, trust, bounds, make_link, target.member)
     if target.origin != "default" and not target.origin.startswith("argument"):
         transport.where += f" ({target.origin})"
     return transport

@@ -23,18 +23,25 @@ from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, ReliablePublish
 from dep2p.api.control.replies import DaemonStatus
 from dep2p.client.background import runs_in_trio
 from dep2p.client.link.address import DaemonAddress
-from dep2p.client.link.diagnosis import unreachable
+from dep2p.client.link.diagnosis import member_refusal, unreachable
 from dep2p.client.link.forks import ForkedWhileConnectingError
 from dep2p.client.link.shell import QUIET_S, LinkShell
 from dep2p.client.reconnection.outages import DaemonWatch, ReconnectBounds, repeated
 from dep2p.errors import ConfigError, Dep2pError, MessageTooLargeError
 from dep2p.errors.outside_text import one_line
-from dep2p.protocols.control_link.caller import GRACE_S, Exchange
-from dep2p.protocols.control_link.opening import SILENCE_MAX_S, upgrade_request
+from dep2p.protocols.control_link.caller import GRACE_S, Exchange, LinkLostError
+from dep2p.protocols.control_link.opening import (
+    LINK_PATH,
+    MEMBER_LINK_PATH,
+    MEMBER_TOKEN_HEADER,
+    SILENCE_MAX_S,
+    upgrade_request,
+)
 
 if TYPE_CHECKING:
     from dep2p.api.control.calls import Call
     from dep2p.client.tls import TlsTrust
+    from dep2p.config.target import MemberRoute
 
 _logger = logging.getLogger("dep2p.client")
 
@@ -81,6 +88,7 @@ class Transport:
         tls: "TlsTrust | None" = None,
         bounds: ReconnectBounds | None = None,
         make_link: MakeLink = link_of_this_loop,
+        member: "MemberRoute | None" = None,
     ) -> None:
         """Raises ConfigError when ``tcp`` is not HOST:PORT, or the token cannot be one."""
         scheme = "http" if tls is None else "https"
@@ -91,10 +99,16 @@ class Transport:
             raise ConfigError(f"{tcp!r} is not HOST:PORT: write it like 127.0.0.1:4780")
         self._address = DaemonAddress(socket, host.strip("[]"), int(port), tls)
         self._headers = [("host", self._address.host_header), ("user-agent", _user_agent())]
-        if token is not None:
+        self._member = member
+        target = LINK_PATH
+        if member is not None:
+            query = {"member": member.peer, "realm": member.realm} if member.realm else {"member": member.peer}
+            target = f"{MEMBER_LINK_PATH}?{urlencode(query)}"
+            self._headers.append((MEMBER_TOKEN_HEADER, token or ""))
+        elif token is not None:
             self._headers.append(("authorization", f"Bearer {token}"))
         try:
-            self._opening = upgrade_request(self._headers, FEATURES)
+            self._opening = upgrade_request(self._headers, FEATURES, target)
         except ValueError as error:
             raise ConfigError(f"cannot call the daemon at {self.where}: {error}") from None
         self._make_link = make_link
@@ -264,6 +278,8 @@ class Transport:
             raise self._failure(error, was_sent=False) from error
         finally:
             self.watch.was_reached = self.watch.was_reached or link.was_connected
+        if self._member is not None and link.core.welcome is None:
+            raise member_refusal(self._member.peer, _problem(link.core.http.status, bytes(link.core.http.body)))
         self.watch.answers()
         return link
 
@@ -285,6 +301,8 @@ class Transport:
         """Convert a link's error into the one that the caller gets."""
         if isinstance(error, Dep2pError) or not isinstance(error, OSError):
             return error
+        if self._member is not None and isinstance(error, TimeoutError | LinkLostError):  # the local daemon was reached
+            return unreachable(self._member.peer, None, error, was_sent=was_sent)
         return unreachable(self.where, self._address.socket, error, was_sent=was_sent)
 
     # Routes

@@ -31,7 +31,10 @@ _FINGERPRINT: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
 class Context(Struct, frozen=True, omit_defaults=True):
-    """One daemon: exactly one of ``data_dir``, ``socket`` and ``addr`` is set."""
+    """One daemon: exactly one of ``data_dir``, ``socket`` and ``addr`` is set.
+
+    With ``member``, that is the local daemon through which the member is reached.
+    """
 
     data_dir: str = ""
     """A node here: its data directory, absolute."""
@@ -40,15 +43,19 @@ class Context(Struct, frozen=True, omit_defaults=True):
     addr: str = ""
     """A control API over TLS, as HOST:PORT."""
     token: str = ""
-    """The bearer token for ``addr``."""
+    """The bearer token for ``addr`` or ``member``."""
     fingerprint: str = ""
     """SHA-256 of the certificate in 64 hex digits."""
     ca_file: str = ""
     """PEM file of the authority that signed the certificate, or "system"."""
+    member: str = ""
+    """A peer id, and never a name: an admin could give the name to another node, which would then get the token."""
+    realm: str = ""
+    """The member's realm; empty for the local daemon's only one."""
 
     @property
     def is_remote(self) -> bool:
-        """Whether the daemon is reached over the network."""
+        """Whether the daemon is reached at an address, with TLS."""
         return bool(self.addr)
 
 
@@ -56,16 +63,24 @@ class _Stored(Struct):
     version: Annotated[int, msgspec.Meta(ge=1)] = CONTEXTS.version
     selected: str = ""
     contexts: dict[str, Context] = msgspec.field(default_factory=dict[str, Context])
+    members: dict[str, Context] = msgspec.field(default_factory=dict[str, Context])
+    """The contexts that name a member. They are apart only on disk, where releases up to 0.5.0 must skip them."""
 
 
 def _with_unknown_fields(stored: _Stored, before: Mapping[str, object]) -> dict[str, object]:
     """Return the file's next content. A context that was replaced loses its unknown fields."""
-    rows = msgspec.convert(before.get("contexts", {}), dict[str, dict[str, object]])
+    rows: dict[str, dict[str, object]] = {}
+    for part in ("members", "contexts"):
+        rows |= msgspec.convert(before.get(part, {}), dict[str, dict[str, object]])
     contexts = {
         name: rows[name] if name in rows and msgspec.convert(rows[name], Context) == context else context
         for name, context in stored.contexts.items()
     }
-    return {**msgspec.to_builtins(stored), "contexts": contexts, **unknown_fields(before, _Stored)}
+    members = {name: contexts.pop(name) for name, context in stored.contexts.items() if context.member}
+    content: dict[str, object] = {**msgspec.to_builtins(stored), "contexts": contexts, "members": members}
+    if not members:
+        del content["members"]
+    return {**content, **unknown_fields(before, _Stored)}
 
 
 def fingerprint_of(text: str, where: str) -> str:
@@ -117,6 +132,11 @@ def check_context(name: str, context: Context, where: str) -> None:
     for path in (context.data_dir, context.socket):
         if path and not path.startswith("/"):
             raise ConfigError(f"{where}: context {name}: the path {path} is not absolute.")
+    if context.member:
+        if context.addr or context.fingerprint or context.ca_file:
+            raise ConfigError(f"{where}: context {name}: a member has no address, fingerprint or CA.")
+        check_token(context.token, f"{where}: context {name}")
+        return
     if not context.addr:
         if context.token or context.fingerprint or context.ca_file:
             raise ConfigError(f"{where}: context {name}: token, fingerprint and CA need an address.")
@@ -230,6 +250,7 @@ class ContextsFile:
             raise ConfigError(f"{error}.", "D1004") from None
         except (ValueError, RecursionError) as error:
             raise ConfigError(f"{self.path}: not a list of contexts: {error}. Move it away.", "D1004") from None
+        stored.contexts, stored.members = stored.members | stored.contexts, {}
         for name, context in stored.contexts.items():
             check_context(name, context, str(self.path))
         return stored, document

@@ -102,6 +102,9 @@ class NodeConfig:
     An invite made with --leaf does the same for its realm."""
     intermittent: bool = False
     """This node comes and goes, as a laptop does: `dep2p check` of other members does not warn when it is down."""
+    report_health: bool = True
+    """Tell the members of each realm this daemon's version, the codes of its `dep2p check` findings, and the size and
+    age of its backlog, for `dep2p check --realm`. A report has no topics and no text."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "proxy", SecretText(self.proxy))
@@ -126,8 +129,11 @@ class ControlConfig:
     first start; programs then verify it by its fingerprint."""
     tls_key_file: str = "auto"
     """PEM file with the certificate's private key (mode 0600 or 0640). "auto" is <data_dir>/control.key."""
+    over_realm: bool = False
+    """Also take commands from members of this node's realms, which reach it even behind a router. They need the token,
+    or an issued one, whatever their role (docs/howto/remote.md)."""
     token_file: str = "auto"
-    """File with the bearer token for tcp and tls (mode 0600 or 0640); created if missing. "auto" is
+    """File with the bearer token for tcp, tls and over_realm (mode 0600 or 0640); created if missing. "auto" is
     <data_dir>/control.token."""
     origins: tuple[str, ...] = ()
     """Origins of the web pages that may call tcp and tls with a token, such as "https://app.example.com"."""

@@ -40,22 +40,37 @@ class TargetArguments(Struct, frozen=True, kw_only=True):
     context: str | None = None
 
 
+class MemberRoute(Struct, frozen=True):
+    """The way to another member's daemon."""
+
+    socket: Path
+    """That of the local daemon, which forwards the link."""
+    peer: str
+    realm: str
+
+
 class DaemonTarget(Struct, frozen=True, kw_only=True):
     """Where a daemon is, and who said so."""
 
     origin: str
     """Such as ``argument data_dir``, ``environment DEP2P_SOCKET``, ``context home`` or ``default``."""
     socket: Path | None = None
-    """The Unix socket of a daemon here; None for ``tcp``."""
+    """The Unix socket of a daemon here; None for ``tcp`` and ``member``."""
     tcp: str = ""
     """HOST:PORT of a control API over TCP; with TLS where there is a fingerprint or a CA."""
     token: str = ""
     fingerprint: str = ""
     ca_file: str = ""
+    member: MemberRoute | None = None
     config: Config | None = None
     """The configuration of a daemon here."""
     warnings: tuple[str, ...] = ()
     """Deprecated names that were used, and variables that look misspelt."""
+
+    @property
+    def remote(self) -> str:
+        """The address or the peer id of a daemon on another machine."""
+        return self.tcp if self.member is None else self.member.peer
 
     @property
     def is_tls(self) -> bool:
@@ -152,7 +167,12 @@ def _in_context(
             ca_file=context.ca_file,
             warnings=tuple(environment.read_variables(environ, setting_variables())[1]),
         )
-    return _here(origin, context.socket or None, context.data_dir or None, environ, flags, config_file)
+    here = _here(origin, context.socket or None, context.data_dir or None, environ, flags, config_file)
+    if not context.member:
+        return here
+    assert here.socket is not None
+    route = MemberRoute(here.socket, context.member, context.realm)
+    return DaemonTarget(origin=origin, member=route, token=context.token, warnings=here.warnings)
 
 
 def _here(

@@ -1,4 +1,4 @@
-"""The listeners of [control]: the socket, loopback TCP, TLS for other machines, and health probes."""
+"""The listeners of [control]: the socket, loopback TCP, TLS for other machines, the realm, and health probes."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -64,6 +64,11 @@ class ControlListeners:
             self.tasks.append(
                 partial(HttpServer(_PROBE_BOUNDS).serve, self._probe, [open_probes(config.control.probes)])
             )
+        if config.control.over_realm:
+            from dep2p.daemon.api.link.over_realm import serve_members
+
+            self._guarded.append(app := ControlApp(control, load_token(config.token_file)))
+            serve_members(control, app.link_for)
         if config.control.tls:
             await threads.run_sync(self._open_remote)
 

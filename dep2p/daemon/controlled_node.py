@@ -1,11 +1,13 @@
 """A node with the parts of its control API: what a daemon and an embedded node have in common."""
 
+import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, Final
 
 import trio
 
+from dep2p.base.concurrency.imports import import_in_thread
 from dep2p.base.seams import threads
 from dep2p.config.loader import Config
 from dep2p.config.node_record import STAGED
@@ -15,6 +17,10 @@ from dep2p.daemon.realm_files import RealmFiles
 from dep2p.daemon.vitals import serve_seen, serve_vitals
 from dep2p.node.node import Node
 from dep2p.realm.credentials import Realm
+
+_HEALTH_INTERVAL_S: Final = 30.0
+_SHORT_WAKE_S: Final = 5.0
+"""The time of an intermittent node's first reading: it may not run for a whole interval."""
 
 
 @asynccontextmanager
@@ -51,3 +57,23 @@ async def watch_drops(control: Control) -> None:
         except (ImportError, OSError):  # no free descriptor, or the package is being upgraded
             continue
         read_drops(control, control.node.counters())
+
+
+async def watch_health(control: Control) -> None:
+    """Keep the findings in the metrics and in the node's health reports up to date."""
+    reporter, has_failed = None, False
+    await trio.sleep(_SHORT_WAKE_S if control.config.node.intermittent else _HEALTH_INTERVAL_S)
+    while True:
+        try:
+            if reporter is None:
+                await import_in_thread("dep2p.daemon.api.monitor.own_health")  # only now: it would slow down the start
+                from dep2p.daemon.api.monitor.own_health import HealthReporter
+
+                reporter = HealthReporter(control)
+            await reporter.take_reading()
+            has_failed = False
+        except Exception:  # a fault of a display must not end the node
+            if not has_failed:
+                logging.getLogger("dep2p.daemon").exception("the daemon could not read its own health")
+            has_failed = True
+        await trio.sleep(_HEALTH_INTERVAL_S)

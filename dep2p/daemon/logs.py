@@ -8,7 +8,8 @@ import re
 import sys
 import threading
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -16,6 +17,7 @@ from dep2p.base.seams import time
 from dep2p.base.system.files import open_descriptor
 from dep2p.config.loader import LogConfig
 from dep2p.errors.outside_text import one_line
+from dep2p.types import PeerId
 
 _LINES_MAX: Final = 10_000
 _LINE_BYTES_MAX: Final = 16_384
@@ -26,6 +28,7 @@ _RETRY_S: Final = 1.0
 _CLOSE_TIMEOUT_S: Final = 2.0
 _EVENT_WORDS: Final = 10
 _PLACEHOLDER: Final = re.compile(r"%[-#0-9.]*[a-z]")
+_PEER_ID: Final = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
 _RECORD: Final = logging.LogRecord("", 0, "", 0, "", (), None)
 _STANDARD: Final = frozenset(_RECORD.__dict__) | {"message", "asctime", "taskName"}
 
@@ -81,6 +84,23 @@ def _text(value: object) -> str:
     if not isinstance(value, str):
         return json.dumps(value, default=str, separators=(",", ":"))
     return json.dumps(value) if " " in value or not value.isprintable() or not value else value
+
+
+class MemberNames(logging.Filter):
+    """Adds the field ``peer_name`` to a record whose field ``peer``, or else whose message, has a member's id."""
+
+    def __init__(self, name_of: Callable[[PeerId], str]) -> None:
+        super().__init__()
+        self._name_of = name_of
+        self._thread = threading.get_ident()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.thread == self._thread:  # only the node's thread may read its ledgers
+            with suppress(Exception):  # the sink reports a record that cannot be formatted
+                peer = _PEER_ID.search(str(getattr(record, "peer", "")) or record.getMessage())
+                if peer and (name := self._name_of(PeerId(peer[0]))):
+                    record.__dict__.setdefault("peer_name", name)
+        return True
 
 
 class RecentLogLine(NamedTuple):

@@ -91,7 +91,7 @@ def _check_files(config: Config) -> None:
     if config.trace.enabled:
         _require_writable("[trace] dir", config.trace_dir / "file")
     written = {"[log] file": config.log.file, "[pubsub] trace_json": config.pubsub.trace_json}
-    if config.control.tcp or config.control.tls:
+    if config.control.tcp or config.control.tls or config.control.over_realm:
         if config.token_file.exists():
             read_token(config.token_file, allows_open=config.control.token_file == "auto")  # start-up fixes its mode
         else:

@@ -26,7 +26,7 @@ from dep2p.daemon.dashboard.server import DashboardServer
 from dep2p.daemon.gc import collect_in_steps, tune_gc
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.lock import hold_lock, prepare_data_dir
-from dep2p.daemon.logs import LogSink, close_log, open_log
+from dep2p.daemon.logs import LogSink, MemberNames, close_log, open_log
 from dep2p.daemon.problems import Problem
 from dep2p.daemon.systemd import notify
 from dep2p.errors import Dep2pError
@@ -220,6 +220,7 @@ class _Daemon:
             ) as control:
                 control.log_lines_dropped = lambda: self._sink.lines_dropped
                 control.recent_log = self._sink.recent
+                self._sink.addFilter(MemberNames(control.node.roster.name_of))
                 await self._serve(control, started_s)
         except ValueError as error:
             raise Problem("D1003", str(error)) from error
@@ -227,6 +228,7 @@ class _Daemon:
     async def _serve(self, control: Control, started_s: float) -> None:
         from dep2p.daemon.api.app import ControlApp
         from dep2p.daemon.control_listeners import ControlListeners
+        from dep2p.daemon.controlled_node import watch_health
 
         config = self._config
         if config.nsq != NsqConfig():
@@ -258,6 +260,7 @@ class _Daemon:
             tune_gc()  # all modules are loaded by now
             nursery.start_soon(collect_in_steps)
             nursery.start_soon(self._stop_without_store, control)
+            nursery.start_soon(watch_health, control)
             self._serving = True
             notify(config.notify_socket, f"READY=1\nSTATUS=peer {control.node.peer_id}")
             _logger.info("ready", extra=_ready_fields(control, time.monotonic() - started_s))

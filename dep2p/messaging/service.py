@@ -35,6 +35,7 @@ from dep2p.messaging.stream_handlers import StreamHandler
 from dep2p.messaging.stream_service import StreamService
 from dep2p.messaging.trace_events import TracedCall, outcome_of, trace_notify, trace_request
 from dep2p.messaging.worker_pool import Workers
+from dep2p.protocols.control_link.opening import CONTROL_STREAM
 from dep2p.protocols.messaging.admission import PeerLoad
 from dep2p.protocols.messaging.incoming import Notification, Request
 from dep2p.protocols.messaging.stream_timeouts import NO_OWN_TIMEOUTS, StreamTimeouts, handler_wait_s
@@ -209,6 +210,8 @@ class Messaging:
 
     def _work_left(self) -> int:
         jobs = sum(load.jobs + load.streams for load in self._loads.values())
+        if (control := self._registry.streams.get(CONTROL_STREAM)) is not None:
+            jobs -= control.places.taken  # such a link may itself wait for this drain; the daemon counts its calls
         return jobs + self._streams.lingering + sum(link.notifies_pending for link in self._inbound)
 
     # Links

@@ -104,3 +104,21 @@ groups:
         annotations:
           summary: The daemon cannot write its log
           description: "Check the disk of the log file."
+  # Every finding of `dep2p check`, with the severity that it has there.
+  - name: dep2p-findings
+    rules:
+      - alert: Dep2pFinding
+        expr: dep2p_findings > 0
+        for: 45s
+        annotations:
+          summary: The node needs attention ({{ $labels.kind }} {{ $labels.cause }})
+          description: "`dep2p check` there has the details and the remedy."
+      - alert: Dep2pMemberFinding
+        # Every scraped member has the same reports, and one alert is enough. To a hub that has just started, all
+        # members are down.
+        expr: >-
+          max by (realm, member, peer, kind, cause, severity)
+          (dep2p_member_findings unless on (instance) dep2p_uptime_seconds < 90)
+        annotations:
+          summary: The member {{ $labels.member }} needs attention ({{ $labels.kind }} {{ $labels.cause }})
+          description: "Run `dep2p check --realm` on a hub, then `dep2p check` on that member."

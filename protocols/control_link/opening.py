@@ -11,6 +11,11 @@ from dep2p.errors import ProtocolError
 from dep2p.protocols.wire.frame import REQ_ID_MAX
 
 LINK_PATH: Final = "/v1/link"
+MEMBER_LINK_PATH: Final = "/v1/member-link"
+"""Asks for a link to another member. An older daemon would ignore a mere header, and carry the calls out itself."""
+MEMBER_TOKEN_HEADER: Final = "dep2p-member-token"
+CONTROL_STREAM: Final = "$dep2p/control"
+"""The name of the stream that carries a link between two members."""
 LINK_PROTOCOL: Final = "dep2p-link/1"
 """The value of the header Upgrade."""
 PIECE_BYTES_MAX: Final = 262_144
@@ -51,7 +56,7 @@ class Welcome(Struct, frozen=True, kw_only=True):
     """A secret by which the client can end this link from another one."""
 
 
-def upgrade_request(headers: Iterable[Header], features: Iterable[str]) -> bytes:
+def upgrade_request(headers: Iterable[Header], features: Iterable[str], target: str = LINK_PATH) -> bytes:
     """Return the request for a link. Raises ``ValueError`` for a header that HTTP cannot carry."""
     own = [
         ("connection", "upgrade"),
@@ -59,7 +64,7 @@ def upgrade_request(headers: Iterable[Header], features: Iterable[str]) -> bytes
         ("dep2p-version", __version__),
         ("dep2p-features", ",".join(features)),
     ]
-    return request_head("GET", LINK_PATH, [*headers, *own])
+    return request_head("GET", target, [*headers, *own])
 
 
 def request_head(method: str, target: str, headers: Iterable[Header]) -> bytes:

@@ -11,11 +11,18 @@ from typing import Final
 from dep2p.protocols.realm.statement import GROUPS_MAX, OFFERS_BYTES_MAX, MemberStatement, TopicGroup, check_group
 
 KIND_PREFIX: Final = "$dep2p/"
+HEALTH_KIND: Final = "$dep2p/~health"
+"""It sorts last, so that a health report never takes the room of a name on which messages depend."""
 
 
 def announcements_in(groups: Iterable[TopicGroup]) -> tuple[TopicGroup, ...]:
     """Return the announcements among groups: ``group`` is the kind, and ``topic`` the name."""
     return tuple(each for each in groups if each.group.startswith(KIND_PREFIX))
+
+
+def without_health(statement: MemberStatement) -> MemberStatement:
+    """Return the part of a statement whose change is an event for programs."""
+    return replace(statement, groups=tuple(each for each in statement.groups if each.group != HEALTH_KIND))
 
 
 def with_announcements(statement: MemberStatement, names_by_kind: Mapping[str, Sequence[str]]) -> MemberStatement:

@@ -19,6 +19,7 @@ from dep2p.protocols.realm.address_book import (
     AddressBook,
     BookContents,
 )
+from dep2p.protocols.realm.announcements import without_health
 from dep2p.protocols.realm.anti_entropy import MemberSync
 from dep2p.protocols.realm.clone_watch import CloneReports, run_of
 from dep2p.protocols.realm.hub_messages import MembersFound
@@ -630,10 +631,11 @@ class MemberTable:
             effects += [each for each in echoes if each.link != link]
         if record.peer in self._connected and self.clone_reports.note(record, now):
             effects.append(CloneNoticed(record.peer))
+        before = _NO_STATEMENT if applied.previous is None else applied.previous.record.statement
         if not standing.is_member:
             standing.is_member = True
             effects.append(MemberChanged(record.peer, "joined"))
-        elif record.statement != (_NO_STATEMENT if applied.previous is None else applied.previous.record.statement):
+        elif without_health(record.statement) != without_health(before):
             effects.append(MemberChanged(record.peer, "changed"))
         self.overlay.record_changed(record.peer)
         return [*effects, *self._select(record.peer, now)]

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from dep2p.api.control.monitor import Attention, HealthRow
 from dep2p.api.control.vitals import VITALS_NAME, DaemonVitals, decode_vitals
 from dep2p.cli.commands.doctor.members import RealmSurvey, matrix_text, realm_findings
 from dep2p.daemon.vitals import serve_vitals
@@ -64,6 +65,21 @@ def test_a_sleeping_intermittent_member_is_no_fault() -> None:
     found = list(realm_findings(RealmSurvey(report, down.vitals, down.names, frozenset([BOB]))))
     assert [each.state for each in found if "intermittent" in each.text] == ["ok"]
     assert not any(each.state == "fail" or "unreachable" in each.text for each in found)
+
+
+def test_a_leaf_needs_neither_the_whole_ledger_nor_all_records() -> None:
+    asked = survey(DaemonVitals(version="1", ledger="ab", lacks=("cat",)))
+    found = realm_findings(RealmSurvey(asked.report, asked.vitals, asked.names, leaves=frozenset([BOB])))
+    assert {each.state for each in found} == {"ok"}
+
+
+def test_the_last_report_of_a_member_that_does_not_answer_is_shown() -> None:
+    down, disk = survey(None), Attention(kind="disk", level="fail", text="Full", todo="", table="health")
+    row = HealthRow(
+        key="", peer=BOB, peer_name="", realm="", health="down", version="2", report_age_s=40, attention=(disk,)
+    )
+    texts = [each.text for each in realm_findings(RealmSurvey(down.report, down.vitals, down.names, health=[row]))]
+    assert "Full (dep2p 2, reported 40s ago)" in texts and "1 at this node; 2 at bob …bbbb" in texts
 
 
 def test_the_matrix_keeps_unknown_apart_from_not_reached() -> None:

@@ -59,6 +59,11 @@ def test_a_daemon_loads_no_feature_that_is_off(tmp_path: Path) -> None:
     assert len(loaded) < MODULES_MAX
 
 
+def test_the_reading_of_its_own_health_loads_no_queues() -> None:
+    code = "import sys, dep2p.daemon.api.monitor.own_health; print(*sys.modules)"
+    assert printed(code) & {"dep2p.protocols.queues.admin", "dep2p.queues.broker", "prometheus_client"} == set()
+
+
 def test_the_dht_loads_no_keys_of_other_kinds() -> None:
     code = "from dep2p.host.libp2p_import import import_libp2p; import_libp2p(); "
     code += "from dep2p.host.discovery.sources import discovery_sources; discovery_sources(dht=True)"

@@ -58,3 +58,17 @@ tests:
           - { labels: '{alertname="Dep2pLoopBlocked",instance="bad"}', value: 1 }
           - { labels: '{alertname="Dep2pDescriptorsRunOut",instance="bad"}', value: 1 }
           - { labels: '{alertname="Dep2pLogLinesLost",instance="bad"}', value: 1 }
+  - interval: 1m
+    input_series:
+      - { series: 'dep2p_uptime_seconds{instance="restarted"}', values: '9000 0+60x7' }
+      - { series: 'dep2p_member_findings{instance="restarted",member="south",kind="down"}', values: '_ 1 1 stale' }
+      - { series: 'dep2p_findings{instance="hub",kind="disk",severity="warning"}', values: '1x5 stale' }
+      - { series: 'dep2p_member_findings{instance="hub",member="north",kind="store",severity="critical"}', values: '1x5 stale' }
+      - { series: 'dep2p_member_findings{instance="spare",member="north",kind="store",severity="critical"}', values: '1x5 stale' }
+    promql_expr_test:
+      - expr: count by (alertname, member, kind, severity) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="Dep2pFinding",kind="disk",severity="warning"}', value: 1 }
+          - { labels: '{alertname="Dep2pMemberFinding",member="north",kind="store",severity="critical"}', value: 1 }
+      - { expr: ALERTS, eval_time: 8m, exp_samples: [] }

@@ -15,7 +15,7 @@ from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 
 if TYPE_CHECKING:
-    from dep2p.api.control.monitor import Attention
+    from dep2p.api.control.monitor import Attention, HealthRow
     from dep2p.client import Client, MonitorView
 
 _STATES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
@@ -32,18 +32,27 @@ def check(
         bool, typer.Option("--prometheus", help="Print metrics for node_exporter's textfile collector.")
     ] = False,
     timeout: Annotated[float, time_option("--timeout", help="Time to wait for the daemon's answer.", min=2)] = 9.0,
+    realm: Annotated[
+        str | None,
+        typer.Option("--realm", help="Add the findings that the members of this realm report.", metavar="NAME"),
+    ] = None,
 ) -> int:
     """Report whether the node needs attention. Exit status: 0 ok, 1 warning, 2 critical, 3 unknown."""
     import anyio
     from msgspec.structs import asdict
 
     from dep2p.api.control.monitor import AttentionKind
+    from dep2p.cli.commands.check.members import named_findings, read_health
     from dep2p.client import DaemonUnreachableError, MonitorQuery
     from dep2p.config.values import nearest
     from dep2p.errors import ConfigError
 
+    members: list[HealthRow] = []
+
     async def ask(client: "Client") -> "MonitorView | None":
         with anyio.move_on_after(timeout):
+            if realm is not None:
+                members.extend(await read_health(client, realm))
             return await view_with_rates(client, MonitorQuery())
         return None
 
@@ -56,14 +65,19 @@ def check(
         view = run.with_client(ask)
     except Dep2pError as error:
         state, summary = _CRITICAL if isinstance(error, DaemonUnreachableError) else _UNKNOWN, str(error)
-    found = [each for each in (view.attention if view else ()) if each.kind not in (ignore or ())]
+    found = [*view.attention, *(each for row in members for each in named_findings(row))] if view else []
+    found = sorted((each for each in found if each.kind not in (ignore or ())), key=lambda each: each.level != "fail")
     figures = {} if view is None else {name: value for name, value in asdict(view.figures).items() if value is not None}
     if view is not None:
         state = max((_CRITICAL if each.level == "fail" else _WARNING for each in found), default=_OK)
         summary = found[0].text if found else "nothing needs attention"
         summary += f" (and {len(found) - 1} more)" if len(found) > 1 else ""
+        if realm is not None:
+            reporting = sum(row.report_age_s is not None for row in members)
+            summary += f"; {reporting:,} of {len(members):,} other members have a report"
     if run.json:
-        run.emit({"state": _STATES[state].lower(), "summary": summary, "attention": found, "figures": figures})
+        more = {} if realm is None else {"members": members}
+        run.emit({"state": _STATES[state].lower(), "summary": summary, "attention": found, "figures": figures, **more})
     elif prometheus:
         run.print(_metrics(state, kinds if view else (), found))
     else:
@@ -99,6 +113,7 @@ def register(app: typer.Typer) -> None:
         "check",
         examples=[
             ("dep2p check", "as a Nagios or Icinga plugin"),
+            ("dep2p check --realm team", "on a hub, for all sites"),
             ("dep2p check --ignore members_down", "in a realm of laptops"),
         ],
         notes="The findings are the same as on the dashboard's first page; docs/howto/dashboard.md lists their "

@@ -78,7 +78,9 @@ def check_configuration(run: Invocation) -> list[CheckResult]:
         return [CheckResult("fail", "configuration", str(error), "correct it, then: dep2p config check")]
     config = target.config
     if config is None:
-        return [CheckResult("ok", "configuration", f"the node at {target.tcp} is on another machine, {target.origin}")]
+        return [
+            CheckResult("ok", "configuration", f"the node at {target.remote} is on another machine, {target.origin}")
+        ]
     where = str(config.file) if config.file else "defaults and environment, no file"
     return [CheckResult("ok", "configuration", where)]
 

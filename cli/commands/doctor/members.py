@@ -1,18 +1,21 @@
 """``dep2p doctor --realm``: the checks of every member, by its own words."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
 
+from dep2p.api.control.monitor import HealthRow
 from dep2p.api.control.vitals import PEERS_MAX, VITALS_NAME, DaemonVitals, decode_vitals
+from dep2p.cli.commands.check.members import read_health, report_text
 from dep2p.cli.commands.doctor.checks import CheckResult, disk_state
 from dep2p.cli.commands.netcheck.text import named_advice
 from dep2p.cli.framework.ids_in_text import with_names
 from dep2p.cli.framework.render import byte_count, table
+from dep2p.cli.framework.resolve import joined_realm
 from dep2p.client import Client
-from dep2p.errors import Dep2pError, NoHandlerError, ProtocolError
+from dep2p.errors import ConfigError, Dep2pError, NoHandlerError, ProtocolError
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.netcheck.advice import advise
 from dep2p.protocols.netcheck.report import MemberPath, NetworkReport
@@ -33,6 +36,10 @@ class RealmSurvey:
     names: Mapping[str, str]
     asleep: frozenset[str] = frozenset()
     """The intermittent members that are down."""
+    health: Sequence[HealthRow] = ()
+    """The last reports of all members, also of those that were not asked."""
+    leaves: frozenset[str] = frozenset()
+    """They hold only a part of the ledger and of the records, which is no fault."""
 
     @property
     def members(self) -> tuple[MemberPath, ...]:
@@ -71,7 +78,16 @@ async def survey_realm(client: Client, realm: str) -> RealmSurvey:
     members = await client.members(realm)
     asleep = frozenset(each.peer for each in members if each.is_intermittent and each.state == "down")
     names = {str(each.peer): each.name or each.fields.get("name", "")[:24] for each in members}
-    return RealmSurvey(report, {peer: _decoded(answer) for peer, answer in answers.items()}, names, asleep)
+    leaves = frozenset(each.peer for each in members if each.kind == "leaf")
+    if (await joined_realm(client, realm)).member_kind == "leaf":
+        leaves |= {report.peer_id}
+    try:
+        health = await read_health(client, realm)
+    except ConfigError:  # a leaf or an older daemon has only the members' answers
+        health = []
+    return RealmSurvey(
+        report, {peer: _decoded(answer) for peer, answer in answers.items()}, names, asleep, health, leaves
+    )
 
 
 def _decoded(answer: bytes | Dep2pError) -> DaemonVitals | Dep2pError:
@@ -84,6 +100,8 @@ def _decoded(answer: bytes | Dep2pError) -> DaemonVitals | Dep2pError:
 def realm_findings(survey: RealmSurvey) -> Iterator[CheckResult]:
     """Judge the answers. Pure."""
     versions: dict[str, list[str]] = {}
+    ages = {row.peer: f"; {report_text(row)}" for row in survey.health if row.version}
+    reported = {row.peer: list(_reported(survey, row)) for row in survey.health}
     for peer, vitals in survey.vitals.items():
         name = survey.label(peer)
         if isinstance(vitals, NoHandlerError):
@@ -94,7 +112,12 @@ def realm_findings(survey: RealmSurvey) -> Iterator[CheckResult]:
             )
         else:
             versions.setdefault(one_line(vitals.version), []).append(name)
-            yield from list(_faults(survey, name, vitals)) or [CheckResult("ok", name, _vitals_text(vitals))]
+            faults = [*_faults(survey, peer, vitals), *reported.pop(peer, ())]
+            yield from faults or [CheckResult("ok", name, _vitals_text(vitals) + ages.get(peer, ""))]
+    for row in survey.health:
+        if row.version and row.peer in reported:  # it has not answered
+            versions.setdefault(row.version, []).append(survey.label(row.peer))
+            yield from reported[row.peer]
     for member in survey.members:
         if member.path == "none" and member.peer in survey.asleep:
             yield CheckResult("ok", survey.label(member.peer), "down, and not checked: it is intermittent")
@@ -116,6 +139,12 @@ def realm_findings(survey: RealmSurvey) -> Iterator[CheckResult]:
         )
 
 
+def _reported(survey: RealmSurvey, row: HealthRow) -> Iterator[CheckResult]:
+    for each in row.attention:
+        text = f"{each.text} (dep2p {row.version}, {report_text(row)})"
+        yield CheckResult(each.level, survey.label(row.peer), text, "run dep2p check there")
+
+
 def _report_of_awake(survey: RealmSurvey) -> NetworkReport:
     """Return the report without the advice that sleeping members have caused."""
     if not survey.asleep:
@@ -131,7 +160,8 @@ def _vitals_text(vitals: DaemonVitals) -> str:
     return f"dep2p {one_line(vitals.version)}, {free} free, {vitals.descriptors or 'unknown'} descriptors, store works"
 
 
-def _faults(survey: RealmSurvey, name: str, vitals: DaemonVitals) -> Iterator[CheckResult]:
+def _faults(survey: RealmSurvey, peer: str, vitals: DaemonVitals) -> Iterator[CheckResult]:
+    name = survey.label(peer)
     if not vitals.store_works:
         yield CheckResult("fail", name, "its queue store is failing", "run dep2p check there to see the store's error")
     if vitals.free_bytes is not None and (state := disk_state(vitals.free_bytes)) != "ok":
@@ -144,10 +174,11 @@ def _faults(survey: RealmSurvey, name: str, vitals: DaemonVitals) -> Iterator[Ch
         text = f"{vitals.descriptors} of {vitals.descriptors_max} descriptors are in use"
         yield CheckResult("warn", name, text, "raise LimitNOFILE or ulimit -n there")
     own = survey.vitals.get(survey.report.peer_id)
-    if isinstance(own, DaemonVitals) and (own.epoch, own.ledger) != (vitals.epoch, vitals.ledger):
+    are_whole = survey.leaves.isdisjoint((peer, survey.report.peer_id))
+    if isinstance(own, DaemonVitals) and (own.epoch != vitals.epoch or (are_whole and own.ledger != vitals.ledger)):
         text = f"has a different ledger: epoch {vitals.epoch} there, {own.epoch} here"
         yield CheckResult("warn", name, text, "try again in a minute; if this persists, run dep2p status on both nodes")
-    if vitals.lacks:
+    if vitals.lacks and peer not in survey.leaves:
         text = f"has no record of {', '.join(map(survey.label, vitals.lacks))}"
         yield CheckResult("warn", name, text, "try again in a minute; if this persists, run dep2p netcheck there")
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 _TABLES = (
     "members, peers, topics, queues, channels, dead-letters, outbox, failed, services, sessions, streams, "
-    "mqtt, mqtt-sites, events, log, settings, realms, invites, removals"
+    "mqtt, mqtt-sites, events, log, settings, realms, invites, removals, health"
 )
 
 

@@ -49,6 +49,7 @@ TABS: Final[tuple[TableName, ...]] = (
     "removals",
     "mqtt",
     "mqtt-sites",
+    "health",
 )
 _ATTENTION_LINES: Final = 4
 _CELL_CHARS: Final = 120

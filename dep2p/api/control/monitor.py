@@ -18,6 +18,7 @@ ROWS_MAX: Final = 200
 TableName = Literal[
     "peers", "members", "topics", "neighbours", "services", "queues", "channels", "dead-letters", "sessions", "outbox",
     "failed", "streams", "events", "log", "settings", "realms", "invites", "removals", "mqtt", "mqtt-sites",
+    "health",
 ]  # fmt: skip
 AttentionKind = Literal[
     "draining", "store", "cut_off", "disk", "problem", "loop_blocked", "members_down", "limited_relay", "dead_letters",
@@ -29,6 +30,21 @@ ColumnKind = Literal["text", "code", "peer", "state", "count", "number", "bytes"
 
 def _column(title: str, kind: ColumnKind = "text") -> Meta:
     return Meta(title=title, extra={"kind": kind})
+
+
+class Attention(Reply, frozen=True, kw_only=True):
+    """A state of the node that needs its operator."""
+
+    kind: str
+    """A stable name; docs/howto/dashboard.md lists them."""
+    level: Literal["warn", "fail"]
+    text: str
+    todo: str
+    table: TableName
+    """The table that shows more."""
+    filter: str = ""
+    cause: str = ""
+    """Tells the findings of one kind apart: the name of a counter, or empty."""
 
 
 class MonitorRow(Reply, frozen=True, kw_only=True, tag_field="row", gc=False):
@@ -75,6 +91,22 @@ class MemberRow(PeerBoundRow, frozen=True, kw_only=True, tag="member"):
     services: Annotated[str, _column("Services")]
     fields: Annotated[str, _column("Fields", "code")]
     is_intermittent: bool = False
+
+
+class HealthRow(PeerBoundRow, frozen=True, kw_only=True, tag="health"):
+    """Another member's last report of its health."""
+
+    realm: Annotated[str, _column("Realm")]
+    health: Annotated[str, _column("Health", "state")]
+    """``ok``, ``warn``, ``fail``, ``no report``, or ``down`` unless the member is intermittent."""
+    findings: Annotated[str, _column("Findings")] = ""
+    backlog: Annotated[int | None, _column("Backlog", "count")] = None
+    """Reliable messages for readers that were at least a minute behind at the time of the report."""
+    backlog_age_s: Annotated[float | None, _column("Oldest", "age")] = None
+    version: Annotated[str, _column("Version")] = ""
+    report_age_s: Annotated[float | None, _column("Report age", "age")] = None
+    """Members report only changes, so an old report of a member that is up still holds."""
+    attention: tuple[Attention, ...] = ()
 
 
 class RealmRow(MonitorRow, frozen=True, kw_only=True, tag="realm"):
@@ -279,7 +311,7 @@ class MqttSiteRow(PeerBoundRow, frozen=True, kw_only=True, tag="mqtt_site"):
 AnyRow = (
     PeerRow | MemberRow | TopicRow | NeighbourRow | ServiceRow | BacklogRow | ChannelBacklogRow | SessionRow
     | ReliableMessageRow | StreamRow | NodeEventRow | LogLineRow | SettingRow | RealmRow | InviteRow | RemovalRow
-    | MqttClientRow | MqttSiteRow
+    | MqttClientRow | MqttSiteRow | HealthRow
 )  # fmt: skip
 
 
@@ -339,19 +371,6 @@ class MonitorTable(Reply, frozen=True, kw_only=True):
     """Seconds since the rows were read: a large table is read less often."""
 
 
-class Attention(Reply, frozen=True, kw_only=True):
-    """A state of the node that needs its operator."""
-
-    kind: str
-    """A stable name; docs/howto/dashboard.md lists them."""
-    level: Literal["warn", "fail"]
-    text: str
-    todo: str
-    table: TableName
-    """The table that shows more."""
-    filter: str = ""
-
-
 class NodeFigures(Reply, frozen=True, kw_only=True):
     """The node in numbers. Messages are those of topics, requests, notifies and reliable delivery."""
 
@@ -393,6 +412,8 @@ class MonitorView(Reply, frozen=True, kw_only=True):
     table: MonitorTable | None
     history: dict[str, tuple[float | None, ...]]
     """Time series of equal length, keyed by metric name; ``time_s`` holds the timestamps."""
+    members_with_findings: int = 0
+    """Other members that report a finding; the table ``health`` has them."""
 
 
 class SampledMessage(Reply, frozen=True, kw_only=True):

@@ -4,12 +4,13 @@ import errno
 import os
 from pathlib import Path
 
-from dep2p.api.control.errors import DaemonUnreachableError
+from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.api.control.lock_file import EMBEDDED_MARK
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.files.bounded_files import read_text
 from dep2p.base.system.process import require_process
 from dep2p.config import system_service
+from dep2p.errors import ConfigError, OverloadedError, PeerNotFoundError, RequestTimeoutError, StreamClosedError
 from dep2p.protocols.control_link.caller import LinkCrowdedError, LinkLostError, LinkSilentError
 
 
@@ -29,6 +30,18 @@ def unreachable(where: str, socket: Path | None, error: OSError, *, was_sent: bo
         return DaemonUnreachableError(f"the daemon at {where} does not answer: {cause}", hint, was_sent=was_sent)
     detail = f"cannot reach the daemon at {where}: {_cause(socket, error)}"
     return DaemonUnreachableError(detail, _service_hint(socket), was_sent=was_sent)
+
+
+def member_refusal(peer: str, refusal: Exception) -> Exception:
+    """Return the error for a link to a member that the local daemon has not opened."""
+    if isinstance(refusal, ControlError) and refusal.code == "D1006":
+        return ConfigError(
+            "the local daemon cannot pass commands on to a member: restart it with release 0.6.0 or later"
+        )
+    if isinstance(refusal, PeerNotFoundError | RequestTimeoutError | OverloadedError | StreamClosedError):
+        hint = "Check that it is up: `dep2p realm members` on the local daemon."
+        return DaemonUnreachableError(f"cannot reach the daemon at {peer}: {refusal}", hint, was_sent=False)
+    return refusal
 
 
 def _service_hint(socket: Path | None) -> str:

@@ -35,8 +35,9 @@ from dep2p.daemon.http.connection import UPGRADE
 from dep2p.daemon.http.host_header import is_loopback_host
 from dep2p.daemon.problems import Problem, problem_response
 from dep2p.daemon.tokens import SECRET_PREFIX, IssuedToken
+from dep2p.errors import AccessDeniedError
 from dep2p.node.queue_store import load_queue_modules
-from dep2p.protocols.control_link.opening import LINK_PATH, LINK_PROTOCOL
+from dep2p.protocols.control_link.opening import LINK_PATH, LINK_PROTOCOL, MEMBER_LINK_PATH
 from dep2p.tracing.event_log import PROGRAM
 
 _logger = logging.getLogger("dep2p.daemon.control")
@@ -122,9 +123,17 @@ class ControlApp:
             issued = self._check_caller(scope)
             if UPGRADE in scope.get("extensions", ()):  # calls over a link inherit the name from its opening
                 PROGRAM.set(_program_of(scope, issued))
-            if _asks_for_link(scope):
+            if _asks_for_link(scope, LINK_PATH):
                 credentials = [header for header in scope["headers"] if header[0] in (b"host", b"authorization")]
                 scope["extensions"][UPGRADE](ControlLink(self.link_api, issued, credentials))
+            elif _asks_for_link(scope, MEMBER_LINK_PATH):
+                if issued is not None:
+                    raise AccessDeniedError(
+                        "a link to a member is for the daemon's owner: no right of a token allows it"
+                    )
+                from dep2p.daemon.api.link.over_realm import forward_link
+
+                scope["extensions"][UPGRADE](await forward_link(self._control, HttpRequest(scope, receive, {})))
             elif issued is None:
                 await self._answer(scope, receive, counted_send)
             else:
@@ -147,6 +156,12 @@ class ControlApp:
                 method = scope["method"] if scope["method"] in _METHODS else "other"
                 self._control.requests[(method, route, status)] += 1
                 _logger.debug("answered", extra={"method": method, "path": scope["path"][:200], "status": status})
+
+    def link_for(self, token: bytes) -> ControlLink:
+        """Return a link for a caller that brings its token without HTTP. Raises :class:`Problem` D1008."""
+        assert self.token, "an app without a token takes every caller for the owner"
+        credentials = [(b"authorization", b"Bearer " + token)]
+        return ControlLink(self.link_api, self._check_caller({"headers": credentials}), credentials)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         routes = _ROUTES
@@ -184,8 +199,8 @@ def _program_of(scope: Scope, issued: IssuedToken | None) -> str:
     return name if issued is None else f"{name}, token {issued.name}"
 
 
-def _asks_for_link(scope: Scope) -> bool:
-    if scope["path"] != LINK_PATH or scope["method"] != "GET" or UPGRADE not in scope.get("extensions", ()):
+def _asks_for_link(scope: Scope, path: str) -> bool:
+    if scope["path"] != path or scope["method"] != "GET" or UPGRADE not in scope.get("extensions", ()):
         return False
     offered = b",".join(value for name, value in scope["headers"] if name == b"upgrade")
     return LINK_PROTOCOL.encode() in map(bytes.strip, offered.split(b","))

@@ -34,6 +34,7 @@ from dep2p.host.certificate_dates import CertificateDates
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
+    from dep2p.api.control.monitor import Attention
     from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
     from dep2p.daemon.api.resources.stages import StageFiles
     from dep2p.daemon.mqtt.server import MqttServer
@@ -69,6 +70,8 @@ class Control:
     """Answers, by method, route and status."""
     recent_drops: RecentCounts = field(default_factory=RecentCounts)
     """The last minutes of the counters that `check` shows."""
+    findings: "tuple[Attention, ...]" = ()
+    """Those of `check` at the daemon's last own reading."""
     link_bytes: int = 0
     """Bytes of the open calls of all control links."""
     link_calls: int = 0

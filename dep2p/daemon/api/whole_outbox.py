@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from dep2p.api.control.replies import OutboxList
+from dep2p.api.control.replies import OutboxList, OutboxMessage
 from dep2p.daemon.api.context import Control
 
 if TYPE_CHECKING:
@@ -15,6 +15,15 @@ def bridge_outbox(control: Control, realm: str | None = None) -> "BridgeOutbox |
     """Return the bridges' part, if they serve this realm. Raises NotInRealmError."""
     found = None if control.mqtt is None else control.mqtt.outbox
     return found if found is None or realm is None or control.node.realm(realm).name == found.realm else None
+
+
+def oldest_of_bridges(control: Control, realm: str | None = None) -> list[OutboxMessage]:
+    """List the oldest message that waits for each bridge."""
+    bridges = bridge_outbox(control, realm)
+    oldest: dict[str, OutboxMessage] = {}
+    for each in () if bridges is None else bridges.waiting():
+        oldest.setdefault(each.peer, each)
+    return list(oldest.values())
 
 
 def outbox_listing(control: Control, *, failed: bool, realm: str | None = None) -> OutboxList:

@@ -93,6 +93,10 @@ class NodeRoster:
         """Do as `resolve` with each of the peers."""
         return [self.resolve(peer, realm) for peer in peers]
 
+    def name_of(self, peer: PeerId) -> str:
+        """For the daemon: return a member's name in the first ledger that has one, or ""."""
+        return next((name for each in self._realms(None) if (name := each.name_of(peer))), "")
+
     def is_member(self, peer: PeerId) -> bool:
         """Whether the peer has a valid certificate in some realm, and no realm has removed it."""
         realms = [each for each in self._realms(None) if each.has_ledger]

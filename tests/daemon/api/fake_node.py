@@ -338,6 +338,9 @@ class FakeMembership:
         self.fields = merged
         return merged
 
+    def announced(self, kind):
+        return {}
+
     def forget(self, peer):
         if peer != STRANGER:
             raise ValueError("is connected, or is no member")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from dep2p.api.control.monitor import Attention
 from dep2p.base.limits import Limits
 from dep2p.config.loader import load_config
 from dep2p.daemon.api.app import all_routes
@@ -20,6 +21,7 @@ from dep2p.protocols.queues.options import QueueOptions
 from generators.metrics import reference_markdown as metrics_markdown
 from generators.routes import reference_markdown as routes_markdown
 from generators.settings import reference_markdown
+from tests.daemon.api.fake_node import ANN
 from tests.daemon.api.harness import Served
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -32,6 +34,8 @@ def test_the_configuration_page_is_made_from_the_code() -> None:
 
 def test_every_metric_is_documented_and_every_documented_one_is_there(served: Served) -> None:
     served.control.certificate_dates = lambda: CertificateDates(ROOT / "control.crt", 0, 1)
+    served.control.findings = (Attention(kind="disk", level="warn", text="", todo="", table="log"),)
+    served.node.membership(None).announced = lambda _kind: {"0.6.0 1 914 480 delays": [ANN]}
     served.http.get("/v1/status")
     with served.http.stream("GET", "/v1/events"), served.http.stream("GET", "/v1/topics/chat/messages"):
         served.do(served.control.counts.update, ["lagged_events"])

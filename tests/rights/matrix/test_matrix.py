@@ -72,10 +72,12 @@ async def test_every_protocol_and_own_request_of_a_node_has_its_line_in_needs_py
         served = {re.sub(r".[0-9a-f]{64}", "", each).split("/")[-2] for each in world.hub.host.handlers}
         assert served == set(needs.PEER_PROTOCOLS)
     assert {call for calls in needs.PEER_PROTOCOLS.values() for call in calls} <= set(needs.MEMBER_CALLS)
-    assert set(needs.LISTENERS.values()) == set(WAYS) - {"certificate"}
+    assert set(needs.LISTENERS.values()) == set(WAYS) - {"certificate", "over-realm"}
 
 
-@pytest.mark.long_except(*(f"{way_in}-one kind" for way_in in WAYS), "nsq-corners", "mqtt-corners")
+@pytest.mark.long_except(
+    *(f"{way_in}-one kind" for way_in in WAYS if way_in != "over-realm"), "nsq-corners", "mqtt-corners"
+)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("group", HOLDERS)
 @pytest.mark.parametrize("way_in", WAYS)
@@ -107,5 +109,5 @@ async def test_a_call_is_denied_exactly_when_a_right_is_missing_and_shows_no_sec
     record_property("rows", len(rows))
     record_property("calls", len(rows) * len(HOLDERS[group]))
     assert not faults, "\n".join(faults)
-    if way_in in ("certificate", "http", "link"):
+    if way_in in ("certificate", "http", "link", "over-realm"):
         assert shown == {OF_TOPIC, OF_QUEUE}, "the search for secrets must find those that a right allows"

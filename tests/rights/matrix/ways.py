@@ -17,6 +17,7 @@ from dep2p import AccessDeniedError, Dep2pError, Node, Realm, ServiceNotFoundErr
 from dep2p.api.control.link import AnyOp, RouteOp
 from dep2p.api.control.monitor import TableName
 from dep2p.daemon.api.app import ControlApp, all_routes
+from dep2p.daemon.api.link.over_realm import CONTROL_STREAM, serve_members
 from dep2p.daemon.dashboard.gate import DashboardGate
 from dep2p.daemon.dashboard.logins import DashboardLogins
 from dep2p.daemon.http.client_listeners import ListenerDemands
@@ -295,7 +296,7 @@ class LinkWay(HttpWay):
         self._frames.clear()
         self._link.feed(encode_frame(FrameType.REQUEST, msgspec.msgpack.encode(op), req_id=self._number))
         with trio.move_on_after(WAIT_S):
-            while not any(each.flags & FINAL or each.type == FrameType.ERROR for each in self._frames):
+            while not any(map(self._is_last, self._frames)):
                 self._came = trio.Event()
                 await self._came.wait()
         self._link.feed(encode_frame(FrameType.CANCEL, b"", req_id=self._number))
@@ -303,6 +304,9 @@ class LinkWay(HttpWay):
         head = msgspec.msgpack.decode(frames[0].payload) if frames else None
         status = head.get("status") if isinstance(head, dict) else None
         return Outcome(status == 403, b"".join(each.payload for each in frames))
+
+    def _is_last(self, frame):
+        return frame.req_id == self._number and (frame.flags & FINAL or frame.type == FrameType.ERROR)
 
     async def exchange(self, method, target, body):
         return await self.ask(RouteOp(method, target, body))
@@ -325,6 +329,40 @@ class LinkWay(HttpWay):
     async def operation(self, kind, **fields):
         given = {"op": kind.__struct_config__.tag, **sample(self.world, kind), **fields}
         return await self.ask(msgspec.convert(given, kind))
+
+
+class OverRealmWay(LinkWay):
+    """A token that an admin of the realm brings, as at [control] over_realm."""
+
+    def __init__(self, world):
+        super().__init__(world)
+        serve_members(world.control, self.app.link_for)
+
+    async def _open(self):
+        self._link, (self._unsent, unsent) = self, trio.open_memory_channel(math.inf)
+        self.world.nursery.start_soon(self._carry, unsent)
+        await self._came.wait()  # the welcome
+
+    def feed(self, data):
+        self._unsent.send_nowait(data)
+
+    async def become(self, rights):
+        if self.secret:
+            self._unsent.close()
+        await super().become(rights)
+
+    async def _carry(self, unsent):
+        async def read():
+            async for item in stream:
+                self.put(item)
+
+        opening = self.world.far.stream(self.world.hub.peer_id, CONTROL_STREAM, self.secret.encode())
+        async with opening as stream, trio.open_nursery() as nursery:
+            assert await stream.receive() == b"ok"
+            nursery.start_soon(read)
+            async for data in unsent:
+                await stream.send(data)
+            nursery.cancel_scope.cancel()
 
 
 def link_operations():
@@ -664,6 +702,7 @@ WAYS = {
     "certificate": MemberWay,
     "http": HttpWay,
     "link": LinkWay,
+    "over-realm": OverRealmWay,
     "dashboard": DashboardWay,
     "mqtt": MqttWay,
     "nsq": NsqWay,

@@ -16,6 +16,8 @@ class MetricInfo(NamedTuple):
 _TOPIC: Final = ("realm", "topic")
 _QUEUE: Final = ("realm", "queue")
 _CHANNEL: Final = ("realm", "queue", "channel")
+_MEMBER: Final = ("realm", "member", "peer")
+_FINDING: Final = ("kind", "cause", "severity")
 CATALOG: Final = {
     "dep2p_build_info": MetricInfo("Always 1; the label has the version.", ("version",)),
     "dep2p_uptime_seconds": MetricInfo("Time since the node started."),
@@ -41,6 +43,18 @@ CATALOG: Final = {
         "Share of the relay's limit of `reservations` or `circuits` that members hold, from 0 to 1.", ("resource",)
     ),
     "dep2p_enrolments_refused_total": MetricInfo("Attempts to join with a known invite that this node has refused."),
+    "dep2p_findings": MetricInfo(
+        "This node's findings of `dep2p check`, read every 30 s; absent without any.", _FINDING
+    ),
+    "dep2p_member_findings": MetricInfo(
+        "1 for each finding that another member reports, and with the kind `down` for one that should be up.",
+        (*_MEMBER, *_FINDING),
+    ),
+    "dep2p_member_report_age_seconds": MetricInfo(
+        "Time since a member's health report last changed.", (*_MEMBER, "version")
+    ),
+    "dep2p_member_backlog_messages": MetricInfo("The backlog in a member's report; absent without one.", _MEMBER),
+    "dep2p_member_backlog_age_seconds": MetricInfo("The age of its oldest message at the time of the report.", _MEMBER),
     "dep2p_topics": MetricInfo("Joined topics."),
     "dep2p_topic_peers": MetricInfo("Subscribed neighbours.", _TOPIC),
     "dep2p_topic_mesh": MetricInfo("Mesh peers.", _TOPIC),

@@ -9,9 +9,11 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 import dep2p
+from dep2p.api.control.monitor import HealthRow
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.hub_health import relay_use, served_certificates
 from dep2p.daemon.api.metrics.catalog import counter, gauge
+from dep2p.daemon.api.metrics.health import health_metrics
 from dep2p.daemon.api.metrics.mqtt import mqtt_metrics
 from dep2p.daemon.api.metrics.nsq import nsq_metrics
 from dep2p.daemon.api.metrics.queues import queue_metrics
@@ -54,16 +56,17 @@ _VALUES: Final = (
 """The node's counters that can also decrease."""
 
 
-def render(control: Control) -> bytes:
+def render(control: Control, members: Iterable[HealthRow] = ()) -> bytes:
     """Return the text of one scrape."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_NodeCollector(control))
+    registry.register(_NodeCollector(control, members))
     ProcessCollector(registry=registry)
     return generate_latest(registry)
 
 
 class _NodeCollector(Collector):
-    def __init__(self, control: Control) -> None:
+    def __init__(self, control: Control, members: Iterable[HealthRow]) -> None:
+        self._members = members
         self._control = control
 
     def collect(self) -> Iterable[Metric]:
@@ -71,6 +74,7 @@ class _NodeCollector(Collector):
         yield from self._network()
         yield from self._outbox()
         yield from self._realms()
+        yield from health_metrics(self._control.findings, self._members)
         yield from self._topics()
         yield from queue_metrics(self._control)
         yield from mqtt_metrics(self._control)

@@ -3,15 +3,17 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, MemberRow, NodeFigures, TableName
-from dep2p.api.control.replies import StoreCheckSummary
+from dep2p.api.control.replies import OutboxMessage, StoreCheckSummary
 from dep2p.daemon.api.monitor.store_faults import StoreFault
 from dep2p.delivery.types import AWAITS_CAPTURE, OutboxItem
-from dep2p.protocols.queues.admin import CopyInfo
-from dep2p.protocols.queues.aging.retention import DISK, ShortHistory
 from dep2p.protocols.queues.hosts import HostedQueue
+
+if TYPE_CHECKING:
+    from dep2p.protocols.queues.admin import CopyInfo
+    from dep2p.protocols.queues.aging.retention import ShortHistory
 
 _BEHIND_S: Final = 300.0
 """A reader whose oldest message has waited longer needs attention."""
@@ -39,13 +41,15 @@ class NodeCondition:
     """The names of the realms from which an admin has removed this node."""
     queues: Sequence[BacklogRow] = ()
     hosted: Sequence[HostedQueue] = ()
-    copies: Sequence[tuple[str, CopyInfo]] = ()
+    copies: Sequence[tuple[str, "CopyInfo"]] = ()
     """The capturing queues that stay behind another copy."""
-    histories: Sequence[ShortHistory] = ()
+    histories: Sequence["ShortHistory"] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
     readers: Sequence[OutboxItem] = ()
     """The oldest message that waits for each reader."""
+    bridges: Sequence[OutboxMessage] = ()
+    """The same for each MQTT bridge."""
     drops: Sequence[Attention] = ()
     """The findings about recent drops, delays and refusals."""
     hub: Sequence[Attention] = ()
@@ -147,7 +151,9 @@ def _members(node: NodeCondition) -> Iterator[Attention]:
         yield _warn("limited_relay", text, "Use a member with a public address as a relay.", "peers", "limited")
 
 
-def _short_history(history: ShortHistory) -> Attention:
+def _short_history(history: "ShortHistory") -> Attention:
+    from dep2p.protocols.queues.aging.retention import DISK  # a daemon without queues never loads it
+
     period = f" of its {_age(history.retention_s)}" if history.retention_s else ""
     left = f"{_age(history.age_s)}{period} ({_counted(history.items, 'message', 'messages')})"
     text, shorten = (
@@ -203,6 +209,10 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         ]
         todo = "Start these members and their programs, or give the messages up with `dep2p outbox drop --peer`."
         yield _warn("delays", f"Reliable messages are waiting for {_some(names)}", todo, "outbox")
+    if slow := [each for each in node.bridges if each.age_s > _BEHIND_S]:
+        names = [f"{each.peer} ({each.backlog:,} for {_age(each.age_s)})" for each in slow]
+        todo = "Check the other broker and its rate limit; `dep2p outbox ls` has the last error."
+        yield _warn("delays", f"Messages are waiting for the MQTT bridge {_some(names)}", todo, "outbox")
     if node.figures.failed:
         text = f"{_counted(node.figures.failed, 'reliable message has', 'reliable messages have')} failed"
         todo = "Read `dep2p outbox ls --failed`, then replay or drop the messages."

@@ -34,6 +34,11 @@ class ShownCounters(Struct, frozen=True):
     rise_min: int = 1
     """A smaller rise is ordinary, such as a mistyped password."""
 
+    @property
+    def cause(self) -> str:
+        """The name of the finding in health reports and alerts. Add further patterns behind it."""
+        return self.patterns.split()[0]
+
 
 SHOWN: Final = (
     # Topics
@@ -467,6 +472,12 @@ SHOWN: Final = (
         "control_subscriptions_cut_off", "drops", "log",
         "Subscriptions were cut off, and their unread messages dropped, because all together held too much",
         "Make the programs read faster, or raise limits.control_subscriptions_bytes_max.",
+    ),
+    ShownCounters(
+        "control_member_logins_refused", "refusals", "log",
+        "Members tried to control this daemon with a token that it does not accept",
+        "Add the context again with a valid token, or turn control.over_realm off.",
+        rise_min=10,
     ),
     ShownCounters(
         "control_staging_refused", "refusals", "queues",

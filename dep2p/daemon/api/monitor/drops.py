@@ -58,4 +58,4 @@ def drop_findings(rises: Mapping[CountKey, Rise]) -> Iterator[Attention]:
         ]
         more = f" and {len(found) - len(named):,} more" if len(found) > len(named) else ""
         text = f"{entry.text} (last {WINDOW_MINUTES} minutes: {', '.join(named)}{more})"
-        yield Attention(kind=entry.kind, level="warn", text=text, todo=entry.todo, table=entry.table)
+        yield Attention(kind=entry.kind, cause=entry.cause, level="warn", text=text, todo=entry.todo, table=entry.table)

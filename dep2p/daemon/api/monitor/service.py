@@ -8,7 +8,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
@@ -37,11 +37,16 @@ from dep2p.daemon.api.fields import wrong_field
 from dep2p.daemon.api.hub_health import certificate_findings, relay_findings, relay_use, served_certificates
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.drops import drop_findings, read_drops
+from dep2p.daemon.api.monitor.member_health import reports_in
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory, matching_rows, page_start, sorted_rows
 from dep2p.daemon.api.monitor.store_faults import store_faults
 from dep2p.daemon.api.monitor.tables import TABLES, TableReading
+from dep2p.daemon.api.whole_outbox import oldest_of_bridges
 from dep2p.daemon.vitals import free_bytes
 from dep2p.errors import Dep2pError
+
+if TYPE_CHECKING:
+    from dep2p.queues.broker.engine import QueueEngine
 
 _logger = logging.getLogger("dep2p.daemon.monitor")
 
@@ -126,6 +131,9 @@ class NodeMonitor:
         self._overview: tuple[NodeFigures, tuple[Attention, ...]] | None = None
         self._overview_until_s = 0.0
         self._free_bytes: int | None = None
+        self._engine: QueueEngine | None = None
+        self._unread: list[tuple[str, str]] = []
+        self._members_with_findings = 0
 
     @property
     def is_running(self) -> bool:
@@ -154,25 +162,22 @@ class NodeMonitor:
             attention=attention,
             table=table,
             history=self._history_of(query).series() if query.history else {},
+            members_with_findings=self._members_with_findings,
         )
 
+    async def findings(self) -> tuple[Attention, ...]:
+        """Take a single reading, on a monitor without viewers. It starts no task, and no engine of queues."""
+        assert not self.is_running, "two readers would take the same unread queue"
+        await self._read_disk(self._control.node.queue_store.engine)
+        _, attention = await self._read_overview()
+        self._rates.sweep(trio.current_time())
+        return attention
+
     async def _run(self, first_round: trio.Event) -> None:
-        unread: list[tuple[str, str]] = []
-        engine, has_failed = None, False
+        has_failed = False
         while trio.current_time() - self._viewed_s < HISTORY_S:
             try:
-                if engine is not (engine := self._control.node.queues.ownership.engine_if_here):
-                    unread = (
-                        []
-                        if engine is None
-                        else [
-                            (each.namespace, each.name)
-                            for each in engine.registry.queues.values()
-                            if not each.is_loaded
-                        ]
-                    )
-                with trio.move_on_after(_LOAD_WAIT_S):  # a disk that hangs must not hide the rest of the node
-                    await self._read_disk(unread)
+                await self._read_disk(self._control.node.queues.ownership.engine_if_here)
                 await self._take_reading()
             except Exception:  # a fault of a display must not end the node
                 if not has_failed:
@@ -183,17 +188,20 @@ class NodeMonitor:
         self._first_round = None
         self._forget()
 
-    async def _read_disk(self, unread: list[tuple[str, str]]) -> None:
+    async def _read_disk(self, engine: "QueueEngine | None") -> None:
         """Read the free space, and some of the queues whose messages and dead letters may be on disk only."""
-        engine = self._control.node.queues.ownership.engine_if_here
-        self._free_bytes = await free_bytes(self._control.config.kept_in)
-        for _ in range(0 if engine is None else min(len(unread), _LOADS_PER_ROUND)):
-            assert engine is not None
-            try:
-                await engine.inspector.summary(*unread[-1])
-            except Dep2pError as error:  # it was deleted meanwhile, or the store fails, which has its own report
-                _logger.debug("the monitor could not load a queue", extra={"reason": str(error)})
-            unread.pop()
+        if engine is not self._engine:
+            queues = () if engine is None else engine.registry.queues.values()
+            self._engine, self._unread = engine, [(each.namespace, each.name) for each in queues if not each.is_loaded]
+        with trio.move_on_after(_LOAD_WAIT_S):  # a disk that hangs must not hide the rest of the node
+            self._free_bytes = await free_bytes(self._control.config.kept_in)
+            for _ in range(min(len(self._unread), _LOADS_PER_ROUND)):
+                assert engine is not None
+                try:
+                    await engine.inspector.summary(*self._unread[-1])
+                except Dep2pError as error:  # it was deleted meanwhile, or the store fails, which has its own report
+                    _logger.debug("the monitor could not load a queue", extra={"reason": str(error)})
+                self._unread.pop()
 
     async def _take_reading(self) -> None:
         figures, _ = await self._read_overview()
@@ -330,6 +338,7 @@ class NodeMonitor:
             histories=[each for realm in realms for each in node.services(realm.realm_id).captures.short_histories()],
             durables=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_waits()],
             readers=[each for realm in realms for each in node.delivery(realm.realm_id).oldest()],
+            bridges=oldest_of_bridges(control),
             losses=[loss.text for loss in node.losses.unacknowledged if loss.what not in DROPS],
             dropped_messages=[loss.text for loss in node.losses.unacknowledged if loss.what in DROPS],
             store_faults=store_faults(control),
@@ -346,6 +355,8 @@ class NodeMonitor:
             free_bytes=self._free_bytes,
             loop_delay_ms=counts.get("host_loop_delay_max_ms", 0),
         )
+        reports = [each for realm in realms for each in reports_in(node, realm.realm_id).values()]
+        self._members_with_findings = sum(bool(each.findings) for each in reports)
         self._overview = figures, attention_of(condition)
         self._overview_until_s = now + _rest_s(thread_time() - began_s, len(member_rows) + len(queue_rows))
         return self._overview

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -13,15 +13,17 @@ from dep2p.api.control.mqtt import filters_text
 from dep2p.config.loader import KEYS
 from dep2p.config.values import as_toml
 from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.monitor.member_health import health_rows
 from dep2p.daemon.api.monitor.readings import CountRates, fields_text
 from dep2p.daemon.api.whole_outbox import outbox_listing
 from dep2p.errors import ProtocolError, QueueNotFoundError
 from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.interface import Connection
 from dep2p.protocols.messaging.file_transfer import FileOffer, FileReceiver
-from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.queue import Queue
-from dep2p.protocols.queues.read_marks import is_read_by_offset
+
+if TYPE_CHECKING:  # every daemon reads its findings, also one that never loads the queues
+    from dep2p.protocols.queues.channel import Channel
+    from dep2p.protocols.queues.queue import Queue
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,9 +218,9 @@ def _services(at: TableReading) -> Iterator[AnyRow]:
             )
 
 
-def _kept_queues(control: Control) -> Iterator[tuple[str, Queue]]:
+def _kept_queues(control: Control) -> Iterator[tuple[str, "Queue"]]:
     """Yield the queues of this machine and of the joined realms, each with its realm's name."""
-    engine = control.node.queues.ownership.engine_if_here
+    engine = control.node.queue_store.engine
     names = {"": "", **{str(realm.realm_id): realm.name for realm in control.node.realms()}}
     for queue in [] if engine is None else list(engine.registry.queues.values()):
         if queue.namespace in names:
@@ -230,6 +232,10 @@ def _state(*, is_paused: bool, is_unattended: bool, consumers: int) -> str:
 
 
 def _queues(at: TableReading) -> Iterator[AnyRow]:
+    if at.control.node.queue_store.engine is None:
+        return
+    from dep2p.protocols.queues.read_marks import is_read_by_offset
+
     for realm, queue in _kept_queues(at.control):
         key = f"{realm}/{queue.name}"
         if not queue.is_loaded:
@@ -270,7 +276,7 @@ def _queues(at: TableReading) -> Iterator[AnyRow]:
         )
 
 
-def _channel(at: TableReading, realm: str, queue: Queue, channel: Channel) -> AnyRow:
+def _channel(at: TableReading, realm: str, queue: "Queue", channel: "Channel") -> AnyRow:
     key, consumers = f"{realm}/{queue.name}/{channel.name}", len(channel.consumers)
     waiting = max(0, channel.depth - channel.deferred)
     is_paused = channel.is_paused or queue.is_paused
@@ -471,6 +477,7 @@ class TableSource:
 TABLES: Final[dict[TableName, TableSource]] = {
     "peers": TableSource(rows.PeerRow, _peers, "peer"),
     "members": TableSource(rows.MemberRow, _members, "peer"),
+    "health": TableSource(rows.HealthRow, lambda at: health_rows(at.control.node), ""),
     "realms": TableSource(rows.RealmRow, _realms, "name"),
     "invites": TableSource(rows.InviteRow, _invites, "-expires_s"),
     "removals": TableSource(rows.RemovalRow, _removals, "-removed_s"),

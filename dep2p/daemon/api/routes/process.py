@@ -76,11 +76,12 @@ async def metrics(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return the metrics in Prometheus' text format."""
     await import_in_thread("dep2p.daemon.api.metrics.collector")  # loads prometheus-client, at the first scrape
     from dep2p.daemon.api.metrics.collector import CONTENT_TYPE, render
+    from dep2p.daemon.api.monitor.member_health import health_rows
 
     await load_queue_modules()
     if (engine := control.node.queues.ownership.engine_if_here) is not None:
         await engine.figures.refresh()
-    return HttpResponse(render(control), CONTENT_TYPE)
+    return HttpResponse(render(control, health_rows(control.node)), CONTENT_TYPE)
 
 
 async def status(control: Control, _request: HttpRequest) -> ASGIApp:

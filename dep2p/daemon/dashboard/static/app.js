@@ -55,7 +55,7 @@ const NO_PAGE = {
 };
 const MENU = {
   "": ["overview"],
-  Network: ["members", "peers", "mqtt", "netcheck"],
+  Network: ["members", "health", "peers", "mqtt", "netcheck"],
   Messages: ["topics", "live-topics", "queues", "dead-letters", "services", "sessions", "outbox", "streams", "send"],
   Daemon: ["events", "log", "settings"],
 };
@@ -79,6 +79,7 @@ function Menu({ current, view }) {
   const badges = {
     overview: view?.attention.length,
     members: figures.members_known - figures.members_up,
+    health: view?.members_with_findings,
     "dead-letters": figures.dead,
     outbox: figures.failed,
   };

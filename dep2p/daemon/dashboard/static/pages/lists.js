@@ -10,6 +10,10 @@ const list = (title, table, props) => ({
   Page: ({ view }) => html`<${LiveTable} table=${view.table} ...${props} />`,
 });
 
+export const health = list("Health", "health", {
+  label: "Reports of the other members",
+  empty: "This node knows no other member.",
+});
 export const services = list("Services", "services", {
   label: "Offered services",
   empty: "No member offers a service. `dep2p reply NAME --group workers` offers one.",

@@ -44,6 +44,14 @@ const MqttClients = ({ figures, table }) =>
 function Overview({ view }) {
   const { figures, attention, history } = view;
   const findings = attention.map((each) => ({ ...each, to: href(each.table, { filter: each.filter || null }) }));
+  if (view.members_with_findings) {
+    findings.push({
+      level: "warn",
+      text: `There are findings at ${counted(view.members_with_findings, "other member")}`,
+      todo: "The page Health lists them, and so does `dep2p check --realm NAME`.",
+      to: href("health"),
+    });
+  }
   return html` ${findings.length ? html`<${Card} title="Needs attention"><${Findings} findings=${findings} /><//>` : html`<p class="banner good"><strong>Nothing needs attention.</strong></p>`}
     ${!figures.members_known && html`<${Card} title="First steps"><${Findings} findings=${firstSteps(view)} /><//>`}
     <div class="figures">
