@@ -126,7 +126,7 @@ class KeySet:
         self._next_snapshot = 1
         self._stored_snapshot = 0
         self._root = self._new_node(b"", b"") if stored is None else _Node(*stored.root)
-        self._last_page = 0 if stored is None else stored.last_page
+        self._last_page = self._last_stored_page = 0 if stored is None else stored.last_page
         self._freed: list[int] = []
 
     def __len__(self) -> int:
@@ -339,33 +339,32 @@ class KeySet:
 
     def snapshot(self) -> KeySnapshot:
         """Return what to write. Until it is `stored`, later snapshots include its changes."""
-        pages: dict[int, bytes | None] = dict.fromkeys(self._freed)
+        pages: dict[int, bytes | None] = {}
         root = self._encode(self._root, pages)
+        pages.update(dict.fromkeys(self._freed))
         self._next_snapshot += 1
         return KeySnapshot(self._next_snapshot - 1, StoredKeys(root, self._last_page), pages)
 
     def _encode(self, node: _Node, pages: dict[int, bytes | None]) -> NodeLink:
         if node.changed > self._stored_snapshot:
             assert node.content is not None
-            # A new page each time: the store then writes neighbouring rows, and the bytes of none change in place.
-            if node.page:
-                pages[node.page] = None
+            is_full_leaf = node.is_leaf and len(node.content) < node.size * self._width
+            # A stored page gets a new number, so that the store writes neighbouring rows. One of a snapshot that has
+            # failed keeps its number, or retries on a full disk would pile up pages to remove.
+            if node.page & ~_CHANGING <= self._last_stored_page:
                 self._free(node)
-            self._last_page += 1
-            node.page = self._last_page | _CHANGING
+                self._last_page += 1
+                node.page = self._last_page if is_full_leaf else self._last_page | _CHANGING
             if isinstance(node.content, list):
                 pages[node.page] = msgpack.encode([self._encode(each, pages) for each in node.content])
-            elif len(node.content) == node.size * self._width:
-                pages[node.page] = self._deflated(node.content)
             else:
-                node.page = self._last_page
-                pages[node.page] = node.content
+                pages[node.page] = node.content if is_full_leaf else self._deflated(node.content)
         return node.link()
 
     def stored(self, snapshot: KeySnapshot) -> None:
         """Note that the last snapshot is committed."""
         assert snapshot.number == self._next_snapshot - 1
-        self._stored_snapshot = snapshot.number
+        self._stored_snapshot, self._last_stored_page = snapshot.number, snapshot.head.last_page
         self._freed = [page for page in self._freed if snapshot.pages.get(page, b"") is not None]
         self.spare_pages += len(snapshot.pages)
 

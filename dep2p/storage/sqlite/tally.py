@@ -61,6 +61,10 @@ def _stored(db: sqlite3.Connection) -> _Counts | None:
     return None if row is None else _checked(row)
 
 
+def _write(db: sqlite3.Connection, counts: _Counts) -> None:
+    db.execute("replace into tally values(1,?,?,?,?)", _summed(counts))
+
+
 def mark_closed(db: sqlite3.Connection) -> None:
     """Note that a file is complete without a log: it is about to be closed, or is a copy. Raises ``sqlite3.Error``."""
     if _stored(db) is not None:
@@ -90,6 +94,8 @@ class Tally:
         self._had_log = has_log(path)
         self._counts = self._pending = _Counts(entropy.randbits(63), 0, 0)
         self._descriptor: int | None = None
+        self._earlier: _Counts | None = None
+        """All counts of the run before, whose row stays until `begin` succeeds."""
         self.start: tuple[int, int] | None = None
         """The store's id, and the number of this run; None if that could not be stored."""
 
@@ -106,6 +112,7 @@ class Tally:
             return None
         for each in find_uncounted(db).values():
             stored = _Counts(stored.run, stored.commits + each.commits, stored.messages + each.items)
+        self._earlier = stored
         cause = "its write-ahead log is " + ("cut or damaged" if self._had_log else "missing")
         if told is None or told.run != stored.run:
             return None if self._had_log else self._lost(cause, None)
@@ -125,10 +132,10 @@ class Tally:
             with db:
                 db.execute("begin immediate")
                 db.execute("create table if not exists tally(one integer primary key, run, commits, messages, sum)")
-                db.execute("replace into tally values(1,?,?,?,?)", _summed(self._counts))
+                _write(db, self._counts)
                 start = _count_start(db)
             db.execute("pragma wal_checkpoint").fetchall()
-            self.start = start
+            self.start, self._earlier = start, None
             descriptor = open_descriptor(tally_of(self._path), os.O_WRONLY | os.O_CREAT, 0o600)
             os.write(descriptor, _RECORD.pack(*_summed(self._counts)))
         except (OSError, sqlite3.Error) as error:
@@ -141,7 +148,8 @@ class Tally:
     def count(self, db: sqlite3.Connection, messages: int) -> None:
         """Count the open transaction, and its new messages. Raises ``sqlite3.Error``."""
         self.expect(messages)
-        self._write(db, self._pending)
+        if self._descriptor is not None:
+            _write(db, self._pending)
 
     def expect(self, messages: int) -> None:
         """Do `count` for a transaction that leaves the row as it is."""
@@ -150,11 +158,8 @@ class Tally:
 
     def catch_up(self, db: sqlite3.Connection) -> None:
         """Add such transactions to the row. Raises ``sqlite3.Error``."""
-        self._write(db, self._counts)
-
-    def _write(self, db: sqlite3.Connection, counts: _Counts) -> None:
-        if self._descriptor is not None:
-            db.execute("replace into tally values(1,?,?,?,?)", _summed(counts))
+        if counts := (self._earlier if self._descriptor is None else self._counts):
+            _write(db, counts)
 
     def committed(self) -> None:
         """Note that the transaction that was counted last is committed."""

@@ -40,6 +40,13 @@ def compare(stored, model, bound):
         assert stored.use(KeySet.key_at, rank) == ordered[rank]
 
 
+def test_retries_of_a_save_do_not_grow():
+    keys = KeySet(2)
+    keys.stored(keys.snapshot())
+    keys.add(b"ab")
+    assert keys.snapshot().pages == keys.snapshot().pages
+
+
 @pytest.mark.parametrize("seed", range(4))
 @small_blocks()
 def test_random_changes_match_a_model_and_leave_no_page_behind(seed):

@@ -136,6 +136,15 @@ def test_uncounted_commits_are_in_a_backup_and_their_loss_is_counted(tmp_path):
         assert (everything(store), [each.count for each in losses]) == (rows[:6], [3])
 
 
+def test_a_second_kill_during_the_start_reports_no_loss(tmp_path, monkeypatch):
+    store = sealed(tmp_path / "0", rows := readings(5))
+    monkeypatch.setattr("dep2p.storage.sqlite.tally.Tally.begin", lambda *_: None)
+    for name in "12":
+        store = opened(killed(store, tmp_path / name))
+    assert everything(store) == rows
+    store.close()
+
+
 @pytest.mark.parametrize("damage", ["data = substr(data, 1, 999)", "data = 7", "items = 99", "sum = 'x'"])
 @pytest.mark.parametrize("parts", [1, 2])
 def test_a_damaged_block_is_reported_once_and_mended_in_its_place(tmp_path, damage, parts):
