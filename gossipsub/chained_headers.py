@@ -22,6 +22,7 @@ _SHAPE: Final = re.compile(
     re.DOTALL,
 )
 _MARKS, _PREVIOUS, _TIME = int(OwnHeader.CAPTURED_BY), int(OwnHeader.PREVIOUS), int(OwnHeader.PUBLISHED_US)
+_ONLY_TIME: Final = message_headers(None, {_TIME: _HOLE_NUMBER}).encoded.removesuffix(_HOLE)
 
 
 def _general(given: MessageHeaders, marks: bytes, previous: Sequence[int], at_us: int) -> MessageHeaders:
@@ -47,6 +48,13 @@ def chained_headers(given: MessageHeaders, marks: bytes, previous: list[int], at
     return _general(given, marks, previous, at_us)
 
 
+def dated_headers(given: MessageHeaders, at_us: int) -> MessageHeaders:
+    """Add PUBLISHED_US alone. Raises ``ValueError`` when the headers become too large."""
+    if not given.size_bytes and at_us in _LONG:
+        return MessageHeaders({}, {_TIME: at_us}, _ONLY_TIME + at_us.to_bytes(8))
+    return message_headers(given, {**given.own, _TIME: at_us})
+
+
 @lru_cache(maxsize=1_024)
 def _template_of(parts: tuple[bytes, ...]) -> MessageHeaders | None:
     """Return None if the shape has matched other bytes than those of the three numbers."""
@@ -60,6 +68,8 @@ def _template_of(parts: tuple[bytes, ...]) -> MessageHeaders | None:
 
 def decoded_chained_headers(encoded: bytes) -> MessageHeaders:
     """Do `decoded_headers` for a message that is likely to be captured. Raises ProtocolError."""
+    if encoded[:-8] == _ONLY_TIME and (at_us := int.from_bytes(encoded[-8:])) in _LONG:
+        return MessageHeaders({}, {_TIME: at_us}, encoded)
     found = _SHAPE.fullmatch(encoded) if len(encoded) <= _BYTES_MAX else None
     if found is None or (template := _template_of(found.group(1, 3, 5, 7))) is None:
         return decoded_headers(encoded)

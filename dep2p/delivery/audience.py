@@ -37,6 +37,8 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     """The readers that lose the message first when space runs short."""
     lapsed: Sequence[PeerId] = ()
     """The subscribers that get a gap instead."""
+    closing: Sequence[PeerId] = ()
+    """See `RebootGaps`."""
     named: Sequence[PeerId] = ()
     """The critical peers that the publisher named."""
     counted: Sequence[PeerId] = ()

@@ -67,7 +67,9 @@ class AudienceFinder:
     def of_program(self, publish: ProgramPublish) -> Audience:
         """Return the audience of a reliable publish."""
         topic, is_in_touch = publish.topic, self._touch.knows(publish.topic)
-        early = [peer for peer in self._subscribers.present(topic) if peer not in publish.viewers]
+        early = [
+            peer for peer in (*self._subscribers.present(topic), *self.viewing(topic)) if peer not in publish.viewers
+        ]
         found = self._address(topic, publish.ttl_s, early if is_in_touch else None, publish.is_read_here)
         if publish.named is not None:
             return Audience(
@@ -84,10 +86,11 @@ class AudienceFinder:
             readers=found.readers,
             capturing=found.capturing,
             patterns=found.patterns,
-            present=self._present(found.readers, [*found.viewers, *sorted(publish.viewers)]),
+            present=self._present(topic, found.readers, [*found.viewers, *sorted(publish.viewers)]),
             groups=found.workers,
             plain=frozenset(found.plain),
-            lapsed=found.lapsed if is_in_touch else (),
+            lapsed=found.lapsed if is_in_touch else found.unserved,  # a subscriber gets a backfill then
+            closing=found.closing,
             counted=found.capturing if isinstance(publish.wait_for, int) else found.readers,
             wait_for=publish.wait_for,
             has_undeclared=found.has_undeclared,
@@ -105,7 +108,8 @@ class AudienceFinder:
     ) -> Audience:
         """Return the audience of an MQTT client's message. ``sites``: those whose clients are known to want it."""
         is_in_touch = self._touch.knows(topic)
-        early = self._subscribers.present(topic) if is_in_touch else None
+        viewers = self.viewing(topic)
+        early = [peer for peer in self._subscribers.present(topic) if peer not in viewers] if is_in_touch else None
         found, vacancies = self._address(topic, ttl_s, early, is_read_here), self._succession.vacancies(topic)
         wanting = dict.fromkeys([*sites, *found.readers] if is_in_touch else found.readers)
         readers = [peer for peer in wanting if peer in found.capturing or peer == self._own or not is_left_out(peer)]
@@ -115,7 +119,7 @@ class AudienceFinder:
             readers=[*readers, *vacant],
             capturing=[*found.capturing, *vacant],
             patterns=list(dict.fromkeys(patterns)),
-            present=self._present(readers, found.viewers),
+            present=self._present(topic, readers, found.viewers),
             groups=found.workers,
             plain=frozenset([*found.plain, *vacant]).difference(sites),
             is_from_client=True,
@@ -138,8 +142,17 @@ class AudienceFinder:
         rows = rows_of_topic(self._known.directory.get(peer).rows, topic)
         return peer != self._own and any(map(_is_reading, rows))
 
-    def _present(self, readers: Sequence[PeerId], viewers: Sequence[PeerId]) -> list[PeerId]:
-        return [peer for peer in dict.fromkeys([*readers, *viewers]) if peer != self._own and self._known.is_up(peer)]
+    def viewing(self, topic: str) -> list[PeerId]:
+        """Return the members that declare only a viewer of a topic. A program may have subscribed there just now."""
+        if not self._known.directory.viewing:
+            return []
+        return address(self._known.members_of(topic), 0).viewers
+
+    def _present(self, topic: str, readers: Sequence[PeerId], viewers: Sequence[PeerId]) -> list[PeerId]:
+        """Gossip may reach a member through hubs although it seems down from here."""
+        reached = set(self._pubsub.hubs.subscribers(topic))
+        others = (peer for peer in dict.fromkeys([*readers, *viewers]) if peer != self._own)
+        return [peer for peer in others if peer in reached or self._known.is_up(peer)]
 
     def _address(self, topic: str, ttl_s: float, early: Collection[PeerId] | None, is_read_here: bool) -> Addressees:
         """``early``: the subscribers that pub/sub shows; None while out of touch."""

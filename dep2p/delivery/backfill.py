@@ -26,6 +26,7 @@ from dep2p.protocols.delivery.late_readers import (
     PLAN_NOTE,
     BackfillPlan,
     CopyRule,
+    LateCaptures,
     LateGroup,
     WaitingRecord,
     stored_plans,
@@ -111,7 +112,7 @@ class Backfill:
             for each in self._copies(waiting, target, rule):
                 target.reserve(each.made)
                 target.add(each.made)
-                self._log.stand_ins.copied(each.original, each.made)
+                self._follow(each, rule)
             return
         places = target.tail.set_aside(len(numbers))
         target.last_topic_number = places[-1]
@@ -161,11 +162,20 @@ class Backfill:
         target.tail.fill(plan.target_end, made)
         for each in copies:
             self._log.created(each.made)
-            self._log.stand_ins.copied(each.original, each.made)
+            self._follow(each, plan.rule)
         if self._log.uploads is not None and target.peer != self._context.gate.rights.own:
             self._log.uploads.added(target)
         target.go_on()
         return advanced
+
+    def _follow(self, copy: _Copy, rule: CopyRule) -> None:
+        """Have the receipt that a program may hold for the original follow the copy."""
+        if not isinstance(rule, LateCaptures):
+            self._log.stand_ins.copied(copy.original, copy.made)
+            return
+        source, number = self._log.lane(copy.original.peer, copy.original.lane), copy.original.number
+        if (held := source.core.unsettled.get(number) or source.tail.held.get(number)) is not None:
+            self._log.stand_ins.handed_over(held, copy.made)
 
     async def _commit(self, plan: BackfillPlan, target: PeerSender, made: list[Receipt]) -> bool:
         realm, stamp_us = self._context.realm_id, self._context.ages.stamp_us

@@ -63,11 +63,13 @@ class JobMoves:
         after = 0
         while page := await lane.read(after):
             after = page[-1].number
+            moved: list[Receipt] = []
             for entry in self._append_copies(lane, page):
-                await entry.stored()
-                self._log.stand_ins.moved(entry.original, entry.receipts[0])
-                self._log.release(lane, [entry.original])
-                self._log.context.counts["jobs_moved"] += 1
+                with suppress(StoreError):
+                    await entry.stored()
+                    self._log.stand_ins.moved(entry.original, entry.receipts[0])
+                    moved.append(entry.original)
+            self._log.release(lane, moved)
 
     def _append_copies(self, lane: PeerSender, page: list[Receipt]) -> list[MovedEntry]:
         running_of, entries = cache(self._running), list[MovedEntry]()

@@ -108,7 +108,7 @@ class MessageLog:
         self.succession: CaptureKeeper
         self.stand_ins: StandIns = StandIns()
         self.short_of_space: WaitQueue = WaitQueue()
-        """Woken by each message that finds `is_short_of_space`."""
+        """Woken when space is short for a reader that must not lose its message."""
         self.lanes: dict[str, PeerSender] = {}
         """By `lane_key`."""
         self.lost: LostList = LostList(context)
@@ -332,7 +332,9 @@ class MessageLog:
             return None
         lanes, skipped = entry.lanes(), set[PeerSender]()
         if self.bounds.is_short_of_space:
-            self.short_of_space.wake_all()
+            known = (each for each in lanes if each.lane != UNASKED_LANE)
+            if not all(map(entry.is_dispensable, known)):
+                self.short_of_space.wake_all()
         for lane in lanes:
             verdict = self.bounds.admit(entry, lane, is_in_line=first_of is not None)
             if verdict == "wait":
@@ -418,6 +420,8 @@ class MessageLog:
         taken = lane.take_out(receipts)
         for each in taken:
             self.stand_ins.released(each)
+            if self.stand_ins.follow_successor(each):
+                continue
             if lane.lane == UNASKED_LANE:
                 each.state = DeliveryState.ACKNOWLEDGED
             else:
@@ -431,9 +435,11 @@ class MessageLog:
         lane.go_on()
 
     def outlasts_member(self, lane: PeerSender) -> bool:
-        """Whether a lane's messages stay when its member goes, because another capture may take them over."""
+        """Whether a lane's messages stay when its member goes, because another capture or worker may take them."""
         rights = self.context.gate.rights
-        return lane.lane != MAIN_LANE and rights.removal(rights.own) is None and self.succession.keeps(lane)
+        if lane.lane == MAIN_LANE or rights.removal(rights.own) is not None:
+            return False
+        return lane.lane in JOB_LANES or self.succession.keeps(lane)
 
     def fail_all(self, lane: PeerSender, reason: str) -> None:
         """Fail the messages of a member that has gone. Those that are only on disk are counted, and not listed."""

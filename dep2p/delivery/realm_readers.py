@@ -15,6 +15,7 @@ from dep2p.delivery.previous_release.misplaced import move_misplaced
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.readers.links import ReaderLinks
 from dep2p.delivery.readers.own_table import OwnTable
+from dep2p.delivery.reboot_gaps import RebootGaps
 from dep2p.delivery.record_entry import sent_to_marks
 from dep2p.delivery.succession import CaptureSuccession
 from dep2p.delivery.touch import RealmTouch
@@ -67,6 +68,8 @@ class RealmReaders:
         )
         # In the order of their messages: what waits for another capture is older.
         known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
+        self.reboot_gaps: RebootGaps = RebootGaps(context.gaps)
+        known.subscribers.append(self.reboot_gaps.on_listing)
         self.finder: AudienceFinder = AudienceFinder(
             known,
             self.touch,

@@ -1,7 +1,7 @@
 """The sending end of reliable delivery: one lane of the log, and the link that carries it."""
 
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 from typing import Final, Protocol
@@ -262,8 +262,8 @@ class PeerSender:
                 taken.append(found)
             elif self.tail.take_out(each):
                 taken.append(each)
-        if self.link is None:
-            self.core.unsent.clear()
+        if taken and self.core.unsent:
+            self.core.unsent = deque(each for each in self.core.unsent if each.number in self.core.unsettled)
         return taken
 
     def drop_all(self, reason: str) -> int:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from dep2p.delivery.receipts import Receipt
 from dep2p.protocols.delivery.states import DeliveryState
@@ -52,6 +52,8 @@ class StandIns:
 
     def __init__(self) -> None:
         self._by_part: WeakValueDictionary[str, StandInReceipt] = WeakValueDictionary()
+        self._successors: WeakKeyDictionary[Receipt, Receipt] = WeakKeyDictionary()
+        self._following: WeakSet[Receipt] = WeakSet()
 
     def make(self, part: Receipt, *, needs_all: bool = True, has_other_readers: bool = False) -> StandInReceipt:
         """Return the receipt to give out in place of a message's own."""
@@ -89,7 +91,28 @@ class StandIns:
         if self._by_part and (found := self._by_part.pop(original.id, None)) is not None:
             found.let_go(original)
 
+    def handed_over(self, original: Receipt, copy: Receipt) -> None:
+        """Note that a new capture gets a copy of what is due at another."""
+        self._successors[original] = copy
+
+    def follow_successor(self, original: Receipt) -> bool:
+        """Make the receipt for a capture that has ended one for its successor, if it has one."""
+        if (copy := self._successors.pop(original, None)) is None:
+            return False
+
+        def end() -> None:
+            original.state, original.reason = copy.state, copy.reason
+            original.ended()
+
+        original.peer, original.lane, original.number = copy.peer, copy.lane, copy.number
+        self._following.add(original)
+        if copy.has_ended:
+            end()
+        else:
+            copy.watch(end)
+        return True
+
     def stop(self) -> None:
         """Wake all that wait, because the node stops."""
-        for each in list(self._by_part.values()):
+        for each in [*self._by_part.values(), *self._following]:
             each.left()

@@ -110,7 +110,8 @@ class CaptureSuccession:
     def _hand_over(self, member: PeerId, rows: tuple[ReaderRow, ...]) -> None:
         others = dict.fromkeys([*self._ended, *self._directory.capturing])
         sources = [lane for other in others for lane in self._lanes_of(other)]
-        before_s = math.inf if member == self._known.own else self._kept_since_s()
+        is_late_reader = member != self._known.own and member not in self._ended
+        before_s = self._kept_since_s() if is_late_reader else math.inf
         for source in sources:
             if source.peer == member and source.lane != UNCAPTURED_LANE:
                 continue
@@ -121,7 +122,12 @@ class CaptureSuccession:
     ) -> None:
         for target, selection in self._lanes.of_rows(member, rows):
             if source.lane == UNCAPTURED_LANE or (source.lane == CLIENT_LANE) == (target.lane == CLIENT_LANE):
-                rule = LateCaptures(selection, mark_of(source.peer), before_s)
+                rule = LateCaptures(
+                    selection,
+                    mark_of(source.peer),
+                    before_s,
+                    is_undeclared=not self._directory.get(member).table.version,
+                )
                 self._backfill.plan(source, target, rule, first=first)
 
     def _is_replaced(self, ended: ReaderRow) -> bool:

@@ -11,11 +11,13 @@ from dep2p.delivery.audience_finder import AudienceFinder
 from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
+from dep2p.delivery.reboot_gaps import RebootGaps
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.record_entry import record_receipts
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import MessageTooLargeError, StoreError
-from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
+from dep2p.gossipsub.chained_headers import dated_headers
+from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.topic_types import PublishResult
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, TOPIC_LANES
 from dep2p.protocols.delivery.records import NO_GROUP, TopicRecord
@@ -43,6 +45,7 @@ class PublisherParts(Struct, frozen=True):
     lanes: ReaderLanes
     programs: ProgramFeed
     finder: AudienceFinder
+    reboot_gaps: RebootGaps
 
 
 class TopicEntry(LogEntry):
@@ -138,6 +141,8 @@ class TopicEntry(LogEntry):
             receipts += record_receipts(record, self.ttl_s, lanes[-1:])
         for peer in audience.lapsed:
             parts.log.context.gaps.add(peer, topic)
+        for peer in audience.closing:
+            parts.reboot_gaps.add(peer, topic)
         return receipts
 
     def published(self, receipts: list[Receipt]) -> TopicPublish:
@@ -164,7 +169,7 @@ class TopicEntry(LogEntry):
                 )
         elif not audience.is_from_client:  # a client's message has the time among MQTT's fields
             with suppress(ValueError):
-                dated = message_headers(headers, {**headers.own, OwnHeader.PUBLISHED_US: parts.captures.clock.now_us()})
+                dated = dated_headers(headers, parts.captures.clock.now_us())
                 if len(self._data) + dated.size_bytes <= most - _SIGNED_OVERHEAD_BYTES:
                     headers = dated
         if self.is_gossiped:

@@ -12,7 +12,7 @@ from msgspec import structs
 from dep2p.api.receipts import needed_of
 from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
-from dep2p.base.topic_patterns import matches
+from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.delivery.audience import Audience
 from dep2p.delivery.audience_finder import ProgramPublish
 from dep2p.delivery.job_feed import JobFeed
@@ -90,7 +90,7 @@ class DeliveryTopics:
         self._lanes = self.readers.lanes
         self._finder = self.readers.finder
         self.parts: PublisherParts = PublisherParts(
-            self._rights.own, log, pubsub, captures, self._lanes, self._programs, self._finder
+            self._rights.own, log, pubsub, captures, self._lanes, self._programs, self._finder, self.readers.reboot_gaps
         )
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
@@ -196,9 +196,8 @@ class DeliveryTopics:
         check_topic_length(topic, self._pubsub.params.topic_bytes_max)
         self._calls.append(turn := Sleeper())
         try:
-            self._pubsub.logged.check(topic, 0)
             publish = await self._prepare(topic, by, ttl_s, origin)
-            audience = self._recent_audience(publish)
+            audience = self._recent.get(publish) or self._recent_audience(publish)
             self._check(audience, publish)
             entry = await self._entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s, wait)
             while self._calls[0] is not turn and not _IN_VALIDATOR.get():
@@ -230,6 +229,8 @@ class DeliveryTopics:
     async def _prepare(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> ProgramPublish:
         """Wait for what is on its way: the readers of a new topic, or those of a node that has just started."""
         named, hubs = None, self._pubsub.hubs
+        if has_wildcard(topic):
+            self._pubsub.logged.check(topic, 0)  # it raises, before the name can enter this leaf's scope
         if by.critical_peers is not None:
             named = tuple(dict.fromkeys([await self._find_peer(each) for each in by.critical_peers]))
             if self._subscribers.must_connect:  # for the subscribers that only gossip reaches
@@ -246,7 +247,7 @@ class DeliveryTopics:
         if hubs.is_leaf and by.wait_for != "all" and len(self._known.directory.capturing) > 1:
             with trio.move_on_after(_CLIENT_ASK_S):  # their records say which of them repair each other
                 await self._captures.look_up()
-        return structs.replace(publish, viewers=await self._subscribers.viewers(topic))
+        return structs.replace(publish, viewers=await self._subscribers.viewers(topic, self._finder.viewing(topic)))
 
     def _is_read_here(self, topic: str, origin: object | None) -> bool:
         """Whether a subscription without a group reads the topic, or is expected back."""

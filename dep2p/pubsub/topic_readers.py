@@ -113,11 +113,11 @@ class _Viewers:
             await membership.look_up(MemberQuery("group", "", VIEWER_NAME))
         announced = membership.announced(VIEWER_NAME).items()
         for peer in dict.fromkeys(peer for name, some in announced if matches(name, topic) for peer in some):
-            if peer in peers and membership.topology.is_reachable(peer) and await self._only_views(peer, topic):
+            if peer in peers and membership.topology.is_reachable(peer) and await self.only_views(peer, topic):
                 found.add(peer)
         return found
 
-    async def _only_views(self, peer: PeerId, topic: str) -> bool:
+    async def only_views(self, peer: PeerId, topic: str) -> bool:
         began_at, answer = trio.current_time(), self._answers.setdefault((peer, topic), _ViewerAnswer())
         async with answer.turn:  # concurrent publishes share a question, and keep their order
             if began_at > answer.valid_until:
@@ -239,9 +239,13 @@ class TopicReaders:
         """Return the subscribers that pub/sub or their records show now, without asking any member."""
         return self._readers(topic, [])
 
-    async def viewers(self, topic: str) -> frozenset[PeerId]:
-        """Return those of `present` that confirm that they only view the topic."""
-        return frozenset(await self._viewers.among(self.present(topic), topic, looks_up=False))
+    async def viewers(self, topic: str, declared: Sequence[PeerId]) -> frozenset[PeerId]:
+        """Return the members that confirm that they only view a topic, of those that declare or announce it."""
+        found = {peer for peer in declared if await self._viewers.only_views(peer, topic)}
+        if self._membership.announced(VIEWER_NAME):
+            others = [peer for peer in self.present(topic) if peer not in declared]
+            found |= await self._viewers.among(others, topic, looks_up=False)
+        return frozenset(found)
 
     def _readers(self, topic: str, others: list[PeerId]) -> list[PeerId]:
         others += [peer for name in self._routes(topic) for peer in self._announced[name] if self._has_record(peer)]

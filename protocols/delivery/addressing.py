@@ -40,6 +40,10 @@ class Addressees(Struct):
     viewers: list[PeerId] = []
     lapsed: list[PeerId] = []
     """Subscribers that have been away for too long. They get a gap instead."""
+    unserved: list[PeerId] = []
+    """The same for one worker of each group that has no other."""
+    closing: list[PeerId] = []
+    """Members that are up, and whose subscription has just ended."""
     has_undeclared: bool = False
     """Whether the workers are among the readers, and choose among themselves."""
 
@@ -51,7 +55,7 @@ class Addressees(Struct):
 
 def address(members: Iterable[TopicMember], patience_s: float) -> Addressees:
     """Return the addressees of a message that waits for subscribers which have been away for less than that time."""
-    found = Addressees()
+    found, lapsed_workers = Addressees(), dict[bytes, PeerId]()
     for member in members:
         rows = [each for each in member.rows if _counts(each, is_up=member.is_up)]
         kinds = {each.kind for each in rows}
@@ -70,9 +74,15 @@ def address(members: Iterable[TopicMember], patience_s: float) -> Addressees:
                 found.plain.append(member.peer)
         elif ReaderKind.VIEWER in kinds:
             found.viewers.append(member.peer)
+        elif any(each.kind is ReaderKind.PROGRAM for each in member.rows):
+            found.closing.append(member.peer)
         if is_awaited:
             _add_workers(found.groups, member, rows)
             found.has_undeclared |= ReaderKind.UNDECLARED in kinds
+        else:
+            lapsed_workers |= {each.group_key: member.peer for each in rows if each.kind is ReaderKind.WORKER}
+    found.unserved = [peer for key, peer in lapsed_workers.items() if key not in found.groups]
+    found.lapsed = list(dict.fromkeys([*found.lapsed, *found.unserved]))
     if found.has_undeclared:
         _leave_choice_to_workers(found)
     return found

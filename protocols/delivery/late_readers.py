@@ -58,11 +58,12 @@ class LateReaders(Struct, frozen=True, tag="readers"):
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record = waiting.record
         rows, served = self.selection.of(record.topic), rows_of_topic(self.served, record.topic)
-        if not rows or record.served is not None or mark in waiting.captured_by or _has_capture(served):
+        if not rows or record.served is not None:
             return None
         had_lapsed = self.away_since_s is not None and waiting.accepted_s - self.away_since_s >= waiting.patience_s
-        if served and not had_lapsed:
-            return _for_captures(record) if _has_capture(rows) else None
+        has_copy = mark in waiting.captured_by or _has_capture(served) or (bool(served) and not had_lapsed)
+        if has_copy:
+            return _for_captures(record) if _has_capture([each for each in rows if each not in served]) else None
         if any(each.kind is ReaderKind.UNDECLARED for each in rows):  # it may be a worker
             record = structs.replace(record, group=None)
         return _for_rows(record, rows)
@@ -100,13 +101,16 @@ class LateCaptures(Struct, frozen=True, tag="captures"):
     other_mark: bytes
     before_s: float
     """Later messages come by `LateReaders`."""
+    is_undeclared: bool
+    """Whether the member runs release 0.5.0, which would give its programs a second copy too."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         if not (waiting.is_due_at_capture(self.other_mark) and self.selection.of(waiting.record.topic)):
             return None
-        has_other_copy = mark in waiting.captured_by or waiting.accepted_s >= self.before_s
-        has_refused_it = mark == self.other_mark
-        return _for_captures(waiting.record) if has_refused_it or not has_other_copy else None
+        if waiting.accepted_s >= self.before_s:
+            return None
+        has_own_copy = mark in waiting.captured_by and mark != self.other_mark
+        return None if has_own_copy and self.is_undeclared else _for_captures(waiting.record)
 
 
 class MisplacedPublishes(Struct, frozen=True, tag="misplaced"):

@@ -18,8 +18,8 @@ async def publish(node, bodies, topic="a.b", **options):
     return [await node.publish_reliably(topic, body, ttl_s=WEEK_S, **options) for body in bodies]
 
 
-async def capture(node, **options):
-    await node.queues.of("fleet").create("history", {"capture": "a.>", **options})
+async def capture(node, name="history", **options):
+    await node.queues.of("fleet").create(name, {"capture": "a.>", **options})
     await trio.sleep(5)
 
 

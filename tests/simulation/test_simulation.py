@@ -10,8 +10,8 @@ import trio
 
 from bench.network.lab import why_not
 from dep2p.daemon.mqtt.lane_reader import LaneReader
+from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.topic_sender import DeliveryTopics
 from dep2p.errors import StreamClosedError
 from dep2p.queues.remote.link import QueueLink
 from tests.simulation.contract import breaches_of
@@ -374,11 +374,11 @@ def test_a_durable_name_sees_no_gap_when_a_sites_clients_overtake_its_programs()
 
 @pytest.mark.parametrize("kind", ["publish", "mqtt1"])
 def test_a_reader_that_a_slow_hub_has_just_named_gets_the_earlier_messages_first(kind, monkeypatch):
-    async def slowly(*arguments, find=DeliveryTopics._other_readers):
+    async def slowly(*arguments, copy_page=Backfill._copy_page):
         await trio.sleep(9)
-        return await find(*arguments)
+        return await copy_page(*arguments)
 
-    monkeypatch.setattr(DeliveryTopics, "_other_readers", slowly)
+    monkeypatch.setattr(Backfill, "_copy_page", slowly)
     steps = Step(0, "freeze", 0, lasts_s=6), Step(1, "send", 1, "s"), Step(7, "send", 1, "s")
     history = history_of(Actor("s", kind, 1, "topic"), [Actor("r", "program", 2, "topic")], *steps, **LEAVES)
     assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2, 3]

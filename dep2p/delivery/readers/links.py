@@ -90,7 +90,11 @@ class ReaderLinks:
         """Whether a neighbour has given this node all the rows that it needs, and tells it of changes."""
         if self._hubs.is_leaf:
             return any(each.confirmed == self.scope for each in self._uplinks.values())
-        return any(each.is_complete for each in self._equals.values())
+        return any(each.is_complete and not self._leaves_doubt(link) for link, each in self._equals.items())
+
+    def _leaves_doubt(self, link: SessionLink) -> bool:
+        """Whether this node's invite names a member of which neither end of a link has heard."""
+        return self._equals[link].is_among_newcomers and any(each != link.peer for each in self._topology.introducers)
 
     def is_linked(self, peer: PeerId) -> bool:
         """Whether a member sends its table itself."""
@@ -167,7 +171,7 @@ class ReaderLinks:
         if self._topology.is_leaf and not self._topology.is_leaf_peer(peer):
             self._uplinks[link] = LeafExchange(self._known, peer, self.scope)
         else:
-            self._equals[link] = EqualExchange(self._known, peer)
+            self._equals[link] = self._equal_exchange(peer)
         link.start()
         self._review(peer)
         await link.run()
@@ -212,12 +216,17 @@ class ReaderLinks:
     def _exchange(self, link: SessionLink) -> ReadersExchange | None:
         return self._equals.get(link) or self._leaves.get(link) or self._uplinks.get(link)
 
+    def _equal_exchange(self, peer: PeerId) -> EqualExchange:
+        named = self._topology.introducers
+        has_news = self.is_complete or any(each != peer and self._topology.has_heard_of(each) for each in named)
+        return EqualExchange(self._known, peer, is_newcomer=bool(named) and not has_news)
+
     def _answering(self, link: SessionLink, first: ReadersMessage) -> ReadersExchange:
         if isinstance(first, ScopeRequest) and not self._topology.is_leaf:
             return self._leaves.setdefault(link, HubExchange(self._known, link.peer))
         if self._topology.is_leaf != self._topology.is_leaf_peer(link.peer):
             raise ProtocolError("a leaf and a full member do not exchange readers as equals")
-        return self._equals.setdefault(link, EqualExchange(self._known, link.peer))
+        return self._equals.setdefault(link, self._equal_exchange(link.peer))
 
     def _collect(self, link: SessionLink, bytes_max: int) -> list[bytes]:
         exchange = self._exchange(link)
@@ -236,6 +245,8 @@ class ReaderLinks:
             self._scopes.set(link, self._leaves[link].scope)
         link.wake()
         if self.is_complete != was_complete:
+            for other in list(filter(self._leaves_doubt, self._equals)):
+                other.end(StreamClosedError("this node knows the realm now"))
             self.on_change()
 
     def _pass_on(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:

@@ -59,6 +59,7 @@ class ReaderDirectory:
         self.on_change: Callable[[PeerId, MemberReaders, MemberReaders], None] = lambda _member, _old, _new: None
         self.members: dict[PeerId, MemberReaders] = {}
         self.capturing: dict[PeerId, None] = {}
+        self.viewing: dict[PeerId, None] = {}
         self.size_bytes: int = 0
         self.version: int = 0
         """Grows with each change."""
@@ -82,6 +83,10 @@ class ReaderDirectory:
             self.capturing[member] = None
         else:
             self.capturing.pop(member, None)
+        if any(each.kind is ReaderKind.VIEWER for each in new.rows):
+            self.viewing[member] = None
+        else:
+            self.viewing.pop(member, None)
         self._index.set(member, new.by_filter)
         self.size_bytes += new.table.size_bytes - old.table.size_bytes
         self.version += 1

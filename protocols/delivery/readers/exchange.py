@@ -112,10 +112,12 @@ class ReadersExchange(ABC):
 class EqualExchange(ReadersExchange):
     """Both ends send a digest. Only if they differ do they list their stamps, and send each other what is newer."""
 
-    def __init__(self, node: TableHolder, peer: PeerId) -> None:
+    def __init__(self, node: TableHolder, peer: PeerId, *, is_newcomer: bool = False) -> None:
         super().__init__(node, peer)
         self.is_complete: bool = False
-        self._greeting = TablesGreeting(_digest(self._stamps()))
+        self.is_among_newcomers: bool = False
+        """Then neither end knows the rest of the realm."""
+        self._greeting = TablesGreeting(_digest(self._stamps()), is_newcomer)
         self._first.append(self._greeting)
         self._awaited: type[TablesGreeting | HeldStamps] | None = TablesGreeting
 
@@ -139,7 +141,8 @@ class EqualExchange(ReadersExchange):
                 raise self._unexpected(message)
 
     def _on_greeting(self, greeting: TablesGreeting) -> None:
-        if greeting == self._greeting:
+        self.is_among_newcomers = greeting.is_newcomer and self._greeting.is_newcomer
+        if greeting.digest == self._greeting.digest:
             self.is_complete, self._awaited = True, None
         else:
             self._first.append(HeldStamps({peer_id_bytes(each): stamp for each, stamp in self._stamps().items()}))

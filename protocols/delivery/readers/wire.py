@@ -32,6 +32,8 @@ class TablesGreeting(Struct, array_like=True, tag=0):
 
     digest: _Digest
     """Of the stamps of all tables that the sender offers."""
+    is_newcomer: bool = False
+    """Whether the sender has yet to hear of any member that its invite names, other than the receiver."""
 
 
 class ScopeRequest(Struct, array_like=True, omit_defaults=True, tag=1):
