@@ -15,6 +15,7 @@ from dep2p.delivery.log import MessageLog
 from dep2p.errors import StreamClosedError
 from dep2p.queues.remote.link import QueueLink
 from tests.simulation.contract import breaches_of
+from tests.simulation.features import featured_plan_of
 from tests.simulation.loss_reports import SESSION_BOUND, Report
 from tests.simulation.plan import (
     CHANNELS,
@@ -168,7 +169,7 @@ def test_the_pinned_plans_have_every_topology_fault_sender_and_reader():
 def test_a_new_process_with_another_hash_seed_prints_the_same_digest():
     command = [sys.executable, "-m", "tests.simulation", "--seed", "3"]
     output = subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": "7"}, text=True)
-    assert output.split()[-1] == simulate(plan_of(3)).digest()
+    assert output.split()[-1] == simulate(featured_plan_of(3)).digest()
 
 
 @pytest.mark.parametrize(
