@@ -20,7 +20,7 @@ from bench.hub.hub_process import HubProcess
 from bench.hub.readings import REALM
 from bench.log.stage import WORKER as READER
 
-_WRITTEN_BYTES_MAX: Final = 6_000
+_WRITTEN_BYTES_MAX: Final = 6_000.0
 _SECONDS: Final = 8
 """Of a round, for each second of the effort."""
 

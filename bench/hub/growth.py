@@ -17,7 +17,7 @@ from bench.hub.past import RARE_PERIOD_S, RARE_TOPIC, FleetPast, write_past
 from bench.hub.readings import QUEUE, REALM
 from dep2p import HistoryGap
 
-_STORED_BYTES_MAX: Final = 130
+_STORED_BYTES_MAX: Final = 130.0
 _GROWTH_MAX: Final = 1.3
 _SHORT_S: Final = 6_000
 """The shorter history lasts this long: in the full run, that is 500 readings a second."""

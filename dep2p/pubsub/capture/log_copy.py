@@ -12,7 +12,7 @@ from dep2p.base.seams import entropy
 from dep2p.errors import Dep2pError, ProtocolError, StoreError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.key_set import PageNeededError
-from dep2p.protocols.capture.log_index import Floors, LogIndex, Removals, RepairedRun
+from dep2p.protocols.capture.log_index import Floors, LogIndex, PruneStep, Removals, RepairedRun
 from dep2p.protocols.capture.wire import Place, S, decode, encode
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.message import QueuedMessage
@@ -282,9 +282,9 @@ class LogCopy:
             for stream in list(index.tables.highest):
                 start: int | None = 0
                 while start is not None:
-                    kept, start = await self.paged(index.prune_stream, stream, start, log.is_gone, are_replaced)
+                    step: PruneStep = await self.paged(index.prune_stream, stream, start, log.is_gone, are_replaced)
                     self._has_new_removals |= not are_replaced
-                    in_vain += kept
+                    start, in_vain = step.goes_on_at, in_vain + step.kept
                     await trio.lowlevel.checkpoint()
                 await self.paged(index.forget_if_empty, stream)
             for low, high in [(0, trimmed), *log.gaps] if index.overtaking else ():
