@@ -51,6 +51,7 @@ class RealmReaders:
         self._membership = membership
         self._subscribers = subscribers
         self._captures = captures
+        membership.on_loaded = self._on_loaded
         self._first_turn = trio.StrictFIFOLock()
         known = KnownReaders(context, membership, pubsub.hubs)
         self.known: KnownReaders = known
@@ -102,7 +103,6 @@ class RealmReaders:
                 nursery.start_soon(self._own_table.run)
                 for serve in (self.known.run, self._links.run, self.inferred.run):
                     await nursery.start(serve)
-                self.touch.start()
                 if not self._pubsub.hubs.is_leaf:
                     self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
                 nursery.start_soon(self._unaddressed.run)
@@ -112,6 +112,11 @@ class RealmReaders:
                 task_status.started()
         finally:
             end()
+
+    def _on_loaded(self) -> None:
+        self.inferred.on_loaded()
+        self.known.review_all()
+        self.touch.start()
 
     def freeze(self) -> None:
         """Have messages go on waiting for this node's readers, because it stops."""

@@ -584,9 +584,7 @@ class PeerSender:
         if self.lane and not context.has_lanes(connection):
             if self.lane in PARCEL_LANES:
                 self._owner.parcels().on_failure(self.peer)
-            raise ProtocolError(
-                f"{self.peer} has gone back to an earlier release: its messages wait until it is upgraded"
-            )
+            raise ProtocolError(f"{self.peer} runs a release before 0.5.0: its messages wait until it is upgraded")
         stream = await connection.open_stream(context.protocol, timeout_s=limits.stream_open_timeout_s)
         self._frames = FrameWriter(context, connection)
         link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))

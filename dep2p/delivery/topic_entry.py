@@ -111,7 +111,9 @@ class TopicEntry(LogEntry):
             parts.captures.published(message, audience.patterns)
         sent_to = audience.sent_to
         # A group that is learnt later gets its jobs by a backfill, so it must not take this copy.
-        has_jobs = bool(audience.groups) or (audience.is_provisional and not audience.has_undeclared)
+        has_jobs = not (audience.has_undeclared or audience.named) and bool(
+            audience.groups or audience.lapsed or audience.is_provisional
+        )
         if is_own_reader and self.notes:  # QoS 2: if the commit fails, its client sends it again
             parts.programs.leave_to_lane()
         elif is_own_reader:

@@ -41,7 +41,7 @@ class RealmTouch:
     def start(self) -> None:
         """Note that the node begins to look for its members."""
         self._started_s = trio.current_time()
-        self.changed()
+        self.version += 1
 
     def changed(self) -> None:
         """Note that an exchange, or a member, has come or gone."""
@@ -54,6 +54,8 @@ class RealmTouch:
     @property
     def is_complete(self) -> bool:
         """Whether the directory is up to date for all topics that `knows` was asked about."""
+        if not self._membership.is_loaded:
+            return False
         return self._links.is_complete or self._inferred.is_complete or not self._topology.expects_informant()
 
     @property

@@ -168,6 +168,8 @@ class Membership(LedgerStanding):
         )
         self.is_loaded: bool = False
         """Whether the members of the last run are known again."""
+        self.on_loaded: Callable[[], None] = lambda: None
+        """Called then, before any connection is verified. The realm's services start earlier."""
         self._files = MemberFiles(
             options.records_path, self._table, self._counts, records_max=limits.members_per_realm_max
         )
@@ -604,6 +606,7 @@ class Membership(LedgerStanding):
             if peer != self._host.peer_id and not self.is_removed(peer):
                 self.topology.add_seed(peer, [addr])
                 self.introduce([peer])
+        self.on_loaded()
 
     def _start_no_more_tasks(self) -> None:
         """The nursery closes a step before `_end` runs, and the host's tasks still bring events in that step."""

@@ -188,3 +188,28 @@ async def test_two_newcomers_that_meet_only_each_other_stay_out_of_touch(fleet):
             net.heal()
             await trio.sleep(200)
             assert await history(hub) == numbers(5), state(one)
+
+
+@in_a_fleet
+async def test_a_site_that_restarts_before_its_first_contact_keeps_what_it_has_accepted(fleet):
+    await capture(fleet.hub)
+    fleet.identities["site"] = Identity.generate()
+    fleet.network.partition(fleet.hub.peer_id, fleet.identities["site"].peer_id)
+    for body in numbers(3):
+        async with fleet.running("site") as site, site.subscribe("a.>"):
+            await publish(site, [body])
+    fleet.network.heal()
+    async with fleet.running("site"):
+        assert await history(fleet.hub) == numbers(3)
+
+
+@in_a_fleet
+async def test_a_restart_does_not_take_an_absent_capture_for_gone(fleet):
+    await dead_capture(fleet)
+    await capture(fleet.hub)
+    async with fleet.running("site") as site:
+        await publish(site, numbers(3))
+        await trio.sleep(5)
+    async with fleet.running("site") as site:
+        assert len(site.delivery().outbox()) == 3
+        assert not site.delivery().counters().get("messages_accepted")

@@ -79,6 +79,7 @@ class InferredReaders:
         self._old_neighbours: dict[PeerId, float] = {}
         """Each with the time at which its reports count as complete."""
         self._is_informed = False
+        self._is_after_upgrade = False
         self._unanswered: dict[str, None] = {}
         """The topics about which this leaf has yet to ask such a hub."""
         self._changed = trio.Event()
@@ -214,8 +215,12 @@ class InferredReaders:
                     self._interest.peer_up(peer, now)
                 if reader.has_lanes:
                     self._with_lanes.add(peer)
-        is_after_upgrade = not self._links.scope and self._known.directory.members.keys() <= {self._known.own}
-        if is_after_upgrade:
+        self._is_after_upgrade = not (self._links.scope or self._known.directory.members)
+
+    def on_loaded(self) -> None:
+        """At the first start of this release, make rows of what the last run knew, also on an offline leaf."""
+        self._note_change()
+        if self._is_after_upgrade:
             self._infer({})
 
     def _on_verified(self, connection: Connection) -> None:
@@ -233,6 +238,8 @@ class InferredReaders:
     def save(self) -> None:
         """Store what has changed, and give it to the directory."""
         topology, now = self._membership.topology, trio.current_time()
+        if not self._membership.is_loaded:
+            return
         self._store()
         self._old_neighbours = {
             peer: self._old_neighbours.get(peer) or now + topology.timeout_s(_REPORTS_S, 4, peer)

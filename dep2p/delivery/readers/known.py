@@ -73,7 +73,6 @@ class KnownReaders:
             self._rights.subscribe(self._on_rights),
         )
         try:
-            self.review_all()
             task_status.started()
             while True:
                 with trio.move_on_after(_RECORD_S):
@@ -198,7 +197,8 @@ class KnownReaders:
 
     def review(self, member: PeerId) -> None:
         """Bring a member's listing up to date with its presence and its rights."""
-        if (listing := self.directory.members.get(member)) is not None:
+        listing = self.directory.members.get(member)
+        if listing is not None and self._membership.is_loaded:  # until then, every member would seem to be gone
             # A leaf without a hub cannot see who is up, and takes nobody for absent because of that.
             is_up = listing.away_since_s is None if self._hubs.is_leaf else self.is_up(member)
             self._list(member, listing.table, away_s=None if is_up else 0, is_gone=self.is_gone(member))
