@@ -33,6 +33,7 @@ PICTURES = Path(__file__).resolve().parents[3] / "build/screenshots"
 PAGES = {
     "overview": "1 member is down: dave",
     "members": MARKUP,
+    "health": "Report age",
     "realms": "governed",
     "peers": "relayed",
     "mqtt": "No MQTT client",
