@@ -15,9 +15,11 @@ from dep2p.base.encoding.varint import encode_varint
 from dep2p.protocols.mqtt import packets
 from dep2p.protocols.mqtt.bridge_flow import BridgeEnding, BridgeFlow, BridgeHistory, BridgePublish
 from dep2p.protocols.mqtt.bridge_topics import BridgeRule, ExpectedEchoes, crossed_topic, highest_qos
+from dep2p.protocols.mqtt.decoder import OF_PUBLISH
 from dep2p.protocols.mqtt.encoder import encode_packet
-from dep2p.protocols.mqtt.fields import MqttFieldReader, Property, encode_property, prefixed
+from dep2p.protocols.mqtt.fields import MqttFieldReader, Property, encode_property, prefixed, read_properties
 from dep2p.protocols.mqtt.reasons import FIRST_FAILURE, RETURN_CODES, MqttError, ReasonCode, violation
+from dep2p.protocols.mqtt.topics import checked_name
 
 BRIDGE_CLIENT_ID: Final = "$bridge"
 BRIDGE_LOGIN: Final = "bridge:"
@@ -137,6 +139,16 @@ class _AckWatch(Struct):
     due_at: float = math.inf
     ping: int = 0
     is_read: bool = False
+
+
+def _flaw_of(fields: _PublishFields) -> str:
+    """Return why this broker cannot take a message. Ending the connection would only bring the message again."""
+    try:
+        checked_name(fields.topic)
+        read_properties(fields.properties, OF_PUBLISH)
+    except MqttError as error:
+        return str(error)
+    return ""
 
 
 def _reason_text(code: int) -> str:
@@ -301,12 +313,17 @@ class BridgeTranslator:
             # A subscription of earlier settings can bring other topics.
             fields.topic = crossed_topic(self._terms.taken, fields.topic) or _UNMAPPED_TOPIC
             data = self._publish(frame.first, fields)
-            if not frame.is_cut and len(data) <= self._terms.packet_bytes_max:
+            if frame.is_cut or len(data) > self._terms.packet_bytes_max:
+                self._skip(fields, "messages_dropped_too_large", "raise mqtt.packet_bytes_max")
+            elif flaw := _flaw_of(fields):
+                self._skip(fields, "messages_dropped_refused", flaw)
+            else:
                 return data
-            topic = fields.topic.decode(errors="replace")
-            self._owner.report(f"an incoming message of {topic!r} was dropped: raise mqtt.packet_bytes_max")
-            self._owner.lose("messages_dropped_too_large", bool(fields.packet_id))
         return self._publish(frame.first, _PublishFields(SKIPPED_TOPIC, fields.packet_id))
+
+    def _skip(self, fields: _PublishFields, counter: str, why: str) -> None:
+        self._owner.report(f"an incoming message of {fields.topic[:256].decode(errors='replace')!r} was dropped: {why}")
+        self._owner.lose(counter, bool(fields.packet_id))
 
     def _is_echo(self, frame: _Frame, fields: _PublishFields, now: float) -> bool:
         if self._is_v5:

@@ -39,7 +39,7 @@ _OF_CONNECT: Final = (
     Property.USER,
 )
 _OF_WILL: Final = (*FORWARDED, Property.MESSAGE_EXPIRY, Property.WILL_DELAY)
-_OF_PUBLISH: Final = (*FORWARDED, Property.MESSAGE_EXPIRY, Property.TOPIC_ALIAS, Property.SUBSCRIPTION_ID)
+OF_PUBLISH: Final = (*FORWARDED, Property.MESSAGE_EXPIRY, Property.TOPIC_ALIAS, Property.SUBSCRIPTION_ID)
 _OF_ACK: Final = (Property.REASON_STRING, Property.USER)
 
 
@@ -118,7 +118,7 @@ class MqttDecoder:
         if self.is_v5:
             if data[at]:
                 reader = MqttFieldReader(data[at:end])
-                properties = reader.properties(_OF_PUBLISH)
+                properties = reader.properties(OF_PUBLISH)
                 at += reader.position
             else:
                 at += 1

@@ -21,7 +21,7 @@ _CAUSES: Final = {
     "messages_dropped_client_moved": "their client moved to another site, where it got only what was published later",
     "messages_dropped_by_operator": "they were given up with `dep2p mqtt end-session` or `dep2p outbox drop`",
     "messages_dropped_too_large": "they exceeded their receiver's maximum packet size",
-    "messages_dropped_refused": "their client, or the broker behind the bridge, refused them",
+    "messages_dropped_refused": "their client, or a broker at either end of a bridge, refused them",
     "messages_dropped_worker_gone": "their worker ended its session, and no other could take them, as at QoS 2",
     "messages_dropped_denied": "a client or a site lacked the right for them",
 }

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from tests.daemon.mqtt.cloud import CLOSE, IGNORE, StandInCloud, rate_limit, size_and_depth_limit
-from tests.daemon.mqtt.world import open_sites
+from tests.daemon.mqtt.world import open_sites, string
 
 PHOTO, DEEP = bytes(200_000), "up/1/2/3/4/5/6/7/8"
 TOPICS = [{"filter": "up/#"}, {"filter": "both/#", "direction": "both"}]
@@ -176,3 +176,18 @@ async def test_the_state_topic_follows_the_connection(autojump_clock, topic):
         cloud.judge, cloud.login_code = lambda _message: CLOSE, 0x87
         await send(site, "up/a", b"x")
         assert (await reader.payloads(wait_s=20), cloud.payloads) == ([b"1", b"0"], [b"1"])
+
+
+@pytest.mark.parametrize(
+    ("topic", "properties"),
+    [("both/" + "x" * 2_000, b""), ("both/a", b"\x09" + string(bytes(30_000))), ("both/a", b"\x08" + string("r/#"))],
+    ids=["long topic", "large properties", "wildcard in the response topic"],
+)
+async def test_an_incoming_message_that_this_broker_refuses_is_a_loss_and_no_jam(autojump_clock, topic, properties):
+    async with StandInCloud().running() as cloud, bridged() as (site,):
+        reader = await site.subscriber("both/#")
+        cloud.publish(topic, b"bad", properties)
+        cloud.publish("both/a", b"next")
+        await cloud.flush()
+        assert (await reader.payloads(wait_s=5), cloud.connects) == ([b"next"], 1)
+        assert [each.count for each in site.node.losses.unacknowledged] == [1]
