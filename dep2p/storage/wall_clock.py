@@ -18,6 +18,11 @@ class WallClock:
         self._looked_s = float("-inf")
         self._offset_s = 0.0
 
+    @property
+    def stepped_s(self) -> float:
+        """See `SteadyClock.stepped_s`."""
+        return self._steady.stepped_s
+
     def unix_us(self, now_s: float) -> int:
         """Return Unix microseconds. ``now_s``: trio's time."""
         if not 0.0 <= now_s - self._looked_s < _LOOK_S:

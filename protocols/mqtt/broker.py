@@ -271,6 +271,22 @@ class MqttBroker:
         self.dispatch.review_windows(now)
         self.dispatch.jobs.keep_only(self._table.groups, now)
 
+    def follow_clock(self, step_s: float, started_s: float) -> None:
+        """Keep the length of each absence that began in this run, although the clock was set.
+
+        For an earlier one, the step may be time switched off. But this run's readings wait for bridges and sites.
+        """
+        for session in self._due:
+            record = session.record
+            if record.left_at_s is not None and (record.left_at_s >= started_s or record.origin):
+                record.left_at_s += step_s
+                self._due[session] += step_s
+                session.save()
+        for site in self.federation.sites.values():
+            if site.record.down_at_s is not None:
+                site.record.down_at_s += step_s
+                site.save()
+
     def drop_expired(self, now: float) -> None:
         """Free the room of expired messages, which all sessions share. It visits each, so call it every few seconds."""
         for session in self.sessions.values():

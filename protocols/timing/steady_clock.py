@@ -19,6 +19,8 @@ class SteadyClock:
         """The time of the boot by the clock that is trusted. Setting the clock moves it; sleep does not."""
         self._step: tuple[float, float] | None = None
         """The time of the boot by a clock that is not trusted yet, and since when it says so."""
+        self.stepped_s: float = 0.0
+        """The sum of the steps that it has followed."""
 
     def offset_s(self, now_s: float, unix_s: float, uptime_s: float) -> float:
         """Return what to add to the monotonic ``now_s``. ``uptime_s`` includes the time that the machine has slept."""
@@ -30,5 +32,6 @@ class SteadyClock:
                 self._step = booted_s, now_s
             if now_s - self._step[1] < SETTLE_S:
                 return self._offset_s
+            self.stepped_s += booted_s - self._booted_s
         self._offset_s, self._booted_s, self._step = offset_s, booted_s, None
         return offset_s

@@ -70,6 +70,8 @@ class RealmBroker:
         self._rights = joined.membership.rights
         self._sealer = joined.membership.sealer
         self._wall = WallClock()
+        self._stepped_s = 0.0
+        self._started_s = self.clock()
         self._unconfirmed: list[bytes] = []
         self._has_unconfirmed = trio.Event()
         self.own: PeerId = self._rights.own
@@ -115,8 +117,13 @@ class RealmBroker:
         self.interest: InterestWait = self._links.interest
 
     def clock(self) -> float:
-        """Return the Unix time."""
-        return self._wall.unix_us(trio.current_time()) / 1e6
+        """Return the Unix time. The broker learns of a step before it can act on the new time."""
+        now = self._wall.unix_us(trio.current_time()) / 1e6
+        if step_s := self._wall.stepped_s - self._stepped_s:
+            self._stepped_s = self._wall.stepped_s
+            self.broker.follow_clock(step_s, self._started_s)
+            self._started_s += step_s
+        return now
 
     @property
     def is_busy(self) -> bool:

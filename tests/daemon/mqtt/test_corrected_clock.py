@@ -1,0 +1,64 @@
+"""Setting the clock of a running daemon makes no absence longer or shorter."""
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dep2p.testing import MemoryNetwork
+from tests.daemon.mqtt.cloud import StandInCloud
+from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.world import PERSISTENT, open_sites
+
+SEASON_S = 90 * 86_400
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    made = SimpleNamespace(booted_s=1_800_000_000, time=lambda: made.booted_s + trio.current_time())
+    monkeypatch.setattr("dep2p.storage.wall_clock.time", made)
+    monkeypatch.setattr("dep2p.storage.wall_clock.boot_s", trio.current_time)
+    return made
+
+
+@pytest.mark.parametrize("step_s", [SEASON_S, -SEASON_S])
+@pytest.mark.parametrize(("away_s", "kept"), [(100, [b"1"]), (250, [])])
+async def test_a_session_lasts_as_long_as_it_would_have(autojump_clock, machine, step_s, away_s, kept):
+    async with open_sites(session_expiry_max_s=200) as (site,):
+        await (await site.subscriber("a", "r", **PERSISTENT)).drop()
+        await (await site.connect()).publish("a", b"1", 1)
+        machine.booted_s += step_s
+        await trio.sleep(away_s)
+        await site.restart()
+        assert await (await site.connect("r", **PERSISTENT)).payloads() == kept
+
+
+async def test_time_switched_off_ends_a_session_but_a_bridge_keeps_fresh_readings(autojump_clock, machine):
+    settings = {"bridge": "cloud.invalid:1", "bridge_tls": False, "bridge_out": ("a",)}
+    cloud = StandInCloud()
+    cloud.login_code = 0x88
+    async with cloud.running(), open_sites(**settings) as (site,):
+        await (await site.subscriber("a", "r", **PERSISTENT)).drop()
+        await trio.sleep(5)
+        await site.restart()
+        await (await site.connect()).publish("a", b"1", 1)
+        machine.booted_s += SEASON_S
+        await trio.sleep(100)
+        cloud.login_code = 0
+        await trio.sleep(40)
+        assert cloud.payloads == [b"1"]
+        assert not (await site.connect("r", **PERSISTENT)).has_session
+
+
+async def test_a_site_that_is_cut_off_is_not_forgotten(autojump_clock, machine):
+    network = MemoryNetwork()
+    async with open_sites(2, network=network) as (site, other):
+        await other.subscriber("a", "r", **PERSISTENT)
+        isolate(network, site, [site, other])
+        known = site.server.site.broker.federation.sites[other.node.peer_id]
+        with trio.fail_after(900):
+            while known.is_up:  # noqa: ASYNC110
+                await trio.sleep(5)
+        machine.booted_s += SEASON_S
+        await trio.sleep(70)
+        assert site.server.site.broker.federation.sites.get(other.node.peer_id) is known
