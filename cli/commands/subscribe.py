@@ -1,6 +1,7 @@
 """``dep2p subscribe``: print the messages of a topic as they come, or keep each in a file."""
 
 import contextlib
+import math
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -22,11 +23,15 @@ from dep2p.errors.codes import EXIT_TIMEOUT
 from dep2p.errors.outside_text import file_name, printable
 
 if TYPE_CHECKING:
+    from anyio import CancelScope
+
     from dep2p.client import Client, ClientSubscription
     from dep2p.gossipsub.topic_types import Lagged, OnFull, TopicMessage
 
 _POLICIES: Final[dict[str, "OnFull"]] = {"drop-oldest": "drop_oldest", "drop-newest": "drop_newest", "pause": "pause"}
 _ID_DIGITS_MAX: Final = 32
+_OPEN_MIN_S: Final = 5.0
+"""Subscribing may take as long as --timeout, or this long if that is shorter."""
 
 
 def subscribe(
@@ -186,11 +191,15 @@ class _Printer:
 
         self._unopened = len(subscriptions)
         async with anyio.create_task_group() as tasks:
+            if self._timeout_s is not None:
+                tasks.cancel_scope.deadline = anyio.current_time() + max(self._timeout_s, _OPEN_MIN_S)
             for each in subscriptions:
-                tasks.start_soon(self._read, each, tasks.cancel_scope.cancel)
+                tasks.start_soon(self._read, each, tasks.cancel_scope)
+        if self._unopened and self.seen != self._count:
+            raise _timed_out("the daemon did not open the subscription in time")
 
     async def _read(
-        self, subscription: "contextlib.AbstractAsyncContextManager[ClientSubscription]", stop_all: Callable[[], None]
+        self, subscription: "contextlib.AbstractAsyncContextManager[ClientSubscription]", of_all: "CancelScope"
     ) -> None:
         import anyio
 
@@ -202,6 +211,7 @@ class _Printer:
             messages = await stack.enter_async_context(subscription)
             self._unopened -= 1
             if not self._unopened:
+                of_all.deadline = math.inf
                 self._run.say(self._greeting)
             with anyio.move_on_after(self._timeout_s):
                 async for message in messages:
@@ -215,7 +225,7 @@ class _Printer:
                     if has_last := self.seen == self._count:
                         break
         if has_last:
-            stop_all()
+            of_all.cancel()
 
 
 def _report(run: Invocation, notice: "Lagged") -> None:

@@ -1,5 +1,7 @@
 """``dep2p subscribe`` with several topics and a timeout, on a real daemon."""
 
+import signal
+
 import pytest
 
 from dep2p.errors.codes import EXIT_TIMEOUT
@@ -20,3 +22,14 @@ def test_several_topics_share_a_count_and_a_durable_name_keeps_what_was_not_prin
         durable = ("sub", "t.a", "t.b", "--durable", "x", "--count", "1")
         assert sorted(ann.run(*durable).stdout for _ in range(2)) == ["-5.2\n", "piped\n"]
         assert "no message arrived" in ann.run(*durable, "--timeout", "100ms", expect=EXIT_TIMEOUT).stderr
+
+
+@pytest.mark.long
+def test_the_timeout_holds_while_the_daemon_is_frozen(tmp_path):
+    with Person(tmp_path, "ann") as ann:
+        ann.start()
+        ann.daemon.send_signal(signal.SIGSTOP)
+        try:
+            assert "did not open" in ann.run("sub", "t", "--timeout", "1s", expect=EXIT_TIMEOUT).stderr
+        finally:
+            ann.daemon.send_signal(signal.SIGCONT)
