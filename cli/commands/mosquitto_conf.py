@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from dep2p.base.encoding.shapes import is_sequence, is_text_map
 from dep2p.cli.commands.mosquitto.bridges import import_bridges
+from dep2p.cli.commands.mosquitto.flat_settings import flat_settings
 from dep2p.cli.commands.mosquitto.lines import (
     ConfLine,
     read_lines,
@@ -27,6 +28,10 @@ _ADVICE: Final = {
     "tls_version": "every TLS listener accepts both TLS 1.2 and 1.3",
     "message_size_limit": "packet_bytes_max limits the whole packet",
 }
+_NOT_FLAT: Final = (
+    "`settings` has only what fits the short form of one set of listeners and one bridge, which serves the whole "
+    "realm: use `section`"
+)
 
 
 def _limits(lines: list[ConfLine]) -> Iterator[tuple[str, object]]:
@@ -54,6 +59,13 @@ class MosquittoImport(Struct, frozen=True):
     remarks: list[str]
     fatal: list[str]
     """Those of the remarks that keep clients or messages out."""
+    flat: dict[str, object]
+    """See `flat_settings`."""
+
+    def as_json(self) -> dict[str, object]:
+        """Return the output of ``--json``."""
+        remarks = self.remarks if self.flat == self.settings else [*self.remarks, _NOT_FLAT]
+        return {"section": self.settings, "settings": self.flat, "remarks": remarks, "fatal": self.fatal}
 
     def as_toml(self) -> str:
         """Return the section for ``config.toml``."""
@@ -80,8 +92,10 @@ def import_mosquitto(file: Path) -> MosquittoImport:
     for line in [each for each in lines if not (each.is_used or each.remark)]:
         advice = (text for options, text in _ADVICE.items() if re.fullmatch(options, line.option))
         line.remark = next(advice, "not carried over: dep2p has no such setting or value")
+    settings = {key: value for key, value in settings.items() if value or key == "failover"}
     return MosquittoImport(
-        {key: value for key, value in settings.items() if value or key == "failover"},
+        settings,
         [each.note for each in lines if each.remark],
         [each.note for each in lines if each.is_fatal],
+        flat_settings(settings, lines),
     )

@@ -84,7 +84,7 @@ def import_settings(
 
     found = import_mosquitto(file)
     if run.json:
-        run.emit(found)
+        run.emit(found.as_json())
         return
     run.print(found.as_toml())
     for remark in [each for each in found.remarks if each not in found.fatal]:
@@ -100,7 +100,8 @@ def register(app: typer.Typer) -> None:
         mqtt,
         "import",
         examples=[("dep2p mqtt import mosquitto.conf", "the section for config.toml")],
-        notes="It changes no file and needs no daemon. Relative paths start at the current directory.",
+        notes="It changes no file and needs no daemon. Relative paths start at the current directory. With --json, "
+        "`section` has all of [mqtt], and `settings` only what its short form can hold.",
     )(import_settings)
     command(
         mqtt,

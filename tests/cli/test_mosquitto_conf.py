@@ -137,3 +137,27 @@ def test_the_default_listener_is_left_out_too(tmp_path, line):
     found = import_mosquitto(tmp_path / "main")
     assert "listen" not in found.settings
     assert f"more open without {line.split()[0]}" in found.remarks[0]
+
+
+BRIDGE = 'connection c\naddress cloud.invalid\nbridge_protocol_version mqttv311\ntopic up/# out 1 "" farm/\n'
+
+
+def test_a_script_finds_the_flat_settings_of_release_0_5_0(cli, tmp_path):
+    (tmp_path / "main").write_text(f'listener 1\nlistener 2\n{BRIDGE}topic down in 1 "" farm/\ntopic x out 1 here/ ""')
+    found = cli("mqtt", "import", str(tmp_path / "main"), "--json").json
+    assert {key: value for key, value in found["settings"].items() if key.startswith(("bridge", "listeners"))} == {
+        "bridge": "cloud.invalid:1883",
+        "bridge_out": ["up/#"],
+        "bridge_in": ["down"],
+        "bridge_prefix": "farm/",
+        "bridge_version": "3.1.1",
+        "bridge_tls": False,
+    }
+    assert found["section"] == tomllib.loads(cli("mqtt", "import", str(tmp_path / "main")).out)["mqtt"]
+    assert "use `section`" in found["remarks"][-1]
+
+
+@pytest.mark.parametrize(("value", "count"), [("true", 0), ("false", 1)])
+def test_a_bridge_that_must_clear_retain_flags_gets_a_fatal_note(tmp_path, value, count):
+    found, _ = imported(tmp_path, f"{BRIDGE}bridge_outgoing_retain {value}")
+    assert len(found.fatal) == len(found.remarks) == count

@@ -82,6 +82,9 @@ def _bridge(lines: list[ConfLine], name: str, *, has_acl: bool) -> ImportedTable
         remark_on(
             lines, option, "put the password in a file, and name that in this bridge's password_file", is_fatal=True
         )
+    if not flag(lines, "bridge_outgoing_retain", default=True):
+        why = "retain flags are sent, also on the state topic, unless the other broker says in MQTT 5 that it has none"
+        remark_on(lines, "bridge_outgoing_retain", why, is_fatal=True)
     client_id = take(lines, "remote_clientid", "clientid") or f"{socket.gethostname()}.{first_word(lines[0].value)[0]}"
     state_topic = take(lines, "notification_topic") or f"$SYS/broker/connection/{client_id}/state"
     found: ImportedTable = {
