@@ -338,8 +338,9 @@ class StreamMachine:
         return self._parts_bytes
 
     def expect_request(self, now: float) -> None:
-        """Start the time limit of the opener's REQUEST (acceptor)."""
-        self._deadline = now + self._limits.stream_open_timeout_s
+        """Start the time limit of the opener's REQUEST, unless that has already come (acceptor)."""
+        if self.state == "idle":
+            self._deadline = now + self._limits.stream_open_timeout_s
 
     def expect_item(self, now: float, progress: int = 0) -> None:
         """Start the time limit of the next item: the first and the later ones have their own.

@@ -9,6 +9,7 @@ import trio
 
 from dep2p import OverloadedError, Realm, RequestTimeoutError, ServiceNotFoundError
 from dep2p.client import Client
+from dep2p.messaging.stream_service import StreamService
 from dep2p.testing import MemoryNetwork, open_nodes
 
 
@@ -78,6 +79,23 @@ async def test_without_an_idle_timeout_both_sides_may_be_quiet(autojump_clock, m
             await stream.send_eof()
             await trio.sleep(100)
             assert [item async for item in stream] == [b"first", b"second"]
+
+
+@on_nodes_and_clients
+async def test_a_stream_whose_request_came_before_it_was_served_outlives_the_limit_for_opening(
+    autojump_clock, members, monkeypatch
+):
+    serve = StreamService.serve
+
+    async def serve_late(service, raw):  # as when one TCP segment has both the new stream and its request
+        await trio.sleep(0.1)
+        await serve(service, raw)
+
+    monkeypatch.setattr(StreamService, "serve", serve_late)
+    async with members(2) as (caller, worker):
+        to = await id_of(worker)
+        await work(worker, 100, concurrency=1)
+        await seconds_for(2, lambda: result_of(caller.stream(to, "job", idle_timeout_s=math.inf)))
 
 
 @on_nodes_and_clients
