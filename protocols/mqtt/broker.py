@@ -271,7 +271,7 @@ class MqttBroker:
         self.dispatch.review_windows(now)
         self.dispatch.jobs.keep_only(self._table.groups, now)
 
-    def follow_clock(self, step_s: float, started_s: float) -> None:
+    def follow_clock(self, step_s: float, started_s: float, now: float) -> None:
         """Keep the length of each absence that began in this run, although the clock was set.
 
         For an earlier one, the step may be time switched off. But this run's readings wait for bridges and sites.
@@ -286,6 +286,11 @@ class MqttBroker:
             if site.record.down_at_s is not None:
                 site.record.down_at_s += step_s
                 site.save()
+        if step_s > 0:  # a message is stored with the time at which it expires, so it cannot follow
+            self.drop_expired(now - step_s)
+            rightly_expired = self.space.counts["messages_expired"]
+            self.drop_expired(now)
+            self.space.lose("messages_dropped_clock_set", self.space.counts["messages_expired"] - rightly_expired)
 
     def drop_expired(self, now: float) -> None:
         """Free the room of expired messages, which all sessions share. It visits each, so call it every few seconds."""

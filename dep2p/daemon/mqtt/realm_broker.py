@@ -121,7 +121,7 @@ class RealmBroker:
         now = self._wall.unix_us(trio.current_time()) / 1e6
         if step_s := self._wall.stepped_s - self._stepped_s:
             self._stepped_s = self._wall.stepped_s
-            self.broker.follow_clock(step_s, self._started_s)
+            self.broker.follow_clock(step_s, self._started_s, now)
             self._started_s += step_s
         return now
 

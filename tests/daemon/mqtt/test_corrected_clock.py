@@ -62,3 +62,13 @@ async def test_a_site_that_is_cut_off_is_not_forgotten(autojump_clock, machine):
         machine.booted_s += SEASON_S
         await trio.sleep(70)
         assert site.server.site.broker.federation.sites.get(other.node.peer_id) is known
+
+
+async def test_a_message_that_expires_only_by_the_correction_is_a_loss(autojump_clock, machine):
+    async with open_sites() as (site,):
+        await (await site.subscriber("a", "r", **PERSISTENT)).drop()
+        for expiry_s in (10, 3_600, 2 * SEASON_S):
+            await (await site.connect()).publish("a", b"1", 1, properties=b"\2" + expiry_s.to_bytes(4))
+        machine.booted_s += SEASON_S
+        await trio.sleep(100)
+        assert [(each.count, "clock" in each.cause) for each in site.node.losses.unacknowledged] == [(1, True)]
