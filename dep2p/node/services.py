@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import trio
 from msgspec import Struct
@@ -12,22 +12,12 @@ from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
-from dep2p.delivery.topic_sender import DeliveryTopics
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
-from dep2p.messaging.member_services import MemberServices
 from dep2p.messaging.service import Messaging
-from dep2p.node.network_reports import NetworkReports
-from dep2p.node.queue_names import QueueNames
 from dep2p.node.queue_store import NodeQueueStore, QueueServiceOnDemand
 from dep2p.protocols.rights.sealing import SealedNames
-from dep2p.pubsub.capture.service import Captures
-from dep2p.pubsub.gathers import TopicGathers
-from dep2p.pubsub.missed_messages import MissedMessages
-from dep2p.pubsub.retained.service import RetainedValues
 from dep2p.pubsub.service import PubSub
-from dep2p.pubsub.topic_groups import TopicGroups
-from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.queues.settings import QueueSettings
 from dep2p.realm.credentials import Realm
 from dep2p.realm.links.fairness import Fairness
@@ -40,9 +30,21 @@ from dep2p.storage.delivery_store import MemoryDeliveryStore, SqliteDeliveryStor
 from dep2p.storage.kinds import DELIVERY_STORE, QUEUE_STORE, StoreKind
 from dep2p.storage.losses import LossRecord
 from dep2p.storage.recorded_stores import OpenedFile
-from dep2p.tracing.clock_sync import Clocks
-from dep2p.tracing.realm_traces import RealmTraces
 from dep2p.tracing.shared_trace import SharedTrace
+
+if TYPE_CHECKING:
+    from dep2p.delivery.topic_sender import DeliveryTopics
+    from dep2p.messaging.member_services import MemberServices
+    from dep2p.node.network_reports import NetworkReports
+    from dep2p.node.queue_names import QueueNames
+    from dep2p.pubsub.capture.service import Captures
+    from dep2p.pubsub.gathers import TopicGathers
+    from dep2p.pubsub.missed_messages import MissedMessages
+    from dep2p.pubsub.retained.service import RetainedValues
+    from dep2p.pubsub.topic_groups import TopicGroups
+    from dep2p.pubsub.topic_readers import TopicReaders
+    from dep2p.tracing.clock_sync import Clocks
+    from dep2p.tracing.realm_traces import RealmTraces
 
 OutboxKind = Literal["auto", "memory", "disk"]
 """The place of reliable messages that wait: "auto" is on disk when there is a data directory."""
@@ -86,18 +88,18 @@ class RealmServices(Struct, frozen=True):
     delivery: ReliableDelivery
     sessions: SessionService
     queues: QueueServiceOnDemand
-    queue_names: QueueNames
-    captures: Captures
-    reliable_topics: DeliveryTopics
-    retained: RetainedValues
-    clocks: Clocks
-    services: MemberServices
-    gathers: TopicGathers
-    topic_groups: TopicGroups
-    topic_readers: TopicReaders
-    missed_messages: MissedMessages
-    network_reports: NetworkReports
-    traces: RealmTraces
+    queue_names: "QueueNames"
+    captures: "Captures"
+    reliable_topics: "DeliveryTopics"
+    retained: "RetainedValues"
+    clocks: "Clocks"
+    services: "MemberServices"
+    gathers: "TopicGathers"
+    topic_groups: "TopicGroups"
+    topic_readers: "TopicReaders"
+    missed_messages: "MissedMessages"
+    network_reports: "NetworkReports"
+    traces: "RealmTraces"
 
     def each(self) -> Iterator[tuple[str, RealmService]]:
         """Name and service, in the order of starting."""
@@ -191,7 +193,20 @@ class NodeServices:
                 nursery.start_soon(self.queue_store.aclose)
 
     def of_realm(self, parts: RealmParts) -> RealmServices:
-        """Make the services of a realm that the node is joining."""
+        """Make the services of a realm that the node is joining. Most are loaded with the first realm."""
+        from dep2p.delivery.topic_sender import DeliveryTopics
+        from dep2p.messaging.member_services import MemberServices
+        from dep2p.node.network_reports import NetworkReports
+        from dep2p.node.queue_names import QueueNames
+        from dep2p.pubsub.capture.service import Captures
+        from dep2p.pubsub.gathers import TopicGathers
+        from dep2p.pubsub.missed_messages import MissedMessages
+        from dep2p.pubsub.retained.service import RetainedValues
+        from dep2p.pubsub.topic_groups import TopicGroups
+        from dep2p.pubsub.topic_readers import TopicReaders
+        from dep2p.tracing.clock_sync import Clocks
+        from dep2p.tracing.realm_traces import RealmTraces
+
         realm_id = parts.realm.realm_id
 
         def follow_removals() -> None:

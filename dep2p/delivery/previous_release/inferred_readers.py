@@ -181,7 +181,7 @@ class InferredReaders:
         while True:
             self._changed = trio.Event()
             self.save()
-            awaited = [] if self._is_informed or self._hubs.is_leaf else self._old_neighbours.values()
+            awaited = () if self._is_informed or self._hubs.is_leaf else self._old_neighbours.values()
             await trio.sleep(_PAUSE_S + sum(len(each.names) for each in self._stored.values()) / _NAMES_PER_S)
             with trio.move_on_at(min([self._interest.next_end_s(), *awaited])):
                 await self._changed.wait()
