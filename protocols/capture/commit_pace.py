@@ -1,15 +1,16 @@
 """When a capture commits, so that occasional senders share a commit. Pure.
 
 A commit writes at least a page and syncs the disk, whatever it holds. Invariant: a message waits at most `TICK_S`, and
-only for the messages of others. A sender on its own never waits: it is either back within a tick of its last commit,
-which marks it as one whose rate depends on its receipts, or a tick has passed.
+only for the messages of others. A sender does not wait if its last commit was its alone, or if it is back within
+`PROMPT_S` of that commit, which marks it as a sender whose rate depends on its receipts.
 """
 
 import math
 from collections.abc import Iterable
 from typing import Final
 
-TICK_S: Final = 0.02
+TICK_S: Final = 0.05
+PROMPT_S: Final = 0.02
 _FULL_ITEMS: Final = 64
 """So many messages are worth a commit of their own."""
 
@@ -30,4 +31,5 @@ class CommitPace:
         """Note the end of a commit."""
         self.next_s = now_s + TICK_S
         self._prompt_until = {author: until for author, until in self._prompt_until.items() if until >= now_s}
-        self._prompt_until.update(dict.fromkeys(authors, self.next_s))
+        distinct = dict.fromkeys(authors)
+        self._prompt_until.update(dict.fromkeys(distinct, self.next_s if len(distinct) == 1 else now_s + PROMPT_S))

@@ -9,6 +9,7 @@ The parts are in the order of their use, and each has a checksum, so a reader ma
 import re
 import struct
 import zlib
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from functools import cached_property
@@ -229,6 +230,13 @@ class MessageBlock:
         headers, signatures = self._pieces(BlockPart.HEADERS), self._pieces(BlockPart.SIGNATURES)
         _require(len(headers) == len(signatures) == 2 * len(self.seqs))
         return headers, signatures
+
+    def count_before(self, time_us: int) -> int:
+        """Return how many of its messages were published before a time."""
+        times = self.times
+        return bisect_left(
+            range(0, len(times), TIMES_BYTES), time_us, key=lambda at: int.from_bytes(times[at : at + 8])
+        )
 
     def find(self, is_wanted: Callable[[bytes], object]) -> list[int]:
         """Return the numbers of the messages whose topics pass a test, or are not known."""

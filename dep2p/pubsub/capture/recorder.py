@@ -23,7 +23,7 @@ from dep2p.errors import (
 )
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.protocols.capture.commit_pace import TICK_S, CommitPace
+from dep2p.protocols.capture.commit_pace import PROMPT_S, CommitPace
 from dep2p.protocols.queues.capturing import may_remove_soon
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.queue import Queue
@@ -155,7 +155,7 @@ class Recorder:
             if self._is_stalled or self._bytes * 2 <= _HOLD_BYTES:
                 self._pubsub.release(self)
             if not self._pace.is_urgent(b"", len(self._waiting), trio.current_time()):  # no author waits for these
-                await trio.sleep(TICK_S if self._queue.has_blocks else 0)
+                await trio.sleep(PROMPT_S if self._queue.has_blocks else 0)
 
     async def _write_batch(self) -> None:
         entries: list[_Entry] = []

@@ -229,6 +229,13 @@ class QueueInspector:
             return found[:items_max]
         return list(map(readable, await self.rows(log, from_seq, items_max, bytes_max)))
 
+    async def around_time(self, log: PartitionLog, time_us: int) -> tuple[int, int]:
+        """Return bounds of the last number before a time."""
+        blocks = self._engine.blocks
+        if blocks is None or not blocks.is_watched(log.id):
+            return log.trimmed, log.visible
+        return await self._engine.call(blocks.around_time, log.id, log.trimmed, log.visible, time_us)
+
     async def rows(self, log: PartitionLog, from_seq: int, items_max: int, bytes_max: int) -> list[MessageRow]:
         """Do as `page`, without decoding the messages."""
         if log.is_pinned:

@@ -17,6 +17,7 @@ from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.api.broker import QueueBroker
 from dep2p.queues.broker.inbox import SharedDeliveries
 from dep2p.storage.queue_store import QueueStore
+from dep2p.storage.sqlite.history import BlockHistory
 
 T = TypeVar("T")
 
@@ -26,6 +27,9 @@ class EngineCore(Protocol):
 
     @property
     def store(self) -> QueueStore: ...
+
+    @property
+    def blocks(self) -> BlockHistory | None: ...
 
     @property
     def registry(self) -> QueueRegistry: ...

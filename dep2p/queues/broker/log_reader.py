@@ -22,6 +22,7 @@ class LogReader:
 
     def __init__(self, inspector: QueueInspector, queue: Queue) -> None:
         self._page = inspector.page
+        self._around_time = inspector.around_time
         self._queue = queue
 
     async def ack_floors(self, position: LogPosition) -> dict[int, int]:
@@ -39,7 +40,7 @@ class LogReader:
 
     async def _before_time(self, log: PartitionLog, time_us: int) -> int:
         """Bisect: times rise with numbers. A damaged message counts as late, so that none is skipped."""
-        low, high = log.trimmed, log.visible
+        low, high = await self._around_time(log, time_us)
         while low < high:
             middle = (low + high) // 2
             found = await self._page(log, middle + 1, 1, 1)
