@@ -6,7 +6,7 @@ import math
 import os
 import sys
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -142,6 +142,25 @@ class Transport:
             return reply(answer)
         except ValueError as error:
             raise unexpected_answer(str(error)) from None
+
+    async def perform_all(self, ops: Sequence[Op], timeout_s: float = ANSWER_TIMEOUT_S) -> list[Exception | None]:
+        """Start operations in order on one link before waiting for any, and return the error of each, or None."""
+        link, first = await self._start(ops[0], timeout_s)
+        exchanges, errors = [first], list[Exception | None]()
+        try:
+            for op in ops[1:]:
+                if link.core.error is not None:
+                    raise self._failure(link.core.error)
+                exchanges.append(link.start(_encoded(op, link), timeout_s, commits=type(op) in _COMMITTING))
+            for each in exchanges:
+                while each.answer is None and each.error is None:
+                    await link.park(each)
+                errors.append(None if each.error is None else self._failure(each.error, was_sent=each.id > 0))
+        finally:
+            for each in exchanges:
+                if not each.is_over:
+                    link.cancel(each)
+        return errors
 
     def tell(self, op: Op, *, is_last: bool = False) -> bool:
         """Send an operation that wants no answer; the log gets a refusal. Returns False when no link is open.

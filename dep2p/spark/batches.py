@@ -9,6 +9,7 @@ import msgspec
 import pyarrow as pa
 
 from dep2p.errors import ProtocolError
+from dep2p.protocols.mqtt.topics import mqtt_name
 from dep2p.protocols.queues.attributes import (
     CAPTURE_HEADERS,
     CAPTURED_HEADER,
@@ -98,7 +99,7 @@ def _batch(options: SourceOptions, partition: int, page: MessageColumns) -> pa.R
         return array
 
     indexes = column(pa.int64(), page.attribute_indexes)
-    labels = [_labels(*each) for each in zip(page.attributes, page.from_others, strict=True)]
+    labels = [_labels(*each, options.mqtt_topics) for each in zip(page.attributes, page.from_others, strict=True)]
     keys, topics, senders, first_stored, headers = zip(*labels, strict=True)
     times = pa.array(first_stored, pa.int64()).take(indexes).fill_null(column(pa.int64(), page.published_us))
     columns = {
@@ -118,14 +119,15 @@ def _batch(options: SourceOptions, partition: int, page: MessageColumns) -> pa.R
 
 
 @lru_cache(8_192)
-def _labels(raw: bytes, is_from_member: bool) -> _RowLabels:
+def _labels(raw: bytes, is_from_member: bool, mqtt_topics: bool) -> _RowLabels:
     """A member that puts a message into the queue could name any topic and sender, so its message has neither."""
     attributes = readable_attributes(raw)
     key, sender = attributes.key or None, attributes.headers.get(SENDER_HEADER)
     headers = [(name, _header(value)) for name, value in attributes.headers.items() if name not in CAPTURE_HEADERS]
     if is_from_member or CAPTURED_HEADER not in attributes.headers or not isinstance(sender, str):
         return _RowLabels(key, None, None, None, headers)
-    return _RowLabels(key, key, sender, repaired_us(raw) or None, headers)
+    topic = mqtt_name(key) if key and mqtt_topics else key
+    return _RowLabels(key, topic, sender, repaired_us(raw) or None, headers)
 
 
 def _header(value: object) -> bytes | None:

@@ -2,14 +2,16 @@
 
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.api.control.calls import PublishCall, base64_text
-from dep2p.api.control.encoding import encode_headers
 from dep2p.api.control.errors import DaemonUnreachableError, code_of
+from dep2p.api.control.link import RELIABLE_OPS, ReliablePublishOp
 from dep2p.base.encoding.structs import S
 from dep2p.client.link.blocking_shell import BlockingLink, run_blocking
 from dep2p.client.opening import target_of, transport_for
@@ -80,18 +82,49 @@ class QueueConnection:
             lambda: self._calls.ask(reply, "POST", path, fields, timeout_s=timeout_s), QueueFullError, RateLimitedError
         )
 
-    def publish(self, topic: str, body: bytes, headers: dict[str, object], *, retain: bool) -> None:
-        """Publish to a topic; return when the daemon's outbox or a keeper has the message. A retry may repeat it."""
-        realm, fields = self.options.realm, encode_headers(headers) if headers else None
-        call = PublishCall(data=base64_text(body), realm=realm, headers=fields, retain=retain, reliable=not retain)
-        path = f"{TopicPlace(topic=topic, realm=realm, public=False).path}/messages"
-        passing = (DeliveryQueueFullError, PeerNotFoundError, RateLimitedError)
+    def publish(self, ops: Sequence[ReliablePublishOp], *, retain: bool) -> None:
+        """Publish to topics in order; return when the daemon's outbox or a keeper has all the messages.
+
+        A retry begins at the first message that failed. It may repeat later ones, but the last one stays the last.
+        """
+        waiting = deque(ops)
+        while waiting:
+            self._retried(
+                lambda: self._publish_next(waiting, retain), DeliveryQueueFullError, PeerNotFoundError, RateLimitedError
+            )
+
+    async def _publish_next(self, waiting: deque[ReliablePublishOp], retain: bool) -> None:
+        """Publish at least one message, and remove those that are done. Calls that are open together share a commit."""
+        if retain or not await self._transport.offers(RELIABLE_OPS):
+            errors = [await self._publish_by_route(waiting[0], retain)]
+        else:
+            errors = await self._transport.perform_all(list(waiting))
+        for position, error in enumerate(errors):
+            if isinstance(error, NoPeersSubscribedError):
+                self._warn_of_unread(waiting[0].topic)
+            elif error is not None:
+                if position and isinstance(error, Dep2pError) and code_of(error) in NOT_NOW:
+                    return  # after progress, the time for retries starts again
+                raise error
+            waiting.popleft()
+
+    async def _publish_by_route(self, op: ReliablePublishOp, retain: bool) -> Exception | None:
+        call = PublishCall(data=base64_text(op.body), realm=op.realm, headers=op.headers)
+        call = replace(call, retain=True, expiry_s=op.ttl_s) if retain else replace(call, reliable=True, ttl_s=op.ttl_s)
+        path = f"{TopicPlace(topic=op.topic, realm=op.realm, public=False).path}/messages"
         try:
-            self._retried(lambda: self._transport.ask("POST", path, _TopicAnswer, call), *passing)
-        except NoPeersSubscribedError:
-            if not self._has_met_unread_topic:
-                _logger.warning("nobody gets the rows for the topic %r: capture it, or set retain, to keep them", topic)
-            self._has_met_unread_topic = True
+            await self._transport.ask("POST", path, _TopicAnswer, call)
+        except Dep2pError as error:
+            return error
+        return None
+
+    def _warn_of_unread(self, topic: str) -> None:
+        if not self._has_met_unread_topic:
+            remedy = "capture it, or set retain, to keep them"
+            if "/" in topic and not self.options.mqtt_topics:
+                remedy = f"if that is an MQTT topic, set mqttTopics. Otherwise {remedy}"
+            _logger.warning("nobody gets the rows for the topic %r: %s", topic, remedy)
+        self._has_met_unread_topic = True
 
     def following_moves(self, call: Callable[[], T]) -> T:
         """Repeat a call for as long as its partition is moving."""

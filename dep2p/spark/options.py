@@ -19,6 +19,11 @@ LATEST: Final = -1
 _Positive = Annotated[int, Meta(ge=1, le=2**53)]
 _Milliseconds = Annotated[int, Meta(ge=0, le=10**14)]
 _Offset = Annotated[int, Meta(ge=EARLIEST, le=2**53)]
+_TTL_MAX_MS: Final = 30 * 86_400_000
+_RANGES: Final = {
+    "txnversion": "the batch's id, from 0 to 4294967295",
+    "ttlms": f"milliseconds as a whole number, from 1 to {_TTL_MAX_MS} (30 days)",
+}
 _SPARKS_OWN: Final = ("checkpointlocation", "queryname")
 _KAFKA_NAMES: Final = {
     **dict.fromkeys(("subscribe", "subscribepattern", "assign", "topic", "path"), "queue"),
@@ -49,6 +54,7 @@ class ConnectorOptions(Struct, frozen=True, kw_only=True, rename="camel"):
     context: str | None = None
     retry_timeout_ms: _Milliseconds = 120_000
     fail_on_data_loss: bool = True
+    mqtt_topics: bool = False
 
     def __post_init__(self) -> None:
         if not self.queue:
@@ -72,6 +78,7 @@ class WriteOptions(ConnectorOptions, frozen=True, kw_only=True):
     topic: str = ""
     topic_column: str = ""
     retain: bool = False
+    ttl_ms: Annotated[int, Meta(ge=1, le=_TTL_MAX_MS)] | None = None
     txn_app_id: str = ""
     txn_version: Annotated[int, Meta(ge=0, lt=2**32)] | None = None
 
@@ -82,6 +89,8 @@ class WriteOptions(ConnectorOptions, frozen=True, kw_only=True):
         for is_wrong, text in (
             (len(targets) > 1, "give only one of the options queue, topic and topicColumn"),
             (self.queue and self.retain, "the option retain is for topics: leave it out, or give topic for queue"),
+            (self.queue and self.ttl_ms, "the option ttlMs is for topics: leave it out, and give the queue a ttl_s"),
+            (self.queue and self.mqtt_topics, "the option mqttTopics is for topics: leave it out when writing a queue"),
             (not self.queue and (self.peer or self.txn_app_id), "the options peer and txnAppId need the option queue"),
             (bool(self.txn_app_id) != (self.txn_version is not None), "give both txnAppId and txnVersion, or neither"),
         ):
@@ -163,8 +172,7 @@ def parse_options(kind: type[_Options], given: Mapping[str, object]) -> _Options
             values[field.encode_name] = text if is_text else msgspec.convert(text.strip(), field.type, strict=False)
         except msgspec.ValidationError:
             number = "milliseconds as a whole number" if "time" in plain else "a whole number above 0"
-            number = "the batch's id, from 0 to 4294967295" if plain == "txnversion" else number
-            wanted = "true or false" if field.type is bool else number
+            wanted = "true or false" if field.type is bool else _RANGES.get(plain, number)
             raise ConfigError(f"the option {field.encode_name} is {text!r:.60}: give {wanted}") from None
     return msgspec.convert(values, kind)
 

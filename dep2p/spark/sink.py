@@ -10,10 +10,13 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from dep2p.api.control.encoding import encode_headers
 from dep2p.api.control.errors import code_of
+from dep2p.api.control.link import ReliablePublishOp
 from dep2p.api.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
+from dep2p.protocols.mqtt.topics import native_name
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.options import WriteOptions
@@ -23,6 +26,9 @@ _logger = logging.getLogger("dep2p.spark")
 
 _CALL_BYTES: Final = 1 << 20
 _ROW_BYTES: Final = 20
+_WINDOW_ROWS: Final = 128
+_WINDOW_BYTES: Final = 65_536
+"""The publishes that are open together. They must fit a socket's buffer, since no answer is read while they go out."""
 
 Cells = Sequence[Any]
 """The value, key, headers, order and topic of a row; None for a column that it lacks."""
@@ -133,24 +139,48 @@ def _topic_row(options: WriteOptions, cells: Cells) -> _TopicRow:
     value, _, headers, order, own_topic = cells
     if not (topic := options.topic or own_topic):
         raise ValueError(f"a row's {options.topic_column} is null or empty, so it has no topic: filter it out")
+    if options.mqtt_topics:
+        if "+" in topic or "#" in topic:
+            raise ValueError(f"the MQTT topic {topic!r:.80} has a wildcard: name one topic, without + or #")
+        topic = native_name(topic)
     return _TopicRow(topic, order or 0, _body(value), _header_values(headers))
 
 
 def _write_topics(options: WriteOptions, rows: Iterable[_TopicRow], *, is_final: bool = False) -> list[_TopicRow]:
     """Publish rows. With ``retain``, the last of each topic waits until all others are out, or is returned."""
     held: dict[str, _TopicRow] = {}
-    with closing(QueueConnection(options)) as connection:
+
+    def due() -> Iterator[_TopicRow]:
         for row in rows:
-            due, before = row, held.get(row.topic)
+            before = held.get(row.topic)
             if options.retain and (before is None or row.order >= before.order):
                 held[row.topic] = row
-                if before is None:
-                    continue
-                due = before
-            connection.publish(due.topic, due.body, due.headers, retain=options.retain)
-        for row in held.values() if is_final else ():
-            connection.publish(row.topic, row.body, row.headers, retain=True)
+                if before is not None:
+                    yield before
+            else:
+                yield row
+        if is_final:
+            yield from held.values()
+
+    with closing(QueueConnection(options)) as connection:
+        for window in _windows(options, due()):
+            connection.publish(window, retain=options.retain)
     return list(held.values())
+
+
+def _windows(options: WriteOptions, rows: Iterable[_TopicRow]) -> Iterator[list[ReliablePublishOp]]:
+    ttl_s = None if options.ttl_ms is None else options.ttl_ms / 1_000
+    window, size = list[ReliablePublishOp](), 0
+    for row in rows:
+        headers = encode_headers(row.headers) if row.headers else None
+        op = ReliablePublishOp(row.topic, row.body, headers=headers, realm=options.realm, ttl_s=ttl_s)
+        op_bytes = len(msgspec.msgpack.encode(op))
+        if window and (size + op_bytes > _WINDOW_BYTES or len(window) == _WINDOW_ROWS):
+            yield window
+            window, size = [], 0
+        window.append(op)
+        size += op_bytes
+    yield window
 
 
 def _body(value: _Cell) -> bytes:

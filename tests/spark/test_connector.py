@@ -24,6 +24,7 @@ from bench.harness.servers import free_port
 from dep2p import Realm, SealedNames
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.api.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
+from dep2p.client.link.blocking_shell import BlockingLink
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.api.resources.stages import StageFiles
 from dep2p.daemon.backup.directory import state_files
@@ -363,6 +364,10 @@ def test_staged_rows_enter_no_backup_and_go_when_their_queue_does_not_exist(hub)
     options, others = hub.options(WriteOptions, "misspelt"), set(stage_files(hub))
     with pytest.raises(QueueNotFoundError):
         write(options, [("a", 1)])
+    assert set(stage_files(hub)) == others
+    hub.queues.create("misspelt")
+    staged(options, batch_of(options), [("a", 1)])
+    hub.queues.delete("misspelt")
     (file,) = set(stage_files(hub)) - others
     assert file not in [hub.folder / each for each in state_files(hub.folder)]
     discard_batch(options, batch_of(options))
@@ -435,8 +440,9 @@ def test_values_from_empty_to_the_largest_are_written_and_a_batch_with_a_larger_
 
 @pytest.mark.parametrize("rows", [b"x", b"\x91", b"\x91\x93\x00\xc4\x01x\xc4\x00"])
 def test_the_daemon_refuses_malformed_rows(hub, rows):
+    hub.queues.create(name := f"malformed{len(rows)}{rows[0]}")
     with (
-        closing(QueueConnection(hub.options(WriteOptions, "q"))) as connection,
+        closing(QueueConnection(hub.options(WriteOptions, name))) as connection,
         pytest.raises(ControlError, match="rows"),
     ):
         connection.post("stage", StageRows(stage="s", rows=rows), StageInfo)
@@ -539,6 +545,46 @@ def test_a_queue_that_has_lost_finished_batches_is_reported(hub, tmp_path, caplo
     assert ("batches 0 to 4" if checkpoint == "moved-driver" else "all of batch 3") in warning
 
 
+def test_batches_keep_the_order_of_their_rows_and_mqtts_spelling_beside_unread_topics(hub, caplog):
+    hub.queues.create("spelt", {"capture": "v1/0.>"})
+    rows = [(f"v1.0/fan {each % 7}" if each % 50 else "unread/fan", each) for each in range(600)]
+    token = hub.client.admin.create_token("spelt", ["publish:>"]).secret
+    write(options := hub.options(WriteOptions, None, topicColumn="topic", mqttTopics=True, token=token), rows)
+    hub.until_kept("spelt", 588)
+    read = [(row["topic"], int(row["value"])) for row in hub.read("spelt", mqttTopics=True)]
+    assert read == [each for each in rows if each[1] % 50]
+    assert caplog.text.count("nobody gets") == 1
+    with pytest.raises(ValueError, match="wildcard"):
+        write(options, [("v1.0/#", 1)])
+
+
+def test_a_link_that_breaks_within_a_batch_loses_no_row(hub, monkeypatch):
+    calls, start = iter(range(999)), BlockingLink.start
+
+    def breaking(link, *arguments, **named):
+        exchange = start(link, *arguments, **named)
+        if next(calls) in (5, 25):
+            link.on_data(b"")
+        return exchange
+
+    hub.queues.create("broken", {"capture": "broken.>"})
+    with monkeypatch.context() as patch:
+        patch.setattr(BlockingLink, "start", breaking)
+        write(hub.options(WriteOptions, None, topic="broken.a"), [("", each) for each in range(20)])
+    hub.client.publish_reliably("broken.a", b"20").wait()
+    assert numbers(hub.read("broken"))[-21:] == list(range(21))
+
+
+def test_rows_and_retained_values_expire_after_their_time_to_live(hub, cli):
+    with hub.client.subscribe("brief.row"):
+        write(hub.options(WriteOptions, None, topic="brief.row", ttlMs=1), [("", 1)])
+        while "brief.row" not in str(cli("outbox", "ls", "--failed", "--json", "--data-dir", str(hub.folder)).lines):
+            time.sleep(0.05)
+    write(hub.options(WriteOptions, None, topic="brief.value", retain=True, ttlMs=1), [("", 1)])
+    while list(hub.client.retained("brief.value")):
+        time.sleep(0.05)
+
+
 def test_rows_go_to_topics_and_become_their_values(hub):
     rows = [("out.a", 2), ("out.b", 3), ("out.a", 1)]
     write(hub.options(WriteOptions, None, topic="nobody.listens"), rows)
@@ -554,6 +600,9 @@ def test_rows_go_to_topics_and_become_their_values(hub):
     [
         ({"topic": "t"}, "only one"),
         ({"retain": True}, "for topics"),
+        ({"ttlMs": 1}, "for topics"),
+        ({"ttlMs": "7d"}, "30 days"),
+        ({"mqttTopics": True}, "for topics"),
         ({"txnAppId": "a"}, "both"),
         ({"txnVersion": -1}, "from 0"),
     ],
@@ -793,7 +842,7 @@ def test_the_example_of_the_howto_survives_a_wrong_clock_and_logs_late_readings(
 @pytest.mark.long
 def test_the_howto_counts_the_backlog_of_an_offline_site(hub, registered, tmp_path):
     page = (Path(__file__).parents[2] / "docs/howto/spark.md").read_text()
-    first, ending = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    first, ending, _ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     code = first.partition("sink = ")[0] + ending
     changes = {'"at", "1 minute")\n': '"at", "7 days")\n', "checkpoints/": f"{tmp_path}/"}
     changes |= {'"readings"': '"sites"', '"averages"': '"revised"', 'realm="team"': f"**{hub.way}"}

@@ -1,6 +1,7 @@
 """Publishing to queues: one message, a batch, or a stream of messages."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Literal, Unpack
 
@@ -38,10 +39,11 @@ from dep2p.daemon.api.routing import ApiRoute, CallJoining, path_text
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.problems import Problem, json_response, problem_response
 from dep2p.deprecated import routes as deprecated
-from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError
+from dep2p.errors import Dep2pError, MessageTooLargeError, PartitionMovedError, StreamClosedError
 from dep2p.protocols.queues.attributes import encode_options, with_dedup_id
 from dep2p.protocols.queues.names import ALREADY, message_id
 from dep2p.protocols.queues.operations.catalog import QUEUE
+from dep2p.protocols.queues.operations.offsets import DescribeProducer
 from dep2p.protocols.queues.options import MessageOptions
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.protocols.queues.wire.frames import WireMessage
@@ -219,11 +221,14 @@ async def destinations(control: Control, request: HttpRequest) -> ASGIApp:
 
 
 async def stage(control: Control, request: HttpRequest) -> ASGIApp:
-    """Keep rows of a batch of Spark until its commit."""
+    """Keep rows of a batch of Spark until its commit. The queue must exist."""
     queues, fields = await broker_and_body(control, request)
     call, stages = fields.struct(StageRows, "rows"), control.stages
     if call.rows:
         with control.lifecycle.work():
+            # Of the requests that fail without the queue, this one needs only the right to publish.
+            with suppress(PartitionMovedError):
+                await queues.ask(DescribeProducer(queue=path_text(request, "queue"), publisher=bytes(16).hex()))
             await stages.add(queues, _stage_owner(request), call)
     return json_response(StageInfo(node=control.node.peer_id, bytes_max=control.config.limits.message_bytes_max))
 
