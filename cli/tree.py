@@ -1,6 +1,7 @@
 """The tree of commands. It imports nothing heavy before a command needs it: ``--help`` answers at once."""
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -78,6 +79,12 @@ _TASKS: Final = {
 """The commands by heading, in the order of the help, each with the module below ``dep2p.cli`` that registers it."""
 _MODULES: Final = {name: module for commands in _TASKS.values() for name, module in commands.items()}
 _ALIASES: Final = {"pub": "publish", "sub": "subscribe", "stop": "shutdown", "version": "--version"}
+_FORMS_FOR_MOSQUITTO: Final = {
+    "dep2p publish": "dep2p publish TOPIC BODY   (without mosquitto_pub's -t and -m)",
+    "dep2p subscribe": "dep2p subscribe TOPIC --count N --timeout TIME   (for mosquitto_sub's -t, -C and -W)",
+}
+_MOSQUITTO_OPTION: Final = re.compile(r"no such option: -[mCW]$|'-t': '[^-.\d]")
+"""The errors that those options cause. Here -t is the timeout, so a topic is refused as a time."""
 _OPTIONS_WITH_VALUE: Final = ("--data-dir", "--socket", "--context")
 _FLAGS: Final = ("--json", "--quiet", "-q", "--no-color", "--no-reconnect")
 
@@ -199,7 +206,9 @@ def _usage_error(error: Any, args: list[str], *, json: bool) -> int:
     tries = [f"{path} --help"]
     nearest = _nearest(error, context)
     message = message.split(". Did you mean")[0].split(" (Possible options")[0].rstrip(".")
-    if nearest is not None and not nearest.startswith("-") and type(error).__name__ == "NoSuchOption":
+    if path in _FORMS_FOR_MOSQUITTO and _MOSQUITTO_OPTION.search(message):
+        tries = [_FORMS_FOR_MOSQUITTO[path], *tries]
+    elif nearest is not None and not nearest.startswith("-") and type(error).__name__ == "NoSuchOption":
         tries = [f"{path} … {nearest} …   (a positional argument: give its value without an option name)", *tries]
     elif nearest is not None:
         tries = [f"{path} {nearest}   (did you mean this?)", *tries]

@@ -119,6 +119,13 @@ def test_the_names_of_other_tools_lead_to_ours(cli: Cli) -> None:
     assert cli("help", "sub").out == cli("help", "subscribe").out
 
 
+def test_the_options_of_mosquittos_clients_are_answered_with_our_form(cli: Cli) -> None:
+    for line in ("pub -t a/b -m hi", "pub -t a/b hi", "sub -t #", "sub a -C 1", "sub a -W 5"):
+        refused = cli(*line.split())
+        assert refused.code == 2 and f"mosquitto_{line[:3]}'s" in refused.err, line
+    assert "mosquitto" not in cli("sub", "a", "-t", "5x").err
+
+
 def test_durations_take_units(cli: Cli) -> None:
     assert cli("publish", "t", "x", "--count", "2", "--interval", "1ms").code == 0
     for wrong in ("2d", "-1", "nan", "soon"):
