@@ -36,6 +36,11 @@ _SKIP: Final = replace(
     cause="a durable handler raised an error and skipped them (this node's log has its name). `dep2p queue durable "
     "reset` goes back to them, and retry_delay_s retries such messages",
 )
+_MISS: Final = replace(
+    _REMOVAL,
+    cause="no capturing member had them for a durable subscription (this node's log has its name). Unless their author "
+    "reports them as failed, they ended with their only copy: capture the topic on a second member",
+)
 
 
 class Durable:
@@ -59,6 +64,7 @@ class Durable:
         self._counts = counts
         self._on_loss = on_loss
         self._unrecorded_skips = 0
+        self._has_unrecorded_miss = False
         latest = max(found, key=lambda each: each.version, default=SavedPosition(0, 0, encode(first)))
         self.is_new: bool = latest.is_deleted
         """Whether no position was found."""
@@ -130,6 +136,16 @@ class Durable:
         with trio.CancelScope(shield=True):
             await threads.run_sync(self._on_loss, replace(_SKIP, count=count))
 
+    def missed(self) -> None:
+        """Note that reliable messages are in no copy. The next `save` records the loss."""
+        self._has_unrecorded_miss = True
+
+    async def _record_miss(self) -> None:
+        self._has_unrecorded_miss = False
+        _logger.warning("the durable subscription %r of %r misses messages that no copy has", self._name, self._topic)
+        with trio.CancelScope(shield=True):
+            await threads.run_sync(self._on_loss, _MISS)
+
     def _move_on(self) -> None:
         steps = self._steps
         while steps and (not steps[0][0] or steps[0][0] in self._handled):
@@ -166,6 +182,8 @@ class Durable:
         saved = self.saved()
         if self._unrecorded_skips:  # first, so that no crash leaves a saved position behind an unreported loss
             await self._record_skips()
+        if self._has_unrecorded_miss:
+            await self._record_miss()
 
         async def save_at(source: CaptureSource) -> Saved:
             request = Save(

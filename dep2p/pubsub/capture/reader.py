@@ -180,12 +180,14 @@ class Reader:
         for each in opened.values():
             self._note_coverage(each)
 
-        def rank(source: CaptureSource) -> tuple[bool, bool, bool, int, bool]:
+        def rank(source: CaptureSource) -> tuple[bool, bool, bool, int, int, bool]:
             reply = opened.get(source)
             is_known = reply is not None and reply.log == self._position.log
             minutes = 0 if reply is None else int(min(reply.oldest_age_s, 1e11) // 60)
             is_preferred = source.capture.is_last_only == self._prefers_last_only
-            return reply is not None, is_known, is_preferred, minutes, source.peer == context.gate.rights.own
+            # The end of a copy that is behind, such as that of a laptop that has just woken, is not the history's end.
+            stored = reply.end - reply.start if reply is not None and self._owes_caught_up else 0
+            return reply is not None, is_known, is_preferred, minutes, stored, source.peer == context.gate.rights.own
 
         self._sources.sort(key=rank, reverse=True)
         first = opened[self._sources[0]]
@@ -711,7 +713,12 @@ class Reader:
         """Report a gap if a reliable message does not follow its author's previous one."""
         position = self._position
         previous, hole = previous_seqno(message.headers, self._topic), position.hole_at(step.author, step.seqno)
-        if position.lacks(step.author, previous) or (previous and opened.is_whole and position.never_read(step.author)):
+        if position.lacks(step.author, previous):
+            self._gap(_MISSING)
+            has_asked_all = self._failing_since.keys().isdisjoint(self._sources)
+            if self._durable is not None and has_asked_all:
+                self._durable.missed()
+        elif previous and opened.is_whole and position.never_read(step.author):
             self._gap(_MISSING)
         elif hole is not None and not hole.is_reported:
             self._gap(_LATE)

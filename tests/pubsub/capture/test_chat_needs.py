@@ -49,3 +49,11 @@ async def test_a_member_logs_when_it_takes_over_the_durable_name_of_another(auto
             async with node.subscribe("sensors.>", durable="chat"):
                 await trio.sleep(1)
             assert caplog.text.count(f"durable name 'chat' of 'sensors.>' from {first.peer_id}") == warnings
+
+
+async def test_a_newcomer_is_not_caught_up_by_its_own_empty_copy(autojump_clock, network):
+    async with fleet(2, 1, network=network) as (first, newcomer):
+        await (await first.publish_reliably("sensors.a", b"earlier")).wait()
+        await newcomer.queues.of().create("readings", {"capture": "sensors.>"})
+        async with newcomer.subscribe("sensors.>", since_s=3_600, caught_up=True) as messages:
+            assert await all_of(messages) == [b"earlier", CaughtUp(0)]

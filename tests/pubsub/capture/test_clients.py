@@ -9,6 +9,7 @@ import trio
 from dep2p import HandlerError, Identity, Realm, sync
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
+from tests.pubsub.capture.test_capture import all_of
 
 
 async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
@@ -163,3 +164,33 @@ async def test_messages_that_a_durable_handler_skips_are_a_loss(autojump_clock):
         await trio.sleep(5)
         assert [each.count for each in (await client.status()).losses] == [3]
         assert any("durable handler raised" in each.text for each in (await client.admin.monitor()).attention)
+
+
+@pytest.mark.parametrize("unread", [0, 3])
+async def test_what_ended_unread_with_its_only_capture_is_a_loss_of_the_durable_reader(autojump_clock, unread):
+    realm, network = Realm.generate("team"), MemoryNetwork()
+    hub_host, desk_host = network.host(), network.host()
+    async with (
+        Client.embedded(realm, host=hub_host, identity=hub_host.identity) as hub,
+        Client.embedded(realm, host=desk_host, identity=desk_host.identity, bootstrap=await hub.listen_addrs()) as desk,
+    ):
+
+        async def publish(body):
+            await hub.publish_reliably("sensors.a", body)
+            await trio.sleep(1)
+
+        await hub.queues.of("team").create("readings", {"capture": "sensors.>"})
+        await trio.sleep(5)
+        async with desk.subscribe("sensors.>", durable="x") as messages:
+            await publish(b"first")
+            assert await all_of(messages) == [b"first"]
+            network.partition(await hub.peer_id(), await desk.peer_id())
+            for _ in range(unread):
+                await publish(b"lost")
+            await hub.queues.of("team").delete("readings")
+            await hub.queues.of("team").create("readings", {"capture": "sensors.>"})
+            network.heal()
+            await publish(b"last")
+            assert (await all_of(messages, 100))[-1] == b"last"
+        losses = (await desk.status()).losses
+        assert ["no capturing member had them" in each.text for each in losses] == ([True] if unread else [])
