@@ -322,9 +322,10 @@ class Reader:
         return bool(found)
 
     async def _read(self) -> None:
-        captured_s = trio.current_time()
+        captured_s, last_sources = trio.current_time(), list(self._sources)
         while True:
             if self._review_sources():
+                last_sources = list(self._sources)
                 source = self._sources[0]
                 try:
                     await self._read_from(source)
@@ -334,11 +335,23 @@ class Reader:
                 if self._sources[:1] == [source]:
                     self._sources.append(self._sources.pop(0))
                 captured_s = trio.current_time()
+            elif self._awaits_replacement(last_sources):
+                self._context.counts["reads_failed"] += 1
+                await trio.sleep(_RETRY_S * 4)
             elif trio.current_time() - captured_s > PATIENCE_S:
                 self._fail(self._context.sources.not_captured(self._topic))
                 return
             else:
                 await trio.sleep(_RETRY_S)
+
+    def _awaits_replacement(self, ended: Sequence[CaptureSource]) -> bool:
+        """Return whether a durable name's capture was not deleted, but removed with its member.
+
+        Authors then keep their messages for the next capture, however long that takes, so their reader stays too.
+        """
+        rights = self._context.gate.rights
+        may_read = not rights.own_denial(RightKind.SUBSCRIBE, self._topic)
+        return self._durable is not None and may_read and any(rights.removal(each.peer) for each in ended)
 
     def _note_failure(self, source: CaptureSource, error: Dep2pError) -> None:
         if denial := self._context.gate.rights.own_denial(RightKind.SUBSCRIBE, self._topic):
