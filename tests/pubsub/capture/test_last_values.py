@@ -27,6 +27,7 @@ async def test_an_older_write_that_arrives_later_does_not_replace_the_value(auto
     async with fleet(options=LAST_ONLY, network=network) as (keeper, laptop, panel):
         isolate(network, laptop, (keeper, panel))
         older = await laptop.publish_reliably("sensors.a", b"older")
+        await trio.sleep(0.001)  # otherwise both have the same virtual time
         await (await panel.publish_reliably("sensors.a", b"newer")).wait()
         network.heal()
         await older.wait()
