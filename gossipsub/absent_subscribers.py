@@ -7,8 +7,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX
-from dep2p.gossipsub.patterns import has_wildcard, matches
 from dep2p.types import PeerId
 
 SHUTDOWN_S: Final = 15.0

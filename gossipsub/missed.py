@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from dep2p.gossipsub.patterns import matcher
+from dep2p.base.topic_patterns import matcher
 
 _RUNS_MAX: Final = 8_192
 _RESTART_GAP: Final = 1 << 28

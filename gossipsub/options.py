@@ -32,7 +32,7 @@ class RouterOptions:
     - ``may_read``: None lets every peer read; after a change of its answers, call `Router.review_readers`.
     - ``publish_rate``: shared by the routers of one node; None gives this one its own.
     - ``record_of``: signed records of connected peers, for peer exchange.
-    - ``patterns``: names with wildcards are patterns, which match topics; see `dep2p.gossipsub.patterns`.
+    - ``patterns``: names with wildcards are patterns, which match topics; see `dep2p.base.topic_patterns`.
     - ``absent_subscriber_s``: how long `Router.absent_subscribers` names a peer that has disconnected.
     - ``ids_follow_seqnos``: each message id follows from author and seqno alone, so older ids can be kept packed.
     - ``is_leaf``: the node has no meshes, and forwards nothing; see `dep2p.gossipsub.hubs`.

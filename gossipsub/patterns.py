@@ -1,4 +1,4 @@
-"""The patterns of topics, which both cores use."""
+"""The released path of `dep2p.base.topic_patterns`."""
 
 from dep2p.base.topic_patterns import TOKENS_MAX as TOKENS_MAX
 from dep2p.base.topic_patterns import PatternSet as PatternSet

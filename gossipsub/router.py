@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import ClassVar
 
+from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
 from dep2p.errors import TooManyTopicsError
 from dep2p.gossipsub import reasons
 from dep2p.gossipsub.effects import Disconnect, Effect, ResetStream
@@ -45,7 +46,6 @@ from dep2p.gossipsub.mesh.mesh import Mesh
 from dep2p.gossipsub.mesh.peer_exchange import PeerExchange
 from dep2p.gossipsub.options import RouterOptions
 from dep2p.gossipsub.params import GossipParams
-from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.peers import Streams
 from dep2p.gossipsub.publish_limits import PublishRate
 from dep2p.gossipsub.publisher import Publisher

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.gossipsub.effects import Lane
 from dep2p.gossipsub.events import StreamAccepted
@@ -11,7 +12,6 @@ from dep2p.gossipsub.hubs.reports import HubReports
 from dep2p.gossipsub.mesh.mesh import Mesh
 from dep2p.gossipsub.options import SubscriptionFilter
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX
-from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.rpc import ReaderState, Rpc, SubscriptionChange
 from dep2p.gossipsub.state.router_state import PeerState, RouterState, TopicState
 from dep2p.gossipsub.state.topic_digests import TopicDigests, topic_digest

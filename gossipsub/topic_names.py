@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from dep2p.gossipsub.patterns import has_wildcard
+from dep2p.base.topic_patterns import has_wildcard
 
 
 def check_topic_length(name: object, bytes_max: int) -> None:

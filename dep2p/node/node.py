@@ -24,6 +24,7 @@ from dep2p.base.limits import HANDLER_CONCURRENCY, Limits
 from dep2p.base.seams import entropy
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
 from dep2p.base.text.secret_text import SecretText
+from dep2p.base.topic_patterns import has_wildcard
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.service import ReliableDelivery
@@ -37,7 +38,6 @@ from dep2p.errors import (
     TooManyTopicsError,
 )
 from dep2p.gossipsub.params import GossipParams
-from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.scoring.params import ScoreParams
 from dep2p.gossipsub.topic_types import Acknowledgement, CatchUp, Lagged, OnNoPeers, PublishedMany, PublishResult
 from dep2p.host.interface import Host, HostEvent

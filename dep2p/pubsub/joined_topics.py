@@ -5,10 +5,10 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Final, Protocol
 
+from dep2p.base.topic_patterns import PatternSet, has_wildcard, matches, pattern_tokens
 from dep2p.errors import TooManyTopicsError
 from dep2p.gossipsub.events import Event, Join, JoinMatching, Leave
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX
-from dep2p.gossipsub.patterns import PatternSet, has_wildcard, matches, pattern_tokens
 from dep2p.gossipsub.topic_types import OnFull
 from dep2p.pubsub.backpressure import ReadingHolds
 from dep2p.pubsub.subscription import Subscription

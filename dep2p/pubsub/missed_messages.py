@@ -10,9 +10,9 @@ from typing import Final
 import trio
 
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
+from dep2p.base.topic_patterns import matches
 from dep2p.errors import Dep2pError, HandlerError, RateLimitedError
 from dep2p.gossipsub.missed import Heard
-from dep2p.gossipsub.patterns import matches
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.realm.marks import HUBS_FEATURE

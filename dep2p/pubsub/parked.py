@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterator, Sequence
 
-from dep2p.gossipsub.patterns import matches
+from dep2p.base.topic_patterns import matches
 from dep2p.gossipsub.rpc import RpcMessage
 
 

@@ -13,6 +13,7 @@ from dep2p.base.aliases.hooks import OldKeywords, given_body, has_old_names, rea
 from dep2p.base.arguments import as_bytes, check_text
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.topic_patterns import pattern_tokens
 from dep2p.errors import (
     Dep2pError,
 )
@@ -26,7 +27,6 @@ from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader, messa
 from dep2p.gossipsub.interest import RealmInterest
 from dep2p.gossipsub.missed import PublishLog
 from dep2p.gossipsub.params import RPC_OVERHEAD_BYTES, GossipParams
-from dep2p.gossipsub.patterns import pattern_tokens
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,

@@ -15,8 +15,8 @@ from typing import Final
 import trio
 from cachetools import FIFOCache
 
+from dep2p.base.topic_patterns import PatternSet, has_wildcard, matches, pattern_tokens
 from dep2p.errors import Dep2pError, HandlerError
-from dep2p.gossipsub.patterns import PatternSet, has_wildcard, matches, pattern_tokens
 from dep2p.host.interface import is_tunnelled
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request

@@ -5,10 +5,10 @@ from enum import IntEnum
 from typing import Final, TypeVar
 
 from dep2p.base.encoding.cbor import ARRAY, MAP, UINT, CborReader, encode_bytes, encode_text, head
+from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.codecs.interface import DecodeLimits
 from dep2p.gossipsub.codecs.realm_batch import AUTHOR_BYTES, AUTHOR_PREFIX
-from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.rpc import PAUSED_MAX, Extent, ReaderReport, ReaderState, RouterRole, Rpc, Watch
 from dep2p.types import PeerId, peer_id_bytes, peer_id_from_bytes
 

@@ -8,8 +8,8 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.gossipsub.hubs.distances import HubDistances
-from dep2p.gossipsub.patterns import has_wildcard, matches
 from dep2p.gossipsub.rpc import Extent, ReaderReport, ReaderState, Watch
 from dep2p.gossipsub.state.router_state import PeerState, RouterState, TopicState
 from dep2p.types import PeerId

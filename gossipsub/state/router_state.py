@@ -3,13 +3,13 @@
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from dep2p.base.topic_patterns import PatternSet, has_wildcard, pattern_tokens
 from dep2p.gossipsub.absent_subscribers import AbsentSubscribers
 from dep2p.gossipsub.events import Validator, Version
 from dep2p.gossipsub.messages.message_cache import MessageCache
 from dep2p.gossipsub.messages.seen_cache import RECENT_MAX, SeenCache
 from dep2p.gossipsub.options import MayRead, RouterOptions
 from dep2p.gossipsub.params import GossipParams
-from dep2p.gossipsub.patterns import PatternSet, has_wildcard, pattern_tokens
 from dep2p.gossipsub.rpc import Extent, RouterRole
 from dep2p.gossipsub.scoring.params import ScoreThresholds
 from dep2p.gossipsub.scoring.peer_gater import PeerGater, Source

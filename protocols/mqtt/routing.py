@@ -20,7 +20,7 @@ _SITE_JOBS: Final = 128
 
 
 class PatternIndex(Protocol):
-    """Matches a name against many patterns (`dep2p.gossipsub.patterns.PatternSet`)."""
+    """Matches a name against many patterns (`dep2p.base.topic_patterns.PatternSet`)."""
 
     def add(self, tokens: tuple[str, ...], value: str) -> None: ...
     def remove(self, tokens: tuple[str, ...]) -> None: ...

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import msgspec
 
-from dep2p.gossipsub.patterns import PatternSet
+from dep2p.base.topic_patterns import PatternSet
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
 from dep2p.protocols.mqtt.broker import ClientAccess, MqttBroker, MqttLimits
 from dep2p.protocols.mqtt.conversation import MqttConversation

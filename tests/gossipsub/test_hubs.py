@@ -6,6 +6,7 @@ from collections import Counter, deque
 import pytest
 
 from dep2p import Identity
+from dep2p.base.topic_patterns import matches
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.codecs.realm import RealmCodec
 from dep2p.gossipsub.effects import Deliver, Send
@@ -13,7 +14,6 @@ from dep2p.gossipsub.events import Join, JoinMatching, Leave, PeerDown, PeerUp, 
 from dep2p.gossipsub.hubs.reports import SAMPLE_SIZE, WATCHES_MAX
 from dep2p.gossipsub.options import RouterOptions
 from dep2p.gossipsub.params import GossipParams
-from dep2p.gossipsub.patterns import matches
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import Extent
 from dep2p.gossipsub.signing.policy import MessageSigning

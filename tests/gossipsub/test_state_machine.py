@@ -7,11 +7,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.errors import MessageTooLargeError, NoPeersSubscribedError, RateLimitedError, TooManyTopicsError
 from dep2p.gossipsub.effects import Deliver, Effect, Send, Validate
 from dep2p.gossipsub.events import ConfigureTopic, Event, Join, JoinMatching, Publish, Validated, Verdict
 from dep2p.gossipsub.params import GossipParams
-from dep2p.gossipsub.patterns import has_wildcard, matches
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.scoring.params import hardening_scores, standard_scores
 from dep2p.gossipsub.scoring.peer_gater import GaterParams

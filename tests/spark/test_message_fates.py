@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from dep2p import Realm
-from dep2p.gossipsub.patterns import has_wildcard, matches
+from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.protocols.queues.names import message_id
 from dep2p.spark_analytics.api import InputError, TraceSelection, analyze, why
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from dep2p.gossipsub.patterns import TOKENS_MAX, has_wildcard, includes
+from dep2p.base.topic_patterns import TOKENS_MAX, has_wildcard, includes
 from dep2p.protocols.mqtt.topics import NAME_BYTES_MAX, is_local
 from dep2p.protocols.rights.right_set import RightKind, RightSet
 

@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 import trio
 from cachetools import FIFOCache
 
+from dep2p.base.topic_patterns import matches
 from dep2p.daemon.mqtt.client_order import GossipWait
 from dep2p.daemon.mqtt.headers import (
     comes_by_link,
@@ -23,7 +24,6 @@ from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.delivery.arrival import Arrival
-from dep2p.gossipsub.patterns import matches
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX

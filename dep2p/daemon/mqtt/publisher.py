@@ -9,6 +9,7 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec.structs import replace
 
+from dep2p.base.topic_patterns import matches
 from dep2p.daemon.mqtt.client_order import ClientOrder
 from dep2p.daemon.mqtt.headers import (
     expiry_s_of,
@@ -25,7 +26,6 @@ from dep2p.delivery.client_window import ClientWindow
 from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
-from dep2p.gossipsub.patterns import matches
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.delivery.lanes import CLIENT_LANE
 from dep2p.protocols.mqtt.broker import MqttBroker

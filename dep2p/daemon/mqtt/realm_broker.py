@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from dep2p.base.seams import entropy
+from dep2p.base.topic_patterns import PatternSet, includes, matches
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.dropped_messages import DroppedMessages
 from dep2p.daemon.mqtt.false_wills import FalseWills
@@ -24,7 +25,6 @@ from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.gossipsub.headers import OwnHeader
-from dep2p.gossipsub.patterns import PatternSet, includes, matches
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.backlog import BrokerSpace

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from dep2p.gossipsub.patterns import includes
+from dep2p.base.topic_patterns import includes
 from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import Reader, RoutingTable, SharedGroup

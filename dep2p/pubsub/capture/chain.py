@@ -12,9 +12,9 @@ from itertools import islice
 from typing import Final, Protocol
 
 from dep2p.base.encoding.shapes import is_list
+from dep2p.base.topic_patterns import has_wildcard
 from dep2p.gossipsub.chained_headers import chained_headers
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
-from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
 

@@ -8,8 +8,8 @@ from typing import Final
 
 import trio
 
+from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import ProtocolError, QueueMessageNotFoundError
-from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.capture.wire import SavedPosition, decode, encode
 from dep2p.protocols.queues.operations.durables import DurableInfo, DurablePage

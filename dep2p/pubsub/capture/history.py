@@ -14,8 +14,8 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.base.seams import entropy
+from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import QueueNotFoundError, StoreError
-from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.protocols.capture.reconcile import answer, summary
 from dep2p.protocols.capture.wire import (
     Compare,

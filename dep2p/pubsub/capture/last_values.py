@@ -6,8 +6,8 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from msgspec import Struct
 
+from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
-from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.protocols.capture.position import RUN_SEQNOS
 
 TOPICS_MAX: Final = 1_000_000

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dep2p.base.seams import time
 from dep2p.base.token_bucket import TokenBucket
+from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import (
     Dep2pError,
     HandlerError,
@@ -29,7 +30,6 @@ from dep2p.errors import (
 )
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.headers import OwnHeader
-from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CatchUp, TopicMessage
 from dep2p.protocols.capture.bookmark import Bookmark

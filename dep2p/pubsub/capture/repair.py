@@ -17,9 +17,9 @@ from typing import Final
 
 import trio
 
+from dep2p.base.topic_patterns import matcher
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
-from dep2p.gossipsub.patterns import matcher
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.log_index import Floors, key_of
 from dep2p.protocols.capture.reconcile import RangeSummary, Reconciliation, bounds_of, summary

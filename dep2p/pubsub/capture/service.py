@@ -18,6 +18,7 @@ from msgspec import Struct
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.shared_nursery import shared_nursery
 from dep2p.base.limits import Limits
+from dep2p.base.topic_patterns import has_wildcard, includes, matches, pattern_tokens
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
@@ -28,7 +29,6 @@ from dep2p.errors import (
     QueueNotFoundError,
 )
 from dep2p.gossipsub.headers import MessageHeaders
-from dep2p.gossipsub.patterns import has_wildcard, includes, matches, pattern_tokens
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CatchUp
 from dep2p.messaging.service import Messaging

@@ -7,8 +7,8 @@ import trio
 
 from dep2p.base.concurrency.two_cores import all_pass
 from dep2p.base.seams import time
+from dep2p.base.topic_patterns import has_wildcard
 from dep2p.errors import RequestTimeoutError
-from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import RetainedMessage
 from dep2p.protocols.capture.retained_wire import ValueRow

@@ -14,9 +14,9 @@ import trio
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.exception_groups import unwrap_single
+from dep2p.base.topic_patterns import matcher
 from dep2p.errors import Dep2pError, ProtocolError, PublishRefusedError, SealedContentError
 from dep2p.errors.outside_text import one_line
-from dep2p.gossipsub.patterns import matcher
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, Lagged, RetainedMessage, TopicMessage
 from dep2p.protocols.capture.retained_wire import DescribeValues, ReadValues, ValueRow, ValuesDescribed, ValuesPage

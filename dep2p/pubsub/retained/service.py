@@ -13,9 +13,9 @@ from dep2p.api.topics import ReaderOptions
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.shared_nursery import shared_nursery
 from dep2p.base.limits import Limits
+from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
 from dep2p.errors import Dep2pError, HandlerError, NotInRealmError, PeerNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
-from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.gossipsub.topic_types import PublishResult, TopicMessage

@@ -7,8 +7,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.gossipsub.headers import MessageHeaders
-from dep2p.gossipsub.patterns import has_wildcard, matcher
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.retained_wire import ValueRow

@@ -11,10 +11,10 @@ from cachetools import FIFOCache
 
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.seams import time
+from dep2p.base.topic_patterns import has_wildcard
 from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError, StoreError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
-from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.protocols.capture.retained_wire import PrepareValue, PutValues, ValuePrepared, ValuesPut

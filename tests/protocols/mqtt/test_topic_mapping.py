@@ -5,8 +5,8 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.daemon.mqtt.cover import covering
-from dep2p.gossipsub.patterns import has_wildcard, matches
 from dep2p.protocols.mqtt.topics import mqtt_name, native_name
 from dep2p.protocols.rights.right_set import RightKind, RightSet
 

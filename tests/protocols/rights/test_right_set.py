@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
+from dep2p.base.topic_patterns import PatternSet
 from dep2p.errors import AccessDeniedError, ErrorCode, ProtocolError, error_from_wire
-from dep2p.gossipsub.patterns import PatternSet
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, NO_RIGHTS, RightKind, RightSet
 from dep2p.protocols.rights.roles import Role
 

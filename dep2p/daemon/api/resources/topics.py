@@ -16,6 +16,7 @@ from dep2p.api.control.link import TopicRow
 from dep2p.api.control.replies import CaughtUpLine, ConfirmLine, ResumeLine, TopicJoined, TopicLine
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.seams import entropy
+from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
 from dep2p.daemon.api.resources.server_sent_events import TOPIC_EVENTS, topic_event
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
 from dep2p.daemon.asgi import SEND_NOW, Receive, Scope, Send
@@ -23,7 +24,6 @@ from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import NodeInterface, TopicInterface, TopicMessages
 from dep2p.daemon.problems import Problem, problem_of, problem_response
 from dep2p.errors import Dep2pError, TooManyTopicsError
-from dep2p.gossipsub.patterns import has_wildcard, pattern_tokens
 from dep2p.gossipsub.topic_types import (
     CatchUp,
     CaughtUp,

@@ -38,6 +38,7 @@ from dep2p.api.control.replies import (
     TopicsNotJoinedLine,
     WithdrawnLine,
 )
+from dep2p.base.topic_patterns import has_wildcard
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     Fields,
@@ -78,7 +79,6 @@ from dep2p.daemon.problems import Problem, json_response, problem_of, problem_re
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError, TopicNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted
-from dep2p.gossipsub.patterns import has_wildcard
 from dep2p.gossipsub.topic_names import are_usual_names
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
