@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct, msgpack
 
 from dep2p.base.encoding.planes import from_planes, to_planes
+from dep2p.errors.pickling import reduce_error
 
 _LEAF_KEYS: Final = 256
 _CHILDREN: Final = 32
@@ -94,6 +95,9 @@ class PageNeededError(Exception):
         self.page: int = node.page
         self._node = node
         self._changed = node.changed
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return reduce_error(self)
 
     @property
     def is_open(self) -> bool:

@@ -4,6 +4,7 @@ import anyio
 import pytest
 
 from dep2p import Limits, NoPeersSubscribedError, RateLimitedError
+from dep2p.messaging.handlers import RequestWork
 from dep2p.messaging.worker_pool import Workers
 from dep2p.testing.memory_realm import MemoryRealm
 
@@ -19,7 +20,9 @@ def test_a_lone_publish_and_its_refusal_need_no_worker(run, monkeypatch):
             result = await client.publish("news", b"second", headers={"unit": "words"})
             with pytest.raises(NoPeersSubscribedError):
                 await client.publish("unread", b"")
-            assert (result.sent_to, started) == ((peer,), [])
+            # The two nodes may still be answering each other's own requests.
+            calls = [work for work in started if not isinstance(work, RequestWork)]
+            assert (result.sent_to, calls) == ((peer,), [])
             message = await anext(messages)
             assert (message.id, message.body, message.headers["unit"]) == (result.id, b"second", "words")
 

@@ -10,12 +10,14 @@ import pytest
 
 from dep2p import HandlerError, NotInRealmError
 from dep2p.errors import ErrorCode
+from dep2p.protocols.capture.key_set import _Node
 
 ROOT = Path(__file__).parents[2]
 BY_NAME = {"code: str": "D3006", "problem": {"code": "D1005", "detail": "wrong", "try": "again"}}
 BY_TYPE = {
     "ErrorCode": ErrorCode.UNSUPPORTED_VERSION,
     "Error|Exception": NotInRealmError("the cause"),
+    "_Node": _Node(page=7),
     "dict|Mapping": {"a": "b"},
     "tuple|Sequence": ("a", "b"),
     "bool": False,

@@ -43,6 +43,7 @@ from dep2p.storage.memory import MemoryStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.messaging.nodes import REALM
 from tests.queues.nodes import queue_sides, running_engine
+from tests.storage.sqlite.logs import commit_ends
 
 Clock = trio.testing.MockClock
 
@@ -146,7 +147,7 @@ def test_13_a_torn_tail_costs_no_commit_before_it(cut_bytes: int, tmp_path: Path
     store.close()
     log = tmp_path / "after" / "queues.sqlite-wal"
     with log.open("r+b") as file:
-        file.truncate(log.stat().st_size - cut_bytes)
+        file.truncate(commit_ends(file.read())[-1] - cut_bytes)
     again = SqliteStore(tmp_path / "after" / "queues.sqlite")
     again.open()
     seqs = [row.seq for row in again.scan(1, 1, items_max=100, bytes_max=1 << 20)]

@@ -206,6 +206,7 @@ async def test_the_delivery_store_has_the_same_deadline(freezer, tmp_path):
             rows=[OutboxRow("realm", "peer", number, 0, "name", "", b"", 0, b"body", 0)],
             notes={},
             refusals=None,
+            may_spend=False,
             windows=lambda: {("realm", "peer"): SendWindowRow(bytes(8), number + 1)},
             accept=partial(report, "accepted"),
             refuse=partial(report, "refused"),

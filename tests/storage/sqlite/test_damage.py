@@ -22,6 +22,7 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
 )
 from dep2p.storage.sqlite.store import SqliteStore
+from tests.storage.sqlite.logs import commit_ends
 
 SEEDS = int(os.environ.get("DEP2P_TEST_SEEDS", "60"))
 PAGE_BYTES = 8_192
@@ -192,10 +193,7 @@ def test_a_log_that_is_damaged_in_its_middle_is_reported(tmp_path: Path) -> None
     path, before = _written(tmp_path / "made", Random(1), is_closed=False)
     log = path.with_name(path.name + "-wal")
     whole = log.read_bytes()
-    salts, ends = whole[16:24], [32]
-    for at in range(32, len(whole), 24 + PAGE_BYTES):
-        if whole[at + 8 : at + 16] == salts and any(whole[at + 4 : at + 8]):
-            ends.append(at + 24 + PAGE_BYTES)
+    ends = commit_ends(whole)
     told = 0
     for seed in range(SEEDS):
         rng = Random(seed)
@@ -232,7 +230,7 @@ def test_a_log_whose_last_commit_was_cut_off_is_taken(tmp_path: Path) -> None:
     whole = log.read_bytes()
     for cut_bytes in range(1, 3 * PAGE_BYTES, 1_111):
         main = path.read_bytes()
-        log.write_bytes(whole[:-cut_bytes])
+        log.write_bytes(whole[: commit_ends(whole)[-1] - cut_bytes])
         store = SqliteStore(path)
         store.open()
         assert len(Seen(store).rows) > 10
