@@ -30,6 +30,8 @@ REPLY_TIMEOUT_MS_MAX: Final = 86_400_000
 _PASSIVE_KEYS: Final = frozenset({12, 13, 14})
 """The keys that only carry MQTT's fields to subscribers."""
 _CACHED_BYTES_MAX: Final = 256
+_YEAR_3000_US = 32_503_680_000_000_000
+"""A later time would make some systems' date functions raise in the subscriber."""
 _NEGATIVE: Final = 1
 _NUMBER_MAX: Final = (1 << 63) - 1
 _TRUE: Final = b"\xf5"
@@ -135,6 +137,12 @@ def reply_wanted(headers: MessageHeaders, now: float) -> ReplyWanted | None:
     if not 1 <= timeout_ms <= REPLY_TIMEOUT_MS_MAX:
         return None
     return ReplyWanted(token, now + timeout_ms / 1000)
+
+
+def published_us_of(headers: MessageHeaders) -> int | None:
+    """Return when the author's node accepted a message, in Unix microseconds, if the author has signed that."""
+    at_us = headers.own.get(OwnHeader.PUBLISHED_US) or headers.own.get(OwnHeader.RETAIN)
+    return at_us if type(at_us) is int and 0 < at_us < _YEAR_3000_US else None
 
 
 def message_headers(

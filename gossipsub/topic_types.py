@@ -11,7 +11,7 @@ from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import WrongTypeError, check_number, check_text
 from dep2p.base.encoding.bodies import BodyDecoder, BodyT, Payload, encode_message
 from dep2p.errors import InvalidBodyError
-from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, OwnHeader, ReplyWanted
+from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted, published_us_of
 from dep2p.types import AnswerOutcome, PeerId
 
 OnFull = Literal["drop_oldest", "drop_newest", "pause"]
@@ -70,8 +70,6 @@ def _check_known(options: AcknowledgementOptions) -> None:
         raise TypeError(f"publish does not accept {', '.join(sorted(unknown))}")
 
 
-_YEAR_3000_US = 32_503_680_000_000_000
-"""A later time would make some systems' date functions raise in the subscriber."""
 BUFFER_ITEMS = 65_536
 """The default limit on the messages that wait for a subscription."""
 BUFFER_BYTES = 33_554_432
@@ -105,9 +103,8 @@ class TopicMessage(Generic[BodyT]):
         Reliable publishes, captured MQTT messages and retained values have it, also when they come from history. For
         other messages it is None: use ``received_at_s``.
         """
-        own = self.headers.own
-        at_us = own.get(OwnHeader.PUBLISHED_US) or own.get(OwnHeader.RETAIN)
-        return at_us / 1e6 if type(at_us) is int and 0 < at_us < _YEAR_3000_US else None
+        at_us = published_us_of(self.headers)
+        return at_us / 1e6 if at_us else None
 
     @property
     def is_retained(self) -> bool:

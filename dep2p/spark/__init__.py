@@ -42,7 +42,7 @@ def read(spark: "SparkSession", **options: object) -> "DataFrame":
         lambda tasks: (
             batch for each in tasks for index in each["id"].to_pylist() for batch in task_batches(chosen, slices[index])
         ),
-        schema_of(chosen.include_headers),
+        schema_of(chosen),
     )
 
 

@@ -7,8 +7,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from dep2p.errors import ProtocolError
+from dep2p.errors import ConfigError, Dep2pError, ProtocolError
+from dep2p.gossipsub.chained_headers import decoded_chained_headers
+from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, published_us_of
 from dep2p.protocols.mqtt.topics import mqtt_name
 from dep2p.protocols.queues.attributes import (
     CAPTURE_HEADERS,
@@ -39,12 +42,17 @@ class _RowLabels(NamedTuple):
     headers: list[tuple[str, bytes | None]]
 
 
-def schema_of(include_headers: bool) -> str:
+def schema_of(options: SourceOptions) -> str:
     """Return the schema of the rows."""
-    return (
+    schema = (
         "key binary, value binary, topic string, partition int, offset bigint, timestamp timestamp, timestampType int, "
-        "sender string" + (f", headers {HEADERS_TYPE}" if include_headers else "")
+        "sender string"
     )
+    if options.include_headers:
+        schema += f", headers {HEADERS_TYPE}"
+    if options.include_origin:
+        schema += ", publishedAt timestamp, clientId string"
+    return schema
 
 
 def task_batches(options: BatchReadOptions, task: BatchTask) -> Iterator[pa.RecordBatch]:
@@ -56,7 +64,12 @@ def task_batches(options: BatchReadOptions, task: BatchTask) -> Iterator[pa.Reco
 def pages(connection: QueueConnection, request: ReadColumns) -> Iterator[MessageColumns]:
     """Yield all pages of a range. Raises ProtocolError, and the errors of a call to the queue."""
     while request.after < request.until.offset:
-        page = connection.ask(request)
+        try:
+            page = connection.ask(request)
+        except (Dep2pError, ValueError) as error:
+            if "signed_headers" in str(error):  # daemons before 0.6 refuse the field
+                raise ConfigError("includeOrigin needs dep2p 0.6: upgrade the daemon and the queue's host") from None
+            raise
         if page.after <= request.after:
             raise ProtocolError("the answer to 'columns' is malformed: it ends before it starts")
         yield page
@@ -66,7 +79,13 @@ def pages(connection: QueueConnection, request: ReadColumns) -> Iterator[Message
 def record_batches(options: SourceOptions, part: LogSlice) -> Iterator[pa.RecordBatch]:
     """Yield the rows of a slice. Raises as `report_loss` if some are missing."""
     missing, repeats = part.count, Ranges(part.repeats)
-    request = ReadColumns(queue=options.queue, partition=part.partition, after=part.after, until=part.until)
+    request = ReadColumns(
+        queue=options.queue,
+        partition=part.partition,
+        after=part.after,
+        until=part.until,
+        signed_headers=options.include_origin,
+    )
     with closing(QueueConnection(options)) as connection:
         for page in pages(connection, request):
             missing -= page.count
@@ -114,8 +133,31 @@ def _batch(options: SourceOptions, partition: int, page: MessageColumns) -> pa.R
     }
     if options.include_headers:
         columns["headers"] = pa.array(headers, _HEADERS).take(indexes)
+    if options.include_origin:
+        signed_headers = column(pa.large_binary(), page.signed_header_bounds, page.signed_headers)
+        is_captured = columns["sender"].is_valid()
+        columns |= _origins(pc.if_else(is_captured, signed_headers, b""), columns["timestamp"])
     batch, sealed = pa.RecordBatch.from_pydict(columns), set(page.sealed)
     return batch.filter(pa.array([row not in sealed for row in range(rows)])) if sealed else batch
+
+
+def _origins(signed_headers: pa.Array, stored_at: pa.Array) -> dict[str, pa.Array]:
+    """Return the columns of ``includeOrigin``. A message without a signed time has the time at which it was stored."""
+    distinct = signed_headers.dictionary_encode()
+    times_us: list[int | None] = []
+    clients: list[str | None] = []
+    for encoded in distinct.dictionary.to_pylist():
+        try:
+            headers = decoded_chained_headers(encoded)
+        except ProtocolError:
+            headers = NO_HEADERS
+        client = headers.own.get(OwnHeader.MQTT_CLIENT)
+        times_us.append(published_us_of(headers))
+        clients.append(client if isinstance(client, str) else None)
+    return {
+        "publishedAt": pa.array(times_us, stored_at.type).take(distinct.indices).fill_null(stored_at),
+        "clientId": pa.array(clients, pa.string()).take(distinct.indices),
+    }
 
 
 @lru_cache(8_192)

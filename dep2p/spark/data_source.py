@@ -28,7 +28,7 @@ from pyspark.sql.types import StructType
 from dep2p.errors import ConfigError
 from dep2p.spark.batches import HEADERS_TYPE, record_batches, schema_of, task_batches
 from dep2p.spark.connection import QueueConnection
-from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, includes_headers, parse_options
+from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, parse_options, schema_options
 from dep2p.spark.planning import batch_tasks
 from dep2p.spark.publishing import SinkBatch, discard_batch
 from dep2p.spark.sink import Cells, WrittenTask, commit_tasks, find_stage, write_task
@@ -58,7 +58,7 @@ class QueueDataSource(DataSource):
         return "dep2p"
 
     def schema(self) -> str:
-        return schema_of(includes_headers(self.options))
+        return schema_of(schema_options(self.options))
 
     def reader(self, schema: StructType) -> DataSourceReader:
         self._require_own(schema)

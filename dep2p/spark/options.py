@@ -105,6 +105,7 @@ class SourceOptions(ConnectorOptions, frozen=True, kw_only=True):
     starting_timestamp: _Milliseconds | None = None
     min_partitions: _Positive = 1
     include_headers: bool = False
+    include_origin: bool = False
 
     @property
     def reads_what_remains(self) -> bool:
@@ -177,10 +178,10 @@ def parse_options(kind: type[_Options], given: Mapping[str, object]) -> _Options
     return msgspec.convert(values, kind)
 
 
-def includes_headers(given: Mapping[str, object]) -> bool:
-    """Read the one option that changes the schema, which Spark asks for before it tells the use. Raises ConfigError."""
-    wanted = {name: value for name, value in given.items() if _plain(name) == "includeheaders"}
-    return parse_options(BatchReadOptions, {"queue": "any", **wanted}).include_headers
+def schema_options(given: Mapping[str, object]) -> SourceOptions:
+    """Read the options that change the schema, which Spark asks for before it tells the use. Raises ConfigError."""
+    wanted = {name: value for name, value in given.items() if _plain(name) in ("includeheaders", "includeorigin")}
+    return parse_options(BatchReadOptions, {"queue": "any", **wanted})
 
 
 def _plain(name: str) -> str:

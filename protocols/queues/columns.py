@@ -11,7 +11,13 @@ from msgspec.structs import replace
 from dep2p.base.encoding.planes import from_planes
 from dep2p.errors import ProtocolError, SealedContentError
 from dep2p.protocols.queues.admin import ANSWER_BYTES
-from dep2p.protocols.queues.attributes import CAPTURED_HEADER, ENVELOPE_FIRST, Attributes, readable_attributes
+from dep2p.protocols.queues.attributes import (
+    CAPTURED_HEADER,
+    ENVELOPE_FIRST,
+    ENVELOPE_FRONT,
+    Attributes,
+    readable_attributes,
+)
 from dep2p.protocols.queues.message import FIXED_BYTES, TIMES_BYTES, decode_row
 from dep2p.protocols.queues.operations.offsets import MessageColumns
 from dep2p.protocols.queues.records import MessageRow
@@ -21,6 +27,7 @@ IDENTITY: Final = struct.Struct(">x15sQ")
 """See `ReadColumns.identify`. The first byte keeps it from looking sealed."""
 _IN_ENVELOPE: Final = slice(23, 46)
 _ROW_BYTES: Final = 32
+_BOUND_BYTES: Final = 8
 _HEAD: Final = slice(TIMES_BYTES, FIXED_BYTES + 21)
 """In the meta of a captured message, all between its times and its envelope, whose size is in it."""
 _ENTRY_BYTES: Final = 12
@@ -39,12 +46,16 @@ class ColumnRun(NamedTuple):
     label_indexes: Sequence[int]
     meta_of: Callable[[int], bytes]
     """Returns a meta with the attributes of a label."""
+    signed_headers: Sequence[bytes] = ()
+    """Those of each message, if the page wants them."""
 
 
 class ColumnPage:
     """Collects the messages of one reply."""
 
-    def __init__(self, after: int, *, identify: bool = False) -> None:
+    def __init__(self, after: int, *, identify: bool = False, signed_headers: bool = False) -> None:
+        self.wants_signed_headers: bool = signed_headers
+        self._signed_headers: list[bytes] = []
         self._identify = identify
         self.after: int = after
         self.room_bytes: int = ANSWER_BYTES
@@ -76,9 +87,14 @@ class ColumnPage:
         """
         assert not self._identify
         start, bounds = low - run.seqs.start, run.body_bounds
+        signed_headers = run.signed_headers[start : start + high - low + 1]
+        header_bounds = list(accumulate(map(len, signed_headers), initial=0))
 
         def size_up_to(end: int) -> int:
-            return bounds[end] - bounds[start] + (end - start) * _ROW_BYTES
+            size = bounds[end] - bounds[start] + (end - start) * _ROW_BYTES
+            if self.wants_signed_headers:
+                size += header_bounds[end - start] + (end - start) * _BOUND_BYTES
+            return size
 
         ends = range(start + 1, start + high - low + 2)
         indexes: dict[int, int] = {}
@@ -94,6 +110,7 @@ class ColumnPage:
         count = bisect_right(ends, self.room_bytes, key=size_up_to)
         end, shift = start + count, self._bounds[-1] - bounds[start]
         self._offsets += run.seqs[start:end]
+        self._signed_headers += signed_headers[:count]
         self._indexes += map(indexes.__getitem__, run.label_indexes[start:end])
         planes = [run.times[start * TIMES_BYTES + byte : end * TIMES_BYTES : TIMES_BYTES] for byte in range(7, -1, -1)]
         self._times.append(from_planes(b"".join(planes), 8))
@@ -105,7 +122,11 @@ class ColumnPage:
     def _take(self, rows: Iterable[MessageRow], last: int, taken: list[MessageRow]) -> bool:
         shapes, indexes = self._shapes, self._indexes
         room, identify = self.room_bytes, self._identify
+        signed_headers = None
         for row in rows:
+            if self.wants_signed_headers:
+                signed_headers = _signed_headers_of(row)
+                room -= len(signed_headers) + _BOUND_BYTES
             room -= (IDENTITY.size if identify else len(row.body)) + _ROW_BYTES
             if room < 0 and indexes:
                 self.after = row.seq - 1
@@ -119,6 +140,8 @@ class ColumnPage:
                     continue
             indexes.append(index)
             taken.append(row)
+            if signed_headers is not None:
+                self._signed_headers.append(signed_headers)
         self.after, self.room_bytes = last, room
         return True
 
@@ -157,15 +180,32 @@ class ColumnPage:
             attributes=tuple(raw for raw, _ in self._attributes),
             from_others=tuple(is_other for _, is_other in self._attributes),
             attribute_indexes=_packed(self._indexes),
+            signed_headers=b"".join(self._signed_headers),
+            signed_header_bounds=_bounds(self._signed_headers) if self.wants_signed_headers else b"",
         )
 
 
-def _identity(row: MessageRow) -> bytes:
+def _envelope(row: MessageRow) -> bytes:
+    """Return the envelope of a captured message, and otherwise nothing. Raises ProtocolError."""
     message = decode_row(row)
     raw = b"" if message.author else message.attributes
-    found = ENVELOPE_FIRST.match(raw)
-    envelope = raw[found.end() :] if found else readable_attributes(raw).headers.get(CAPTURED_HEADER)
-    return (envelope[_IN_ENVELOPE] if isinstance(envelope, bytes) else b"").rjust(IDENTITY.size, b"\0")
+    if found := ENVELOPE_FIRST.match(raw):
+        return raw[found.end() : found.end() + int.from_bytes(found[1] or found[2])]
+    envelope = readable_attributes(raw).headers.get(CAPTURED_HEADER)
+    return envelope if isinstance(envelope, bytes) else b""
+
+
+def _identity(row: MessageRow) -> bytes:
+    return _envelope(row)[_IN_ENVELOPE].rjust(IDENTITY.size, b"\0")
+
+
+def _signed_headers_of(row: MessageRow) -> bytes:
+    try:
+        envelope = _envelope(row)
+        *_, proof_size, topic_size = ENVELOPE_FRONT.unpack_from(envelope)
+    except (ProtocolError, struct.error):
+        return b""
+    return envelope[ENVELOPE_FRONT.size + proof_size + topic_size :]
 
 
 def opened_columns(page: MessageColumns, open_body: Callable[[Attributes, bytes], bytes]) -> MessageColumns:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from dep2p.base.seams import entropy
-from dep2p.protocols.queues.blocks import MessageBlock
+from dep2p.protocols.queues.blocks import BlockPart, MessageBlock
 from dep2p.protocols.queues.columns import ColumnPage, ColumnRun
 from dep2p.protocols.queues.operations.offsets import FindOffsets, MessageColumns, OffsetRange, ReadColumns
 from dep2p.protocols.queues.partition_log import PartitionLog
@@ -33,7 +33,8 @@ async def find_offsets(engine: QueueEngine, queue: Queue, request: FindOffsets) 
 async def read_columns(engine: QueueEngine, queue: Queue, request: ReadColumns) -> MessageColumns:
     """Read a page. Raises ``ValueError`` for an unknown partition, StoreError."""
     log, until = queue.logs[queue.partition_at(request.partition)], request.until.offset
-    page = ColumnPage(request.after if ReadMarks(queue, log).knows(request.until) else until, identify=request.identify)
+    after = request.after if ReadMarks(queue, log).knows(request.until) else until
+    page = ColumnPage(after, identify=request.identify, signed_headers=request.signed_headers)
     if queue.has_blocks and not request.identify and await _add_blocks(engine, log, page, until):
         return page.packed()
     used_bytes = 0
@@ -55,11 +56,14 @@ async def _add_blocks(engine: QueueEngine, log: PartitionLog, page: ColumnPage, 
     """Fill a page from the blocks with which its range begins, and return whether there were any."""
     assert engine.blocks is not None
     began = page.after
+    last_part = BlockPart.HEADERS if page.wants_signed_headers else BlockPart.BODIES
     while rest := log.stored(page.after + 1, min(until, log.visible)):
-        block = await engine.call(engine.blocks.block_after, log.id, rest[0][0] - 1)
+        block = await engine.call(engine.blocks.block_after, log.id, rest[0][0] - 1, last_part)
         if block is None or rest[0][0] not in block.seqs:
             break
         run, room_bytes = _run_of(block), page.room_bytes
+        if page.wants_signed_headers:
+            run = run._replace(signed_headers=block.signed_headers)
         has_all = all(page.add_run(run, *each) for each in log.stored(rest[0][0], min(until, block.seqs[-1])))
         if not has_all or 2 * page.room_bytes < room_bytes:  # a block that fits only in part is read twice
             break

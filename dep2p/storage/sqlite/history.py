@@ -187,11 +187,11 @@ class BlockHistory:
                     high = end = reached if early else min(reached, middle)
         return low, high
 
-    def block_after(self, partition: int, after: int) -> MessageBlock | None:
-        """Return the block of the next message, checked up to its bodies; None if that is in no sound block."""
+    def block_after(self, partition: int, after: int, last: BlockPart) -> MessageBlock | None:
+        """Return the block of the next message, checked up to a part; None if that is in no sound block."""
         with self._file.reading_rows() as db:
             rows = numbers_around(db, partition, after + 1, SEQ_MASK, 2)
-            return read_block(db, rows[0], BlockPart.BODIES) if rows and is_block(rows[0]) else None
+            return read_block(db, rows[0], last) if rows and is_block(rows[0]) else None
 
     # Damage
 

@@ -75,6 +75,9 @@ class MessageColumns(AdminReply, frozen=True, kw_only=True):
     attribute_indexes: bytes
     sealed: tuple[Whole, ...] = ()
     """The rows whose bodies this node could not decrypt."""
+    signed_headers: bytes = b""
+    """If they were asked for, the encoded headers from the envelope of each captured message."""
+    signed_header_bounds: bytes = b""
 
 
 class ReadColumns(QueueRequest[MessageColumns], frozen=True, kw_only=True, tag="columns"):
@@ -86,6 +89,8 @@ class ReadColumns(QueueRequest[MessageColumns], frozen=True, kw_only=True, tag="
     identify: bool = False
     """Whether to give, in place of each body, a zero byte, the last 15 bytes of a captured message's author and its
     big-endian seqno of 8 bytes. These are equal in all copies of a capture, and zero for other messages."""
+    signed_headers: bool = False
+    """Whether to add the headers that authors have signed, which have the time of publishing and the MQTT client."""
 
 
 class ProducerProgress(AdminReply, frozen=True, kw_only=True):
