@@ -1,6 +1,7 @@
 """Runs a request as a program does: chooses the engine, ends in order on SIGTERM, and puts errors into words."""
 
 import contextlib
+import dataclasses
 import errno
 import os
 import signal
@@ -24,6 +25,8 @@ from dep2p.spark_analytics.runtime.session import SparkOptions, close_session, o
 from dep2p.traces.places import Place, PlaceError, open_place
 
 if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
     from dep2p.spark_analytics.engines.spark import SparkEngine
 
 _Task = TypeVar("_Task")
@@ -97,6 +100,19 @@ def run_tasks(
         return list(engine.session.sparkContext.parallelize(tasks, len(tasks)).map(call).collect())
 
 
+@contextlib.contextmanager
+def spark_job(request: AnalysisRequest, name: str, say: Callable[[str], None]) -> Generator["SparkSession"]:
+    """Open a session for a long job that is no analysis. Raises `JobError`, and ``SystemExit`` after SIGTERM."""
+    named = dataclasses.replace(request, conf=(f"spark.app.name={name}", *request.conf))
+    try:
+        with as_job(named), _open_spark(named, say, is_long=True) as engine:
+            yield engine.session
+    except JobError as error:
+        if error.code == "D7012":
+            raise SystemExit(128 + signal.SIGTERM) from None
+        raise
+
+
 def engine_name(request: AnalysisRequest) -> str:
     """Return ``local`` or ``spark``: as asked for, as the options or a checkpoint need it, else by the input's size."""
     if request.engine != "auto":
@@ -116,7 +132,9 @@ def open_engine(
 
 
 @contextlib.contextmanager
-def _open_spark(request: AnalysisRequest, say: Callable[[str], None]) -> Generator["SparkEngine"]:
+def _open_spark(
+    request: AnalysisRequest, say: Callable[[str], None], *, is_long: bool = False
+) -> Generator["SparkEngine"]:
     is_borrowed = "PYSPARK_GATEWAY_PORT" in os.environ  # from spark-submit, or from the program that calls this
     master = request.master or "local[*]"
     say("starting Spark" + ("" if is_borrowed else f" ({request.remote or master})"))
@@ -124,7 +142,7 @@ def _open_spark(request: AnalysisRequest, say: Callable[[str], None]) -> Generat
         master,
         request.remote,
         request.memory or "4g",
-        quick=is_small(request.places),
+        quick=not is_long and is_small(request.places),
         verbose=request.verbose,
         conf=request.spark_settings(),
     )

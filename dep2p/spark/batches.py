@@ -9,7 +9,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from dep2p.errors import ConfigError, Dep2pError, ProtocolError
+from dep2p.errors import ProtocolError
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, published_us_of
 from dep2p.protocols.mqtt.topics import mqtt_name
@@ -64,12 +64,7 @@ def task_batches(options: BatchReadOptions, task: BatchTask) -> Iterator[pa.Reco
 def pages(connection: QueueConnection, request: ReadColumns) -> Iterator[MessageColumns]:
     """Yield all pages of a range. Raises ProtocolError, and the errors of a call to the queue."""
     while request.after < request.until.offset:
-        try:
-            page = connection.ask(request)
-        except (Dep2pError, ValueError) as error:
-            if "signed_headers" in str(error):  # daemons before 0.6 refuse the field
-                raise ConfigError("includeOrigin needs dep2p 0.6: upgrade the daemon and the queue's host") from None
-            raise
+        page = connection.ask(request)
         if page.after <= request.after:
             raise ProtocolError("the answer to 'columns' is malformed: it ends before it starts")
         yield page

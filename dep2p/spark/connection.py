@@ -21,6 +21,7 @@ from dep2p.client.topics import TopicPlace
 from dep2p.client.transport import ANSWER_TIMEOUT_S
 from dep2p.config.target import TargetArguments
 from dep2p.errors import (
+    ConfigError,
     DeliveryQueueFullError,
     Dep2pError,
     NoPeersSubscribedError,
@@ -37,6 +38,8 @@ from dep2p.spark.options import ConnectorOptions
 _logger = logging.getLogger("dep2p.spark")
 
 _PAUSE_S: Final = 0.25
+_FIELDS_OF_0_6: Final = {"signed_headers": "includeOrigin", "reader_timeout_ms": "groupTimeoutMs"}
+"""The fields of requests that older daemons refuse, with the options that set them."""
 
 T = TypeVar("T")
 
@@ -73,7 +76,13 @@ class QueueConnection:
 
     def ask(self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request."""
-        return self._retried(lambda: self._calls.operate(request), PartitionMovedError)
+        try:
+            return self._retried(lambda: self._calls.operate(request), PartitionMovedError)
+        except (Dep2pError, ValueError) as error:
+            for field, use in _FIELDS_OF_0_6.items():
+                if field in str(error):
+                    raise ConfigError(f"{use} needs dep2p 0.6: upgrade the daemon and the queue's host") from None
+            raise
 
     def post(self, route: str, body: Struct, reply: type[S], timeout_s: float = ANSWER_TIMEOUT_S) -> S:
         """Call a route below the queue's path."""

@@ -32,7 +32,7 @@ from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOption
 from dep2p.spark.planning import batch_tasks
 from dep2p.spark.publishing import SinkBatch, discard_batch
 from dep2p.spark.sink import Cells, WrittenTask, commit_tasks, find_stage, write_task
-from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
+from dep2p.spark.stream import QueueStream
 
 _HAS_READ_LIMITS: Final = find_spec("pyspark.sql.streaming.datasource") is not None
 _SINK_TYPES: Final = {
@@ -107,7 +107,7 @@ class _QueueStreamReader(DataSourceStreamReader):
         self._stream = QueueStream(options)
 
     def initialOffset(self) -> Mapping[str, object]:
-        return INITIAL_OFFSET
+        return self._stream.initial_offset
 
     def partitions(self, start: Mapping[str, object], end: Mapping[str, object]) -> list[InputPartition]:
         return [InputPartition(each) for each in self._stream.slices(start, end)]

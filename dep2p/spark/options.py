@@ -137,9 +137,13 @@ class StreamReadOptions(SourceOptions, frozen=True, kw_only=True):
 
     max_offsets_per_trigger: _Positive | None = None
     group_id: str = ""
+    group_timeout_ms: _Milliseconds = 0
+    starting_position: str | None = None
 
     def __post_init__(self) -> None:
         ConnectorOptions.__post_init__(self)
+        if self.group_timeout_ms and not self.group_id:
+            raise ConfigError("the option groupTimeoutMs is for a named job: give groupId too")
         if not re.match(READER_NAME, self.group_id):
             raise ConfigError(f"the option groupId is {self.group_id!r:.80}: give up to 64 letters, digits, _, . or -")
 

@@ -153,10 +153,11 @@ class ReadPlanner:
             slices += self.present(BatchTask(partition + 1, None, None, True), start, last)
         return slices
 
-    def report_position(self, reader: str, marks: Sequence[ReadMark]) -> None:
+    def report_position(self, reader: str, timeout_ms: int, marks: Sequence[ReadMark]) -> None:
         """Tell the queue how far a job has come, for `dep2p queue info`."""
         for partition, mark in enumerate(marks):
-            self.connection.ask(FindOffsets(queue=self._options.queue, partition=partition, after=mark, reader=reader))
+            position = FindOffsets(queue=self._options.queue, partition=partition, after=mark)
+            self.connection.ask(replace(position, reader=reader, reader_timeout_ms=timeout_ms))
 
     def _divided(self, partition: int, whole: OffsetRange, task_rows: int) -> list[LogSlice]:
         """The last slice expects all that the others lack, so its task notices a removal during these calls."""

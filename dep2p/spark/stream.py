@@ -18,6 +18,8 @@ from dep2p.spark.planning import LogSlice, ReadPlanner
 
 _IDLE_S: Final = 0.1
 """Without a trigger interval, Spark would poll an idle queue every 10 ms."""
+_REPORT_EVERY_S: Final = 30.0
+"""An idle job repeats its position, or the next message would make it look stopped."""
 
 
 class _StreamOffset(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -47,6 +49,8 @@ class QueueStream:
         self._start = options.start(LATEST)
         self._end: list[ReadMark] | None = None
         self._reported: list[ReadMark] = []
+        self._reported_s = 0.0
+        self.initial_offset: Mapping[str, object] = _initial_offset(options.starting_position)
         self._described: CaptureCopy | None = None
 
     @cached_property
@@ -104,6 +108,7 @@ class QueueStream:
     def last_offset(self) -> Mapping[str, object]:
         """Return the end of the queue, for a Spark that does not tell where the batch begins."""
         time.sleep(_IDLE_S)
+        self._report(self._reported)
         return fields_of(_StreamOffset(version=1, origin=self._possible_origin, marks=self._planner.locate(LATEST)))
 
     def latest_offset(self) -> Mapping[str, object] | None:
@@ -116,9 +121,10 @@ class QueueStream:
         self._report(_parsed(offset).marks)
 
     def _report(self, marks: list[ReadMark]) -> None:
-        if self.options.group_id and marks != self._reported:
-            self._planner.report_position(self.options.group_id, marks)
-            self._reported = marks
+        is_due = marks != self._reported or time.monotonic() >= self._reported_s + _REPORT_EVERY_S
+        if self.options.group_id and is_due:
+            self._planner.report_position(self.options.group_id, self.options.group_timeout_ms, marks)
+            self._reported, self._reported_s = marks, time.monotonic()
 
     def slices(self, start: Mapping[str, object], end: Mapping[str, object]) -> list[LogSlice]:
         """Return the tasks of a batch."""
@@ -131,6 +137,23 @@ class QueueStream:
                 return copy.replayed(progress, last.capture, last.count)
         first = (last.origin if last.capture else []) or before.marks or last.origin or self._origin
         return [replace(each, repeats=last.repeats) for each in self._planner.slices(first, last.marks)]
+
+
+def marks_in(position: str) -> list[ReadMark]:
+    """Return the mark of each partition in an offset's JSON. Raises ConfigError."""
+    return _parsed(_initial_offset(position)).marks
+
+
+def _initial_offset(position: str | None) -> Mapping[str, object]:
+    if position is None:
+        return INITIAL_OFFSET
+    try:
+        return fields_of(msgspec.json.decode(position, type=_StreamOffset))
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ConfigError(
+            f"the option startingPosition is no offset of this version of the source ({error}): give the last line of "
+            "a file in a checkpoint's folder offsets"
+        ) from None
 
 
 def _parsed(offset: Mapping[str, object]) -> _StreamOffset:

@@ -157,6 +157,13 @@ def store_endpoint() -> SplitResult:
     return urlsplit(endpoint if "://" in endpoint else f"https://{endpoint}")
 
 
+def delta_options(place: str) -> dict[str, str]:
+    """Return what the package deltalake needs to find the store of a place."""
+    if not place.startswith("s3") or not (endpoint := store_endpoint()).netloc:
+        return {}
+    return {"endpoint": endpoint.geturl(), "allow_http": str(endpoint.scheme == "http").lower()}
+
+
 def _region() -> str | None:
     return os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or None
 

@@ -153,6 +153,12 @@ class ReaderLag(Struct, frozen=True, kw_only=True):
     name: str
     lag: Whole
     """The stored messages after the position that it reported last."""
+    stalled_s: float = 0.0
+    """While it is behind: the seconds since it last moved on or was up to date."""
+    is_stopped: bool = False
+    """Whether that is longer than the job has allowed itself."""
+    is_overtaken: bool = False
+    """Whether messages were removed before it read them. ``lag`` leaves them out."""
 
 
 class QueueInfo(QueueSummary, frozen=True, kw_only=True):

@@ -6,21 +6,20 @@ log, and the highest offset that each run of the broker has reported; a restored
 """
 
 import struct
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final
 
 from dep2p.protocols.queues.admin import ReaderLag
+from dep2p.protocols.queues.job_positions import JOB_TIMEOUT_MS, JobPosition, decode_jobs, encode_jobs
 from dep2p.protocols.queues.operations.offsets import Loss, OffsetRange, ReadMark
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
 
 _ID_BYTES: Final = 8
 _RUN: Final = struct.Struct(">QQ")
-_READER: Final = struct.Struct(">65pQ")
 _RUNS_MAX: Final = 256
 _NOTE_PREFIX: Final = "reported-"
-_READERS_MAX: Final = 16
 
 
 def is_read_by_offset(queue: Queue) -> bool:
@@ -28,18 +27,27 @@ def is_read_by_offset(queue: Queue) -> bool:
     return any(name.startswith(_NOTE_PREFIX) for name in queue.notes)
 
 
-def reader_lags(queue: Queue) -> tuple[ReaderLag, ...]:
+def reader_lags(queue: Queue, wall_us: int) -> tuple[ReaderLag, ...]:
     """Return the lag of each job that has reported its position."""
     logs = queue.logs.values() if is_read_by_offset(queue) else ()
-    return summed_lags(each for log in logs for each in ReadMarks(queue, log).lags())
+    return summed_lags(each for log in logs for each in ReadMarks(queue, log).lags(wall_us))
 
 
 def summed_lags(of_partitions: Iterable[ReaderLag]) -> tuple[ReaderLag, ...]:
     """Add up the lags of each job."""
-    sums: Counter[str] = Counter()
+    by_name: dict[str, list[ReaderLag]] = defaultdict(list)
     for each in of_partitions:
-        sums[each.name] += each.lag
-    return tuple(ReaderLag(name=name, lag=lag) for name, lag in sorted(sums.items()))
+        by_name[each.name].append(each)
+    return tuple(
+        ReaderLag(
+            name=name,
+            lag=sum(each.lag for each in lags),
+            stalled_s=max(each.stalled_s for each in lags),
+            is_stopped=any(each.is_stopped for each in lags),
+            is_overtaken=any(each.is_overtaken for each in lags),
+        )
+        for name, lags in sorted(by_name.items())
+    )
 
 
 class ReadMarks:
@@ -77,20 +85,37 @@ class ReadMarks:
         until = ReadMark(offset=last, end=log.visible, ahead=self._count(last, log.visible), log=self._id, run=run)
         return OffsetRange(after=after, until=until, count=count - left, loss=loss, partitions=len(self._queue.logs))
 
-    def note_reader(self, name: str, offset: int) -> None:
+    def note_reader(self, name: str, offset: int, timeout_ms: int, wall_us: int) -> None:
         """Store a job's position. The partition keeps those that were reported last. Raises PartitionMovedError."""
-        self._queue.require_unfrozen()
-        readers = [*(each for each in self._readers() if each[0] != name.encode()), (name.encode(), offset)]
-        self._queue.set_note(f"{self._name}-readers", b"".join(_READER.pack(*each) for each in readers[-_READERS_MAX:]))
+        jobs, end = self._jobs(), self._log.visible
+        before, ahead, advanced_us = jobs.pop(name, None), self._count(offset, end), wall_us
+        if before is not None and before.offset == offset and ahead:  # a job that keeps failing reports at each start
+            advanced_us = before.advanced_us or wall_us
+        self._store_jobs(jobs | {name: JobPosition(offset, end, ahead, advanced_us, timeout_ms or JOB_TIMEOUT_MS)})
 
-    def lags(self) -> list[ReaderLag]:
+    def forget_reader(self, name: str) -> None:
+        """Remove a job's position. Raises PartitionMovedError."""
+        self._store_jobs({each: job for each, job in self._jobs().items() if each != name})
+
+    def lags(self, wall_us: int) -> list[ReaderLag]:
         """Return the lag of each job in this partition."""
-        end = self._log.visible
-        return [ReaderLag(name=name.decode(errors="replace"), lag=self._count(at, end)) for name, at in self._readers()]
+        return [self._lag(name, job, wall_us) for name, job in self._jobs().items()]
 
-    def _readers(self) -> list[tuple[bytes, int]]:
-        note = self._queue.notes.get(f"{self._name}-readers", b"")
-        return [] if len(note) % _READER.size else list(_READER.iter_unpack(note))
+    def _lag(self, name: str, job: JobPosition, wall_us: int) -> ReaderLag:
+        lag, stalled_s = self._count(job.offset, self._log.visible), 0.0
+        # A queue of last values removes replaced ones on purpose.
+        is_overtaken = self._has_removed_after(job) and not self._queue.options.capture_last
+        if job.advanced_us is not None and (lag or is_overtaken):
+            stalled_s = max(0, wall_us - job.advanced_us) / 1e6
+        is_stopped = stalled_s > job.timeout_ms / 1_000
+        return ReaderLag(name=name, lag=lag, stalled_s=stalled_s, is_stopped=is_stopped, is_overtaken=is_overtaken)
+
+    def _jobs(self) -> dict[str, JobPosition]:
+        return decode_jobs(self._queue.notes.get(f"{self._name}-readers", b""))
+
+    def _store_jobs(self, jobs: dict[str, JobPosition]) -> None:
+        self._queue.require_unfrozen()
+        self._queue.set_note(f"{self._name}-readers", encode_jobs(jobs))
 
     def _resume(self, position: ReadMark | int) -> tuple[int, Loss]:
         log = self._log
@@ -101,8 +126,11 @@ class ReadMarks:
             return log.trimmed, "replaced"
         if not self.knows(position):
             return min(position.offset, log.visible), "restored"
+        return position.offset, "removed" if self._has_removed_after(position) else ""
+
+    def _has_removed_after(self, position: ReadMark | JobPosition) -> bool:
         has_fewer = self._count(position.offset, position.end) < position.ahead
-        return position.offset, "removed" if has_fewer or self._queue.last_removed(log) > position.end else ""
+        return has_fewer or self._queue.last_removed(self._log) > position.end
 
     def _count(self, after: int, until: int) -> int:
         return sum(high - low + 1 for low, high in self._log.stored(after + 1, until))

@@ -14,7 +14,7 @@ import msgspec
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.decode import Layout
-from dep2p.traces.places import store_endpoint
+from dep2p.traces.places import delta_options
 from dep2p.traces.schema import KINDS, columns
 
 PARTS: Final[dict[str, tuple[str, ...]]] = {
@@ -133,13 +133,6 @@ def is_delta(place: str) -> bool:
 
 def _paths_in(place: str) -> Iterable[Path]:
     return map(Path, delta_files(place)) if is_delta(place) else Path(place).glob("part=*/**/[!.]*.*")
-
-
-def delta_options(place: str) -> dict[str, str]:
-    """Return what the package deltalake needs to find the store of a place."""
-    if not place.startswith("s3") or not (endpoint := store_endpoint()).netloc:
-        return {}
-    return {"endpoint": endpoint.geturl(), "allow_http": str(endpoint.scheme == "http").lower()}
 
 
 def delta_files(place: str) -> list[str]:

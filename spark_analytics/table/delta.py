@@ -21,11 +21,11 @@ from deltalake.transaction import AddAction, RemoveAction
 
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.spark_analytics.engines.compact import sync
-from dep2p.spark_analytics.ingest.silver import DELTA_LOG, DELTA_SUFFIX, delta_options, layout, silver_files
+from dep2p.spark_analytics.ingest.silver import DELTA_LOG, DELTA_SUFFIX, layout, silver_files
 from dep2p.spark_analytics.kernels.stages import damaged_file, location_of
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table.files import link_or_copy
-from dep2p.traces.places import DirectoryPlace, open_place
+from dep2p.traces.places import DirectoryPlace, delta_options, open_place
 
 _PARTITIONS: Final = ["part", "date"]
 _PROPERTIES: Final = {

@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
@@ -20,7 +19,6 @@ from msgspec import msgpack
 
 import dep2p.spark
 from bench.__main__ import main as bench
-from bench.harness.servers import free_port
 from dep2p import Realm, SealedNames
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.api.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
@@ -38,78 +36,22 @@ from dep2p.errors import (
     SealedContentError,
     StoreFullError,
 )
-from dep2p.spark.batches import record_batches, task_batches
+from dep2p.spark.batches import task_batches
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.options import BatchReadOptions, StreamReadOptions, WriteOptions, parse_options
 from dep2p.spark.planning import batch_tasks
 from dep2p.spark.publishing import SinkBatch, discard_batch
 from dep2p.spark.sink import commit_tasks, find_stage, write_task
 from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
-from dep2p.sync import Client
 from dep2p.testing import open_nodes
 from tests.cli.conftest import cli, home
-from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import HowtoReader
+from tests.spark.queue_hub import Hub, hub, rows_of
 
-__all__ = ["cli", "home"]
+__all__ = ["cli", "home", "hub"]
 
 pytestmark = pytest.mark.real
 needs_limits = pytest.mark.skipif(not find_spec("pyspark.sql.streaming.datasource"), reason="needs Spark 4.2")
-
-
-class Hub:
-    def __init__(self, stack, realm=None):
-        self.stack = stack
-        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-"))) / "hub"
-        self.way = {"dataDir": str(self.folder), "realm": "team"}
-        self.tcp = f"127.0.0.1:{free_port()}"
-        self.tls = f"127.0.0.1:{free_port()}"
-        self.start()
-        self.realm = realm or Realm.generate("team")
-        self.client.join_realm(self.realm)
-
-    def start(self):
-        ports = f"--set=control.tcp={self.tcp}", f"--set=control.tls={self.tls}"
-        self.daemon = DaemonProcess(self.folder, "--set=sealed.topics=secret.>", *ports)
-        self.stack.callback(self.daemon.close)
-        self.daemon.wait_ready()
-        self.client = self.stack.enter_context(Client(data_dir=self.folder))
-        self.queues = self.client.queues.of("team")
-
-    def restart(self, meanwhile=lambda: None):
-        self.daemon.close()
-        meanwhile()
-        self.start()
-
-    def over_tcp(self, token):
-        return {"tcp": self.tcp, "token": token, "realm": "team"}
-
-    def options(self, kind, queue, **more):
-        return parse_options(
-            kind, {**(self.over_tcp(more["token"]) if "token" in more else self.way), "queue": queue, **more}
-        )
-
-    def stream(self, queue, **more):
-        stream = QueueStream(self.options(StreamReadOptions, queue, **more))
-        self.stack.callback(stream.close)
-        return stream
-
-    def read(self, queue, **more):
-        options = self.options(BatchReadOptions, queue, **more)
-        return rows_of(options, batch_tasks(options), task_batches)
-
-    def put(self, queue, numbers, **options):
-        self.queues.publish_many(queue, [b"%d" % each for each in numbers], **options)
-
-    def until_kept(self, queue, count):
-        while self.queues.info(queue).kept != count:
-            time.sleep(0.01)
-
-
-@pytest.fixture(scope="module")
-def hub():
-    with ExitStack() as stack:
-        yield Hub(stack)
 
 
 @pytest.fixture
@@ -117,10 +59,6 @@ def registered(spark):
     pytest.importorskip("pyspark.sql.datasource")
     dep2p.spark.register(spark)
     return spark
-
-
-def rows_of(options, slices, read=record_batches):
-    return [row for each in slices for batch in read(options, each) for row in batch.to_pylist()]
 
 
 def batch_of(options, number=3, has_order=False):
@@ -816,7 +754,9 @@ def test_the_example_of_the_howto_survives_a_wrong_clock_and_logs_late_readings(
     code = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0].replace("checkpoints/", f"{tmp_path}/")
     monkeypatch.setenv("DEP2P_DATA_DIR", str(hub.folder))
     monkeypatch.chdir(tmp_path)
-    HowtoReader("spark", cli).finish()
+    commands = HowtoReader("spark", cli)
+    commands.take("queue land")  # it never ends; test_landing.py runs its like
+    commands.finish()
 
     def averages(readings, **more):
         hub.client.publish("sensors.wrong", {"at": "2126-01-01T00:00:00Z", "celsius": 0})

@@ -14,6 +14,7 @@ from dep2p.cli.commands.queue.backup import register_backup
 from dep2p.cli.commands.queue.consume import consume
 from dep2p.cli.commands.queue.dlq import register_dead_letters
 from dep2p.cli.commands.queue.durables import register_durables
+from dep2p.cli.commands.queue.land import register_land
 from dep2p.cli.commands.queue.limits import register_limits
 from dep2p.cli.commands.queue.next_door import place_text, queues_next_door, way_to
 from dep2p.cli.commands.queue.old_options import with_channel_option, with_channel_removal, with_defer_option
@@ -45,7 +46,7 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import name_or_id
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.quantities import parse_bytes, parse_seconds
-from dep2p.cli.framework.render import byte_count, table
+from dep2p.cli.framework.render import byte_count, duration, table
 from dep2p.cli.framework.usage import group_by_task
 from dep2p.errors import AccessDeniedError
 from dep2p.errors.outside_text import printable
@@ -328,7 +329,12 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
         state = "; ".join(filter(None, (f"{copy.behind:,} messages to fetch", aligned, copy.problem)))
         run.print(printable(f"other copy  {name_or_id(copy.node)}: {state}"))
     for reader in found.readers:
-        run.print(printable(f"job         {reader.name}: {reader.lag:,} messages behind"))
+        state = f"{reader.lag:,} messages behind"
+        if reader.is_stopped:
+            state += f", no progress for {duration(reader.stalled_s)}"
+        if reader.is_overtaken:
+            state = f"messages were removed before it read them; {state}"
+        run.print(printable(f"job         {reader.name}: {state}"))
     _warn_of_missing_partitions(run, found)
     if not found.channels:
         run.say("no channels yet: the first one gets all messages; `dep2p queue consume QUEUE CHANNEL` creates one")
@@ -659,6 +665,7 @@ def register(app: typer.Typer) -> None:
     register_limits(queue)
     register_schedules(queue)
     register_durables(queue)
+    register_land(queue)
     command(
         queue, "peek", examples=[("dep2p queue peek jobs --channel workers", "what the channel has not finished yet")]
     )(peek)

@@ -87,7 +87,7 @@ class QueueInspector:
             limits=queue.pace.limits,
             copies=copies,
             history_fits_s=None if captures is None else captures.history_fits_s(name),
-            readers=reader_lags(queue),
+            readers=reader_lags(queue, self._engine.wall_us()),
         )
 
     async def _numbers(self, namespace: str, name: str) -> "_Numbers":

@@ -23,8 +23,10 @@ async def find_offsets(engine: QueueEngine, queue: Queue, request: FindOffsets) 
         position = max(await LogReader(engine.inspector, queue).before(log, request.start), log.trimmed)
     marks = ReadMarks(queue, log)
     found = marks.range_after(position, request.items_max, request.offset_max, 1 + entropy.randbits(52))
-    if request.reader:
-        marks.note_reader(request.reader, found.after)
+    if request.forget_reader:
+        marks.forget_reader(request.reader)
+    elif request.reader:
+        marks.note_reader(request.reader, found.after, request.reader_timeout_ms, engine.wall_us())
     if request.reader or found.until != position:
         await engine.flush()
     return found

@@ -54,6 +54,10 @@ class FindOffsets(QueueRequest[OffsetRange], frozen=True, kw_only=True, tag="off
     offset_max: Whole | None = None
     reader: Annotated[str, Meta(pattern=READER_NAME)] = ""
     """The name of a job that has finished all before the position. The queue's description then has its lag."""
+    reader_timeout_ms: Whole = 0
+    """For how long that job may be behind without moving on, before it counts as stopped; 0 for five minutes."""
+    forget_reader: bool = False
+    """Whether to remove that job from the description instead."""
 
 
 class MessageColumns(AdminReply, frozen=True, kw_only=True):

@@ -91,16 +91,19 @@ async def read(node, topic="sensors.>", **start):
         return gaps_marked(await all_of(messages, 12))
 
 
-async def columns(node):
+async def columns(node, **more):
     queues, rows = node.queues.of(), []
     found = await queues.ask(FindOffsets(queue="readings", items_max=999))
     after = found.after
     while after < found.until.offset:
-        page = await queues.ask(ReadColumns(queue="readings", after=after, until=found.until))
+        page = await queues.ask(ReadColumns(queue="readings", after=after, until=found.until, **more))
         bounds, after = numbers_in(page.body_bounds), page.after
         numbers = zip(*map(numbers_in, (page.offsets, page.published_us, page.attribute_indexes)), strict=True)
         for at, (offset, at_us, label) in enumerate(numbers):
             rows.append((offset, page.bodies[bounds[at] : bounds[at + 1]], at_us, page.attributes[label]))
+            if page.signed_header_bounds:
+                start, end = numbers_in(page.signed_header_bounds)[at : at + 2]
+                rows[-1] += (page.signed_headers[start:end],)
     return rows
 
 
@@ -182,7 +185,10 @@ async def test_columns_of_blocks_equal_those_of_single_messages(autojump_clock, 
         reads.clear()
         from_blocks = await columns(hub)
         assert len(reads) <= 10
+        with_headers = await columns(hub, signed_headers=True)
         monkeypatch.setattr(BlockHistory, "block_after", lambda *_: None)
+        assert with_headers == await columns(hub, signed_headers=True)
+        assert [body for _, body, _, _, headers in with_headers if not headers] == [b"not captured"]
         assert (from_blocks, 43) == (await columns(hub), len(from_blocks))
 
 

@@ -15,6 +15,7 @@ class MetricInfo(NamedTuple):
 
 _TOPIC: Final = ("realm", "topic")
 _QUEUE: Final = ("realm", "queue")
+_JOB: Final = ("realm", "queue", "reader")  # Prometheus sets the label job itself
 _CHANNEL: Final = ("realm", "queue", "channel")
 _MEMBER: Final = ("realm", "member", "peer")
 _FINDING: Final = ("kind", "cause", "severity")
@@ -77,6 +78,9 @@ CATALOG: Final = {
         "Runs of schedules: `published` or `missed`.", ("realm", "queue", "result")
     ),
     "dep2p_queue_schedule_late_seconds": MetricInfo("How long a run has been overdue.", _QUEUE),
+    "dep2p_queue_job_lag": MetricInfo("Stored messages that a named Spark job has not read.", _JOB),
+    "dep2p_queue_job_stalled_seconds": MetricInfo("How long a job that is behind has made no progress.", _JOB),
+    "dep2p_queue_job_overtaken": MetricInfo("1 if messages were removed before the job read them.", _JOB),
     "dep2p_channel_ready": MetricInfo(
         "Messages that are waiting for a consumer. A distributed queue appears as its shards, on their nodes.", _CHANNEL
     ),

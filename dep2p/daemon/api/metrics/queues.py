@@ -1,8 +1,8 @@
 """Metrics of durable queues. A scrape loads the first 1,000; further ones count when a program has used them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from prometheus_client.core import Metric
 
@@ -10,6 +10,9 @@ from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.metrics.catalog import counter, gauge, histogram
 from dep2p.daemon.api.metrics.channels import channel_metrics
 from dep2p.deprecated.routes import METRICS
+
+if TYPE_CHECKING:
+    from dep2p.queues.broker.engine import QueueEngine
 
 _QUEUES_MAX: Final = 1_000
 """Queues with metrics of their own; further ones are summed up under the name "…"."""
@@ -101,6 +104,7 @@ def queue_metrics(control: Control) -> Iterator[Metric]:
     yield from gauges.values()
     yield from counters.values()
     yield from channel_metrics(engine, names)
+    yield from _jobs(engine, names)
     statistics = engine.statistics()
     yield gauge("dep2p_queues", float(statistics["queues"]))
     for name in ("pending_items", "pending_bytes", "cached_bytes", "bytes_on_disk"):
@@ -113,6 +117,20 @@ def queue_metrics(control: Control) -> Iterator[Metric]:
         if name != "commits":
             events.add_metric([name], count)
     yield events
+
+
+def _jobs(engine: "QueueEngine", realm_names: Mapping[str, str]) -> Iterator[Metric]:
+    """Yield the metrics of the named jobs that read by offset."""
+    from dep2p.protocols.queues.read_marks import reader_lags
+
+    lag, stalled, overtaken = (gauge(f"dep2p_queue_job_{name}") for name in ("lag", "stalled_seconds", "overtaken"))
+    for queue in [each for each in engine.registry.queues.values() if each.is_loaded][:_QUEUES_MAX]:
+        for job in reader_lags(queue, engine.wall_us()):
+            labels = [realm_names.get(queue.namespace, queue.namespace), queue.name, job.name]
+            lag.add_metric(labels, job.lag)
+            stalled.add_metric(labels, job.stalled_s)
+            overtaken.add_metric(labels, float(job.is_overtaken))
+    yield from (lag, stalled, overtaken)
 
 
 def _flows(control: Control) -> Iterator[Metric]:

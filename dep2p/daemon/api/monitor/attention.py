@@ -12,7 +12,7 @@ from dep2p.delivery.types import AWAITS_CAPTURE, OutboxItem
 from dep2p.protocols.queues.hosts import HostedQueue
 
 if TYPE_CHECKING:
-    from dep2p.protocols.queues.admin import CopyInfo
+    from dep2p.protocols.queues.admin import CopyInfo, ReaderLag
     from dep2p.protocols.queues.aging.retention import ShortHistory
 
 _BEHIND_S: Final = 300.0
@@ -46,6 +46,8 @@ class NodeCondition:
     histories: Sequence["ShortHistory"] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
+    jobs: Sequence[tuple[str, "ReaderLag"]] = ()
+    """The Spark jobs, each with the name of its queue."""
     readers: Sequence[OutboxItem] = ()
     """The oldest message that waits for each reader."""
     bridges: Sequence[OutboxMessage] = ()
@@ -165,6 +167,17 @@ def _short_history(history: "ShortHistory") -> Attention:
     return _warn("drops", f"{text}: {history.cut_by} removes older ones", f"Raise the bound or {shorten}.", "queues")
 
 
+def _jobs(node: NodeCondition) -> Iterator[Attention]:
+    retire = "If it has ended for good, run `dep2p queue forget-job`."
+    if names := [f"{job.name} on {queue}" for queue, job in node.jobs if job.is_overtaken]:
+        todo = f"Keep messages longer, and start the job with --accept-loss or failOnDataLoss=false. {retire}"
+        yield _warn("drops", f"Messages were removed before a Spark job read them: {_some(names)}", todo, "queues")
+    stopped = [(queue, job) for queue, job in node.jobs if job.is_stopped and not job.is_overtaken]
+    if names := [f"{job.name} on {queue} ({job.lag:,} behind, {_age(job.stalled_s)})" for queue, job in stopped]:
+        todo = f"Start it. If it runs only at intervals, give it --every or groupTimeoutMs. {retire}"
+        yield _warn("delays", f"A Spark job has stopped: {_some(names)}", todo, "queues")
+
+
 def _messages(node: NodeCondition) -> Iterator[Attention]:
     if names := [queue.name for queue in node.queues if queue.dead]:
         text = f"{_counted(node.figures.dead, 'dead letter', 'dead letters')} in {_some(names)}"
@@ -186,6 +199,7 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         text = f"Other members host queues with the same names as this node's: {_some(names)}"
         yield _warn("queue_twins", text, "Export one of each pair, import it into the other, and delete it.", "queues")
     yield from map(_short_history, node.histories)
+    yield from _jobs(node)
     for name, copy in node.copies:
         how = f"is {_counted(copy.behind, 'message', 'messages')} behind" if copy.behind else "cannot be compared with"
         text = f"The capturing queue {name} {how} its copy on …{copy.node[-4:]}"

@@ -22,6 +22,7 @@ from dep2p.host.interface import Connection
 from dep2p.protocols.messaging.file_transfer import FileOffer, FileReceiver
 
 if TYPE_CHECKING:  # every daemon reads its findings, also one that never loads the queues
+    from dep2p.protocols.queues.admin import ReaderLag
     from dep2p.protocols.queues.channel import Channel
     from dep2p.protocols.queues.queue import Queue
 
@@ -225,6 +226,17 @@ def _kept_queues(control: Control) -> Iterator[tuple[str, "Queue"]]:
     for queue in [] if engine is None else list(engine.registry.queues.values()):
         if queue.namespace in names:
             yield names[queue.namespace], queue
+
+
+def queue_jobs(control: Control) -> Iterator[tuple[str, "ReaderLag"]]:
+    """Yield each named job that reads a queue by offset, with the name of that queue."""
+    if (engine := control.node.queue_store.engine) is None:
+        return
+    from dep2p.protocols.queues.read_marks import reader_lags
+
+    for _realm, queue in _kept_queues(control):
+        if queue.is_loaded:
+            yield from ((queue.name, job) for job in reader_lags(queue, engine.wall_us()))
 
 
 def _state(*, is_paused: bool, is_unattended: bool, consumers: int) -> str:

@@ -1,0 +1,76 @@
+"""Writes the rows of a task as Parquet files with Delta's statistics. It runs on executors, and needs only pyarrow.
+
+Each attempt of a task has new names, and a file counts only once a commit names it.
+"""
+
+import json
+import uuid
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from dep2p.traces.places import Place
+
+WRITTEN_SCHEMA: Final = "name string, date string, size_bytes long, rows long, malformed long, statistics string"
+_BUFFER_BYTES: Final = 64 << 20
+_BOUND_CHARS: Final = 256
+_ALMOST_A_MILLISECOND: Final = timedelta(microseconds=999)
+BOUNDED_COLUMNS: Final = ("publishedAt", "timestamp", "topic", "sender", "clientId", "offset", "error")
+"""The columns that have statistics, by which engines skip files."""
+
+
+class WrittenFile(NamedTuple):
+    """A row of `WRITTEN_SCHEMA`."""
+
+    name: str
+    date: str
+    size_bytes: int
+    rows: int
+    malformed: int
+    statistics: str
+
+
+def write_files(place: Place, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Write the rows by their dates, and yield a `WrittenFile` for each file. Raises ``OSError``."""
+    for rows in _buffered(batches):
+        for date in pc.unique(rows["date"]):
+            of_date = rows.filter(pc.equal(rows["date"], date)).drop_columns("date")
+            yield pa.RecordBatch.from_pylist([_write(place, str(date), of_date)._asdict()])
+
+
+def _buffered(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
+    waiting: list[pa.RecordBatch] = []
+    size_bytes = 0
+    for batch in batches:
+        waiting.append(batch)
+        size_bytes += batch.nbytes
+        if size_bytes >= _BUFFER_BYTES:
+            yield pa.Table.from_batches(waiting)
+            waiting, size_bytes = [], 0
+    if waiting:
+        yield pa.Table.from_batches(waiting)
+
+
+def _write(place: Place, date: str, rows: pa.Table) -> WrittenFile:
+    name, buffer = f"date={date}/part-{uuid.uuid4()}.zstd.parquet", pa.BufferOutputStream()
+    pq.write_table(rows, buffer, compression="zstd", store_schema=False)
+    data = buffer.getvalue().to_pybytes()
+    place.write(name, data)
+    return WrittenFile(name, date, len(data), len(rows), len(rows) - rows["error"].null_count, _statistics(rows))
+
+
+def _statistics(rows: pa.Table) -> str:
+    lowest: dict[str, object] = {}
+    highest: dict[str, object] = {}
+    for name in BOUNDED_COLUMNS:
+        low, high = pc.min_max(rows[name]).as_py().values()
+        if isinstance(low, datetime):  # Delta's bounds have milliseconds
+            low, high = (each.isoformat(timespec="milliseconds") for each in (low, high + _ALMOST_A_MILLISECOND))
+        if low is not None and max(len(str(low)), len(str(high))) <= _BOUND_CHARS:
+            lowest[name], highest[name] = low, high
+    nulls = {name: rows[name].null_count for name in BOUNDED_COLUMNS}
+    return json.dumps({"numRecords": len(rows), "minValues": lowest, "maxValues": highest, "nullCount": nulls})

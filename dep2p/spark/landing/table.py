@@ -1,0 +1,168 @@
+"""The log of a Delta table of readings. It is written with the package deltalake, so Spark needs no jar.
+
+Invariant: the table has got exactly the messages before the position that its log names. The name is the version of
+an application transaction, which outlasts checkpoints, the expiry of the log and whatever other programs do to the
+rows. That version is one number, so the position itself is a file, written before its commit like the data files.
+"""
+
+import logging
+import secrets
+import time
+from collections import Counter
+from collections.abc import Collection, Generator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from deltalake import CommitProperties, DeltaTable, Schema, Transaction
+from deltalake.exceptions import CommitFailedError, DeltaError
+from deltalake.transaction import AddAction, RemoveAction
+
+from dep2p.errors import ConfigError
+from dep2p.spark.landing.files import BOUNDED_COLUMNS, WrittenFile
+from dep2p.traces.places import Place, delta_options, open_place
+
+_logger = logging.getLogger("dep2p.spark")
+
+_APP_ID: Final = "dep2p queue land"
+_LOG: Final = "_delta_log"
+_POSITIONS: Final = "_dep2p"
+"""VACUUM leaves a folder alone whose name begins with an underscore."""
+_PROPERTIES: Final = {
+    "delta.deletedFileRetentionDuration": "interval 1 days",
+    "delta.logRetentionDuration": "interval 7 days",
+    "delta.dataSkippingStatsColumns": ",".join(BOUNDED_COLUMNS),
+}
+_COMMIT_ATTEMPTS: Final = 10
+_TARGET_BYTES: Final = 32 << 20
+_SMALL_BYTES: Final = _TARGET_BYTES // 4
+_SMALL_FILES_MAX: Final = 32
+_VACUUM_EVERY_S: Final = 3_600.0
+
+
+class ReadingsTable:
+    """One run's view of a table. Its methods raise ConfigError and ``OSError``."""
+
+    def __init__(self, url: str) -> None:
+        self.place: Place = open_place(url)
+        self.position: str | None = None
+        """The offset of the source after the last batch, in JSON."""
+        self._options = delta_options(str(self.place))
+        self._table: DeltaTable | None = None
+        self._transaction: int | None = None
+        self._vacuum_s = 0.0
+        with self._explained():
+            if any(name.endswith(".json") for name in self.place.sizes(_LOG)):
+                self._table = DeltaTable(str(self.place), storage_options=self._options)
+                self._transaction = self._table.transaction_version(_APP_ID)
+                self.position = self._read_position(self._table)
+            elif any(not name.startswith(_LOG) for name in self.place.sizes()):
+                raise ConfigError(f"{self.place} holds other files: give the table a place of its own")
+
+    def _read_position(self, table: DeltaTable) -> str | None:
+        if self._transaction is None:
+            if table.file_uris():
+                raise ConfigError(f"the table {self.place} has the rows of another program: give another place")
+            return None
+        try:
+            return self.place.read(_position_file(self._transaction)).decode()
+        except FileNotFoundError:
+            raise ConfigError(
+                f"the table {self.place} lacks {_position_file(self._transaction)}, which says where its job stopped: "
+                "copy that file from the original or a backup, or start a new table"
+            ) from None
+
+    def prepare(self, spark_schema: str) -> None:
+        """Create the table, or check that it has the columns of a schema in Spark's JSON."""
+        try:
+            schema = Schema.from_json(spark_schema)
+        except ValueError as error:
+            raise ConfigError(f"the schema has a type that Delta lacks ({error}): use string in its place") from None
+        with self._explained():
+            self._table = self._table or DeltaTable.create(
+                str(self.place), schema, partition_by="date", configuration=_PROPERTIES, storage_options=self._options
+            )
+        present = {each.name: each.type for each in self._table.schema().fields}
+        for field in schema.fields:
+            if field.name not in present or present[field.name].to_json() != field.type.to_json():
+                raise ConfigError(
+                    f"the column {field.name} of the table {self.place} is {present.get(field.name, 'missing')}: give "
+                    "the schema with which the table was created, or start a new table"
+                )
+
+    def append(self, files: Sequence[WrittenFile], position: str) -> int:
+        """Commit files with the position after them, and return the table's version."""
+        assert self._table is not None
+        # Two jobs that start from the same position must not write the same file.
+        transaction = (self._transaction or 0) + 1 + secrets.randbits(32)
+        now_ms = time.time_ns() // 1_000_000
+        with self._explained():
+            self._require_visible(files)
+            self.place.write(_position_file(transaction), position.encode())
+            self._commit(
+                [
+                    AddAction(each.name, each.size_bytes, {"date": each.date}, now_ms, True, each.statistics)
+                    for each in files
+                ],
+                transaction,
+            )
+            if self._transaction is not None:
+                self.place.remove(_position_file(self._transaction))
+            self._transaction, self.position = transaction, position
+            self._table.update_incremental()
+        return int(self._table.version())
+
+    def _require_visible(self, files: Sequence[WrittenFile]) -> None:
+        present = {name for date in {each.date for each in files} for name in self.place.sizes(f"date={date}")}
+        if any(each.name not in present for each in files):
+            raise ConfigError(
+                f"the driver does not find the files that the executors wrote to {self.place}: put the table on a "
+                "file system that all machines share, or in a bucket"
+            )
+
+    def _commit(self, actions: list[AddAction | RemoveAction], transaction: int) -> None:
+        """Each attempt claims the version after the one that it has checked, so only one job can commit a position."""
+        table = self._table
+        assert table is not None
+        properties = CommitProperties(max_commit_retries=0, app_transactions=[Transaction(_APP_ID, transaction)])
+        for attempts_left in reversed(range(_COMMIT_ATTEMPTS)):
+            table.update_incremental()
+            if table.transaction_version(_APP_ID) != self._transaction:
+                raise ConfigError(f"another job is writing to the table {self.place}: run one job for each table")
+            try:
+                table.create_write_transaction(
+                    actions, "append", table.schema(), ["date"], commit_properties=properties
+                )
+                return
+            except CommitFailedError:
+                if not attempts_left:
+                    raise
+
+    def tidy(self, growing: Collection[str]) -> None:
+        """Merge small files, and delete replaced ones. The ``growing`` dates wait until they have many files."""
+        assert self._table is not None
+        with self._explained():
+            listed = self._table.get_add_actions(flatten=True)
+            if not listed.num_rows:
+                return
+            dates, sizes = (listed.column(name).to_pylist() for name in ("partition.date", "size_bytes"))
+            small = Counter(str(date) for date, size in zip(dates, sizes, strict=True) if size < _SMALL_BYTES)
+            due = [date for date, count in small.items() if count > (_SMALL_FILES_MAX if date in growing else 2)]
+            try:
+                if due:
+                    self._table.optimize.compact([("date", "in", due)], _TARGET_BYTES, max_concurrent_tasks=1)
+                if time.monotonic() >= self._vacuum_s:
+                    self._table.vacuum(dry_run=False, full=True)
+                    self._vacuum_s = time.monotonic() + _VACUUM_EVERY_S
+            except CommitFailedError:
+                _logger.warning("another program has changed the table, so its files are merged after the next batch")
+
+    @contextmanager
+    def _explained(self) -> Generator[None]:
+        try:
+            yield
+        except DeltaError as error:
+            raise OSError(str(error)) from None
+
+
+def _position_file(transaction: int) -> str:
+    return f"{_POSITIONS}/position-{transaction}.json"

@@ -1,0 +1,214 @@
+"""Readings keep their time, land in a Delta table once, and a job that stops is noticed."""
+
+import json
+import socket
+import struct
+import time
+from datetime import UTC, datetime, timedelta
+from importlib.util import find_spec
+
+import polars
+import pyarrow as pa
+import pytest
+from deltalake import DeltaTable, Schema
+
+from dep2p.errors import ConfigError
+from dep2p.protocols.queues.job_positions import decode_jobs
+from dep2p.spark.landing import table as table_module
+from dep2p.spark.landing.files import WrittenFile, write_files
+from dep2p.spark.landing.rows import table_rows
+from dep2p.spark.landing.table import ReadingsTable
+from dep2p.spark.stream import INITIAL_OFFSET
+from tests.cli.conftest import cli, home
+from tests.object_store import bucket, s3_endpoint
+from tests.spark.queue_hub import hub
+
+__all__ = ["bucket", "cli", "home", "hub", "s3_endpoint"]
+
+pytestmark = pytest.mark.real
+needs_limits = pytest.mark.skipif(not find_spec("pyspark.sql.streaming.datasource"), reason="needs Spark 4.2")
+NOON = datetime(2026, 1, 31, 12, 0, 0, 500, UTC)
+
+
+def batch_of(*offsets, day=0):
+    at = NOON + timedelta(days=day)
+    labels = dict.fromkeys(("topic", "sender", "clientId", "error"), "a")
+    row = {"publishedAt": at, "timestamp": at, "date": at.date(), **labels}
+    return pa.RecordBatch.from_pylist([row | {"offset": each} for each in offsets])
+
+
+def opened(place):
+    table = ReadingsTable(str(place))
+    table.prepare(Schema.from_arrow(batch_of(0).schema).to_json())
+    return table
+
+
+def written(table, *offsets, day=0):
+    return [WrittenFile(**each.to_pylist()[0]) for each in write_files(table.place, [batch_of(*offsets, day=day)])]
+
+
+def append(table, *offsets, day=0):
+    table.append(written(table, *offsets, day=day), f"after {offsets[-1]}")
+
+
+def offsets_in(place):
+    return sorted(polars.read_delta(str(place))["offset"])
+
+
+def test_the_position_outlasts_a_crash_a_delete_a_vacuum_and_the_log(tmp_path):
+    append(table := opened(tmp_path), 1, 2)
+    written(table, 3)  # the job dies before its commit
+    user = DeltaTable(tmp_path)
+    user.delete('"offset" = 2')
+    user.alter.set_table_properties({"delta.logRetentionDuration": "interval 0 seconds"})
+    user.vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
+    user.create_checkpoint()
+    user.cleanup_metadata()
+    assert not (tmp_path / f"_delta_log/{1:020}.json").exists()
+    table = opened(tmp_path)
+    assert table.position == "after 2"
+    append(table, 3)
+    assert offsets_in(tmp_path) == [1, 3]
+    (position,) = tmp_path.glob("_dep2p/*")
+    position.unlink()
+    with pytest.raises(ConfigError, match="where its job stopped"):
+        opened(tmp_path)
+
+
+def just_before_the_commit(monkeypatch, action):
+    def commit(*arguments, **keywords):
+        monkeypatch.undo()
+        action()
+        DeltaTable.create_write_transaction(*arguments, **keywords)
+
+    monkeypatch.setattr(DeltaTable, "create_write_transaction", commit)
+
+
+def test_a_commit_yields_to_a_second_job_but_follows_a_delete(tmp_path, monkeypatch):
+    first, second = opened(tmp_path), opened(tmp_path)
+    just_before_the_commit(monkeypatch, lambda: append(second, 1, 2))
+    with pytest.raises(ConfigError, match="another job"):
+        append(first, 1)
+    just_before_the_commit(monkeypatch, lambda: DeltaTable(tmp_path).delete('"offset" = 1'))
+    append(second, 3)
+    assert (offsets_in(tmp_path), opened(tmp_path).position) == ([2, 3], "after 3")
+
+
+def test_merging_keeps_a_concurrent_delete_and_statistics_hide_no_row(tmp_path, monkeypatch):
+    monkeypatch.setattr(table_module, "_SMALL_FILES_MAX", 4)
+    table = opened(tmp_path)
+    for offset in range(8):
+        append(table, offset, day=offset // 4)
+    exact = polars.col("publishedAt") == NOON
+    assert len(polars.scan_delta(str(tmp_path)).filter(exact).collect()) == 4
+    assert pa.table(DeltaTable(tmp_path).get_add_actions(flatten=True))["max.publishedAt"].null_count == 0
+    DeltaTable(tmp_path).delete('"offset" = 0')
+    table.tidy({"2026-02-01"})
+    append(table, 8, day=1)
+    table.tidy({"2026-02-01"})
+    assert (offsets_in(tmp_path), len(DeltaTable(tmp_path).file_uris())) == ([*range(1, 9)], 2)
+
+
+def test_a_foreign_place_and_unshared_files_are_refused(tmp_path):
+    table = opened(tmp_path / "driver")
+    with pytest.raises(ConfigError, match="all machines share"):
+        table.append(written(opened(tmp_path / "executor"), 1), "after 1")
+    with pytest.raises(ConfigError, match="other files"):
+        opened(tmp_path)
+    polars.from_arrow(batch_of(1)).write_delta(tmp_path / "foreign")
+    with pytest.raises(ConfigError, match="another program"):
+        opened(tmp_path / "foreign")
+
+
+def test_a_table_lives_in_a_bucket(bucket):
+    first, second = opened(bucket), opened(bucket)
+    for offset in range(3):
+        append(first, offset)
+    first.tidy(())
+    with pytest.raises(ConfigError, match="another job"):
+        append(second, 0)
+    assert opened(bucket).position == "after 2"
+
+
+def test_a_row_has_the_signed_time_and_the_client(hub):
+    hub.queues.create("origins", {"capture": "o"})
+    started = datetime.now(UTC)
+    with socket.create_connection(("127.0.0.1", hub.mqtt_port)) as device:
+        device.sendall(b"\x10\x0f\0\4MQTT\4\2\0\0\0\3bed" + b"\x32\x06\0\1o\0\1x")  # CONNECT, PUBLISH with QoS 1
+        hub.until_kept("origins", 1)
+    hub.put("origins", [1])
+    captured, put = hub.read("origins", includeOrigin=True)
+    assert captured["clientId"] == "bed" and started < captured["publishedAt"] < captured["timestamp"]
+    assert (put["clientId"], put["publishedAt"]) == (None, put["timestamp"])
+    assert "publishedAt" not in hub.read("origins")[0]
+
+
+def test_a_job_shows_as_stopped_and_then_as_overtaken_until_it_is_forgotten(hub, cli, monkeypatch):
+    def until_check(text, is_shown=True):
+        while (text in cli("check", "--json").out) != is_shown:
+            time.sleep(0.1)
+
+    monkeypatch.setenv("DEP2P_DATA_DIR", str(hub.folder))
+    hub.queues.create("watched", {"capture": "watched"})
+    start = hub.stream("watched", groupId="lake", groupTimeoutMs=1).next_offset(INITIAL_OFFSET, None)
+    assert not hub.queues.info("watched").readers[0].is_stopped
+    hub.put("watched", [1, 2])
+    until_check("has stopped: lake on watched (2 behind")
+    stalled_s = hub.queues.info("watched").readers[0].stalled_s
+    hub.stream("watched", groupId="lake").next_offset(start, None)
+    assert hub.queues.info("watched").readers[0].stalled_s > stalled_s, "a restart is no progress"
+    hub.queues.empty_all("watched")
+    hub.restart()
+    until_check("removed before a Spark job read them: lake on watched")
+    assert "removed before it read them" in cli("queue", "info", "watched", "--realm", "team").out
+    assert 'dep2p_queue_job_overtaken{queue="watched",reader="lake",realm="team"} 1' in hub.client.admin.metrics()
+    assert "it has lake" in cli("queue", "forget-job", "watched", "pond", "--realm", "team").err
+    assert cli("queue", "forget-job", "watched", "lake", "--realm", "team").code == 0
+    until_check("lake on watched", False)
+
+
+def test_the_jobs_that_release_0_5_has_stored_are_read():
+    note = struct.pack(">65pQ", b"lake", 7) + struct.pack(">65pQ", b"x" * 64, 9)
+    assert {name: job.offset for name, job in decode_jobs(note).items()} == {"lake": 7, "x" * 64: 9}
+
+
+@needs_limits
+@pytest.mark.parametrize(("schema", "body", "reading"), [("double", " 21.5", 21.5), ("array<int>", "[1]", [1])])
+def test_a_bare_value_is_parsed_or_kept_with_its_reason(spark, schema, body, reading):
+    messages = spark.sql(f"SELECT binary(col1) AS value, now() AS publishedAt FROM VALUES ('{body}'), ('warm')")
+    rows = table_rows(messages, schema).select("reading", "error").collect()
+    assert list(map(tuple, rows)) == [(reading, None), (None, f"the body is not of the type {schema}")]
+
+
+@needs_limits
+@pytest.mark.long
+def test_the_command_resumes_from_its_table_and_keeps_malformed_rows(hub, spark, cli, tmp_path, monkeypatch):
+    def land(*flags, schema="celsius double"):
+        return cli("queue", "land", "landed", lake, "--realm", "team", "--once", "--schema", schema, *flags)
+
+    monkeypatch.setenv("DEP2P_DATA_DIR", str(hub.folder))
+    lake = str(tmp_path / "the lake ü")
+    errors = {
+        b'{"celsius": 21.5, "more": 1}': None,
+        b'{"celsius": "warm"}': "the field celsius is not of the type double",
+        b'{"celsius": "\xff"}': "the body is not UTF-8",
+        **dict.fromkeys(
+            (b"", b"21.5", b"null", b'{"celsius": 2', b'[{"celsius": 2}]'), "the body is not a JSON object"
+        ),
+    }
+    hub.queues.create("landed", {"capture": "landed"})
+    hub.queues.publish_many("landed", list(errors))
+    done = land("--json")
+    assert done.code == 0, done.err
+    assert dict(polars.read_delta(lake).select("value", "error").rows()) == errors
+    assert [(each["rows"], each["malformed"]) for each in done.lines] == [(8, 7)]
+    DeltaTable(lake).delete("error IS NOT NULL")
+    hub.put("landed", [0])
+    hub.queues.empty_all("landed")
+    hub.queues.publish("landed", json.dumps({"celsius": 23}))
+    assert "--accept-loss" in land().err
+    assert land("--accept-loss").code == land().code == 0
+    assert sorted(polars.read_delta(lake)["reading"].struct["celsius"]) == [21.5, 23]
+    assert [(each.lag, each.is_overtaken) for each in hub.queues.info("landed").readers] == [(0, False)]
+    assert "the column reading" in land(schema="double").err
+    assert "no type of Spark" in land(schema="celsius dubble").err
