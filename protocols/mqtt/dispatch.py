@@ -76,10 +76,8 @@ class MqttDispatch:
         self.table: RoutingTable = RoutingTable(
             patterns, lambda peer, name: realm.allows(peer, RightKind.SUBSCRIBE, name)
         )
-        self.on_retained: Callable[[TopicRoute, MqttMessage, MqttSession | None], None] = (
-            lambda _route, _message, _author: None
-        )
-        """Called with each retained message, and the local session that has sent it."""
+        self.on_retained: Callable[[str], None] = lambda _name: None
+        """Called with the topic of each retained message that starts at this site."""
         self.on_room_changed: Callable[[], None] = lambda: None
         """Called when `SharedGroup.is_full` changes."""
         self.local_values: LocalValues = LocalValues(space)
@@ -108,6 +106,8 @@ class MqttDispatch:
         self.to_sessions(whole, message, author, now)
         if message.retain and self.table.is_confined(route.name):
             self.local_values.put(route.name, message)
+        elif message.retain:
+            self.on_retained(route.name)
         updated = self.updated_sites(route) if route.sites and (message.qos or message.will_id) else ()
         for site in updated:
             site.deliver(BacklogEntry(message, message.qos))
@@ -132,8 +132,6 @@ class MqttDispatch:
 
     def to_sessions(self, route: TopicRoute, message: MqttMessage, author: MqttSession | None, now: float) -> None:
         """Deliver to the local subscriptions that are not shared."""
-        if message.retain:
-            self.on_retained(route, message, author)
         is_shared = len(route.targets) > 1 and message.qos and len(message.payload) >= SHARED_BYTES_MIN
         shared = SharedPayload(len(message.payload)) if is_shared else None
         for each in route.targets:

@@ -17,6 +17,7 @@ from dep2p.protocols.mqtt.job_copies import JobCopy, JobState
 from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import malformed
+from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteRecord, SiteUpdate
 from dep2p.protocols.mqtt.topics import parse_filter
@@ -56,8 +57,8 @@ class Federation:
         self.restored_cursors: dict[str, tuple[bytes, int]] = {}
         self.cursors: dict[str, tuple[bytes, int]] = {}
         """The epoch and the number of the last message of a client that each lane has brought."""
-        self.on_released: Callable[[PeerId, MqttMessage], None] = lambda _peer, _will: None
-        """Called with a lost site, and each of its wills that the local clients have got."""
+        self.on_retained: Callable[[TopicRoute, MqttMessage, PeerId], None] = lambda _route, _message, _site: None
+        """Called with each retained will or message from a site's updates, once the local clients have got it."""
         dispatch.on_room_changed = self._room_changed
 
     def site(self, peer: PeerId) -> MqttSite:
@@ -350,7 +351,7 @@ class Federation:
         elif message.expires_at_s is not None and message.expires_at_s < now:
             self._space.counts["messages_expired"] += 1
         elif not entry.share:
-            self._dispatch.to_sessions(route, message, None, now)
+            self._to_sessions(site, route, message, now)
         elif message.job_id and not message.will_id and self._dispatch.copies.is_kept_here(message.job_id):
             return  # a will is exempt, because its id recurs
         elif (group := self._table.groups.get(entry.share)) is not None and group in route.groups:
@@ -366,6 +367,11 @@ class Federation:
             self._dispatch.jobs.add(entry.share, message)
         else:
             self._space.lose("messages_dropped_session_expired", qos=message.qos)
+
+    def _to_sessions(self, site: MqttSite, route: TopicRoute, message: MqttMessage, now: float) -> None:
+        self._dispatch.to_sessions(route, message, None, now)
+        if message.retain:
+            self.on_retained(route, message, site.peer)
 
     # Outages
 
@@ -398,10 +404,9 @@ class Federation:
             message = will_message(will, now)
             route = self._table.route(message.topic)
             self._space.counts["wills_published_for_sites"] += 1
-            self._dispatch.to_sessions(route, message, None, now)
+            self._to_sessions(site, route, message, now)
             holders = self.holders_of(message)
             self._dispatch.to_own_groups(route, message, b"%d" % message.will_id, now, False, holders.__contains__)
-            self.on_released(site.peer, message)
             able = (peer for peer in peers if self._may_publish_will(peer, route.name))
             if next(able, None) != self._realm.own:
                 continue

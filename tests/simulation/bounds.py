@@ -36,12 +36,9 @@ PACING = {
 """Batches, pages, caches and intervals. They should decide only how fast messages travel."""
 DECIDING = {
     "daemon.mqtt.client_order": ("_IN_GOSSIP_S", "_WAIT_S", "_OVERTAKEN_MAX"),
-    "daemon.mqtt.headers": ("_TAGGED_SITES_MAX",),
     "daemon.mqtt.interest_wait": ("_TIMEOUT_S",),
     "daemon.mqtt.lane_reader": ("_STUCK_S", "_RECENT_MAX"),
-    "daemon.mqtt.late_values": ("_WAIT_S", "_LAG_S", "_LIVE_MAX", "_TOPICS_MAX"),
     "daemon.mqtt.links": ("_SILENT_S", "_WITHDRAWN_S"),
-    "daemon.mqtt.winning_values": ("_QUIET_S", "_VALUE_LAG_S", "_TOPICS_MAX"),
     "delivery.gaps": ("_TOPICS_MAX",),
     "delivery.programs": ("_REMEMBERED_MAX", "_ENDED_MAX"),
     "delivery.previous_release.inferred_readers": ("_PAUSE_S",),
@@ -53,11 +50,13 @@ DECIDING = {
     "protocols.mqtt.failover": ("_NEWS_S", "_PLACES_MAX", "_LEFT_NAMES_MAX"),
     "protocols.mqtt.job_copies": ("_PAST_MAX", "_KEPT_HERE_MAX", "_REFUSED_MAX"),
     "protocols.mqtt.site": ("_RELEASED_MAX",),
+    "protocols.mqtt.value_door": ("_REMEMBERED_MAX",),
     "protocols.mqtt.waiting_jobs": ("_RETURN_S",),
     "pubsub.capture.chain": ("_TOPICS_MAX", "_STORED_MAX"),
     "pubsub.capture.reader": ("_OVERLAP_S", "_CROSSED_S", "_OTHER_LANE_S"),
     "pubsub.logged": ("MARKS_MAX",),
     "pubsub.retained.reading": ("_SETTLE_S",),
+    "pubsub.retained.site_tags": ("_TAGGED_SITES_MAX",),
     "pubsub.topic_groups": ("_WITHDRAWAL_S", "_SILENT_DEATH_S", "CONNECTED_READERS_MAX"),
 }
 """What a node remembers, and how long it waits before it concludes. They can decide a loss, a repeat or an order."""

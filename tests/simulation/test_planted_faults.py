@@ -31,9 +31,9 @@ async def acknowledged(_real, _receipt):
     return DeliveryState.ACKNOWLEDGED
 
 
-def only_own_values(real, copy, value, source, *live):
+def only_own_values(real, copy, value, source, message, **how):
     if source == copy._keepers.own:
-        real(copy, value, source, *live)
+        real(copy, value, source, message, **how)
 
 
 def same_first_number(real, *arguments, **options):

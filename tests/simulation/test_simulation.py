@@ -10,6 +10,7 @@ import trio
 
 from bench.network.lab import why_not
 from dep2p.daemon.mqtt.lane_reader import LaneReader
+from dep2p.daemon.mqtt.site_values import SiteValues
 from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.log import MessageLog
 from dep2p.errors import StreamClosedError
@@ -280,10 +281,18 @@ def test_a_session_gets_the_value_that_was_set_while_its_daemon_stopped_once(exp
 
 @pytest.mark.parametrize("fault", ["stop", "kill"])
 def test_a_session_gets_a_missed_value_although_its_site_restarts_after_fetching_it(fault, monkeypatch):
-    monkeypatch.setattr("dep2p.daemon.mqtt.late_values._WAIT_S", 20)
+    def start_closed_once(self, start=SiteValues.start):
+        start(self)
+        if self._values.current(">") and not closed:
+            closed.append(self)
+            self.close()
+
+    closed = []
+    monkeypatch.setattr(SiteValues, "start", start_closed_once)
     steps = Step(0, "send", 0, "s"), Step(5, "stop", 1, "", 20), Step(7, "send", 0, "s"), Step(40, fault, 1, "", 1)
     history = history_of(Actor("s", "retain", 0, "value"), [Actor("r", "mqtt-watcher", 1, "value")], *steps)
     assert values_seen(history) == [1, 2]
+    assert closed[0]._for_next_broker
 
 
 @pytest.mark.parametrize(("author", "site"), [(1, 0), (1, 2), (0, 0)])
@@ -306,8 +315,7 @@ def test_a_value_does_not_overtake_the_messages_that_wait_in_its_authors_log(sit
     assert values_seen(history_of(sender, [reader], *steps, **LEAVES)) == [1, 2]
 
 
-def test_the_value_that_won_comes_last_although_the_site_stops(monkeypatch):
-    monkeypatch.setattr("dep2p.daemon.mqtt.winning_values._QUIET_S", 25)
+def test_the_value_that_won_comes_last_although_the_site_stops():
     senders = Actor("loser", "mqtt-retain", 0, "value"), Actor("winner", "mqtt-retain", 1, "value")
     steps = Step(0, "partition", 1, "", 3), Step(1, "send", 0, "loser"), Step(2, "send", 1, "winner")
     readers = (Actor("r", "mqtt-watcher", 1, "value"),)

@@ -5,18 +5,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
-from zlib import crc32
 
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
-from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.mqtt.bridge import ORIGIN_PREFIX
 from dep2p.protocols.mqtt.fields import PROPERTIES_BYTES_MAX, Property, encode_property, prefixed, read_properties
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.topics import mqtt_name, native_name
+from dep2p.pubsub.retained.site_tags import tag_of
 from dep2p.types import PeerId
 
-_TAGGED_SITES_MAX: Final = 64
+FOLLOWER_TTL_S: Final = 60.0
+"""How long a message of QoS 0 may wait in the log behind others."""
 _NAMED: Final = {
     "content-type": Property.CONTENT_TYPE,
     "response-topic": Property.RESPONSE_TOPIC,
@@ -35,7 +35,7 @@ def native_headers(
     """Return the signed headers of a client's message."""
     expiry_ms = round((expiry_s_of(message, now) or 0) * 1_000)
     return _native_headers(
-        message.qos, message.properties, client, expiry_ms, message.will_id, (sites, b"".join(map(_tag, updated)))
+        message.qos, message.properties, client, expiry_ms, message.will_id, (sites, b"".join(map(tag_of, updated)))
     )
 
 
@@ -63,46 +63,14 @@ def _native_headers(
     return message_headers(None, own)
 
 
-def _tag(peer: PeerId) -> bytes:
-    return crc32(peer.encode()).to_bytes(4)
-
-
-def site_tags(author: PeerId, sites: list[PeerId]) -> bytes:
-    """Return the header that says which sites get a message through their links; nothing if they are too many."""
-    return b"".join(map(_tag, [author, *sites])) if len(sites) <= _TAGGED_SITES_MAX else b""
-
-
-def leaves_out(headers: MessageHeaders, author: PeerId | None, site: PeerId) -> bool:
-    """Whether the author says that its link will never bring this message to a site."""
-    tags = headers.own.get(OwnHeader.MQTT_SITES)
-    return author is not None and isinstance(tags, bytes) and tags.startswith(_tag(author)) and _tag(site) not in tags
-
-
-def takes_value_from_record(message: RpcMessage, site: PeerId) -> bool:
-    """Whether a site stores a retained message when the log brings it, so that no keeper need send it too."""
-    tags = message.headers.own.get(OwnHeader.MQTT_SITES)
-    return isinstance(tags, bytes) and _tag(site) in tags and not is_in_update(message.headers, site)
-
-
-def is_in_update(headers: MessageHeaders, site: PeerId) -> bool:
-    """Whether a site's clients get this message in an update, so that they must not get it from the log too."""
-    tags = headers.own.get(OwnHeader.MQTT_UPDATED)
-    return isinstance(tags, bytes) and _tag(site) in tags
-
-
 def in_place_of(headers: MessageHeaders, site: PeerId) -> MessageHeaders:
     """Return the headers of a will that is published for a lost site."""
-    return message_headers(headers, {**headers.own, OwnHeader.MQTT_LOST_SITE: _tag(site)})
-
-
-def is_in_place_of(headers: MessageHeaders, site: PeerId) -> bool:
-    """Whether another site has published this will, because it had lost ``site``."""
-    return headers.own.get(OwnHeader.MQTT_LOST_SITE) == _tag(site)
+    return message_headers(headers, {**headers.own, OwnHeader.MQTT_LOST_SITE: tag_of(site)})
 
 
 def with_predecessors(headers: MessageHeaders, seqnos: Mapping[PeerId, int]) -> MessageHeaders:
     """Return the headers of a message that follows these messages in gossip, if they have room to say so."""
-    packed = b"".join(_tag(site) + seqno.to_bytes(8) for site, seqno in seqnos.items())
+    packed = b"".join(tag_of(site) + seqno.to_bytes(8) for site, seqno in seqnos.items())
     with suppress(ValueError):
         return message_headers(headers, {**headers.own, OwnHeader.MQTT_AFTER: packed}, bytes_max=PROPERTIES_BYTES_MAX)
     return headers
@@ -111,7 +79,7 @@ def with_predecessors(headers: MessageHeaders, seqnos: Mapping[PeerId, int]) -> 
 def predecessor_of(headers: MessageHeaders, site: PeerId) -> int:
     """Return the seqno of the message in gossip that a site must deliver first, or 0."""
     packed = headers.own.get(OwnHeader.MQTT_AFTER)
-    return int.from_bytes(packed.partition(_tag(site))[2][:8]) if isinstance(packed, bytes) else 0
+    return int.from_bytes(packed.partition(tag_of(site))[2][:8]) if isinstance(packed, bytes) else 0
 
 
 def will_id_of(headers: MessageHeaders) -> int:

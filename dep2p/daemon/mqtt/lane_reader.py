@@ -13,16 +13,13 @@ from dep2p.base.topic_patterns import matches
 from dep2p.daemon.mqtt.client_order import GossipWait
 from dep2p.daemon.mqtt.headers import (
     comes_by_link,
-    is_in_place_of,
-    is_in_update,
-    leaves_out,
     mqtt_message,
     predecessor_of,
     will_id_of,
 )
+from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
-from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.delivery.arrival import Arrival
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.receiver import ReceiveWindow
@@ -34,7 +31,7 @@ from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.seal_mark import is_sealed
-from dep2p.pubsub.capture.last_values import stamp_of
+from dep2p.pubsub.retained.site_tags import is_in_place_of, is_in_update, leaves_out
 
 _ROOM_POLL_S: Final = 0.02
 _STUCK_S: Final = 10.0
@@ -79,10 +76,10 @@ class LaneReader:
         store: BrokerStore,
         traced: TracedClients,
         is_followed: Callable[[str], object],
-        winners: WinningValues,
+        values: SiteValues,
         clock: Callable[[], float],
     ) -> None:
-        self._winners = winners
+        self._values = values
         self.gossip: GossipWait = GossipWait()
         self._dispatch = broker.dispatch
         self._federation = broker.federation
@@ -124,7 +121,11 @@ class LaneReader:
 
     async def take(self, arrivals: Sequence[Arrival]) -> None:
         """See `BrokerReader`."""
-        await self._winners.store(arrivals)
+        await self._values.store(arrivals)
+        await self._take_in_order(arrivals)
+        self._values.door.settle(self._clock())
+
+    async def _take_in_order(self, arrivals: Sequence[Arrival]) -> None:
         now, came_at_s = self._clock(), trio.current_time()
         expected = self._dispatch.jobs.expected(now)
         for arrival in arrivals:
@@ -143,6 +144,7 @@ class LaneReader:
             if self._comes_otherwise(arrival):
                 continue
             if arrival.is_from_client and (seqno := predecessor_of(native.headers, self._own)):
+                self._values.door.settle(now)
                 await self.gossip.wait(arrival.author, seqno, native.headers, came_at_s - arrival.age_s)
             message = mqtt_message(native.topic, arrival.payload or b"", native.headers, now - arrival.age_s)
             message.is_sealed = is_sealed(native.data)
@@ -151,6 +153,7 @@ class LaneReader:
             except MqttError:  # this node allows longer names than MQTT clients can use
                 continue
             while message.qos and (full := self._full_session(route, message)) is not None and not self._is_closed:
+                self._values.door.settle(now)
                 await self._wait_for_progress(full)
                 route, now = self._dispatch.table.route(message.topic), self._clock()
             if self._is_closed:
@@ -238,9 +241,11 @@ class LaneReader:
         self._traced.passing_on(arrival.message.id)
         counts = self._dispatch.space.counts
         dropped = counts["messages_dropped_backlog_full"]
-        self._dispatch.to_sessions(route, message, None, now)
         if message.retain:
-            self._winners.note(route, message, arrival.author, stamp_of(arrival.message.headers))
+            seqno = int.from_bytes(arrival.message.seqno)
+            self._values.take_message(route, stamped(message, arrival.author, seqno, arrival.message.headers), now)
+        else:
+            self._dispatch.to_sessions(route, message, None, now)
         if not arrival.is_from_client:  # a client's own site chooses among those that share a subscription
             is_late, origin = arrival.age_s > 0, (arrival.author, arrival.message.seqno)
             self._dispatch.to_own_groups(route, message, arrival.message.id, now, is_late, arrival.may_reach, origin)

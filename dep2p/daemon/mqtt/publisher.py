@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from dep2p.base.topic_patterns import matches
 from dep2p.daemon.mqtt.client_order import ClientOrder
 from dep2p.daemon.mqtt.headers import (
+    FOLLOWER_TTL_S,
     expiry_s_of,
     in_place_of,
     mqtt_message,
     native_headers,
-    site_tags,
     with_predecessors,
 )
 from dep2p.daemon.mqtt.logged_ids import LoggedIds
@@ -33,12 +33,11 @@ from dep2p.protocols.mqtt.conversation import Publications
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.rights.right_set import RightKind
+from dep2p.pubsub.retained.site_tags import site_tags
 from dep2p.types import PeerId
 
 _TTL_MAX_S: Final = 2**31
 """Leaves room for rounding in the 32 bits in which a hub is told a message's remaining seconds."""
-_FOLLOWER_TTL_S: Final = 60.0
-"""How long a message of QoS 0 may wait behind others."""
 _VALUES_BACKLOG_MAX: Final = 256, 262_144
 """Beyond so many messages or bytes in a lane, the keepers carry values of QoS 0: they send only the latest."""
 _ONLY_HERE: Final = Audience(readers=[], capturing=[], patterns=[], present=[])
@@ -205,7 +204,7 @@ class RealmPublisher:
                 if not is_kept:
                     audience = self._reachable_of(audience)
                 if is_value or (is_kept and message.retain) or index in batch.updated:
-                    headers[index] = self._headers_with_sites(message, client, batch.updated.get(index, []))
+                    headers[index] = self._headers_with_sites(message, client, audience, batch.updated.get(index, []))
             if audience is None or audience.is_empty:
                 audience = _ONLY_HERE if name in unwanted else None
             if audience is None and not message.retain:
@@ -245,9 +244,9 @@ class RealmPublisher:
         await self._publish(again, client)
 
     def _may_log_value(self, name: str, message: MqttMessage) -> bool:
-        """Whether a retained message of QoS 0 can reach all its sites by the log, and be their value too."""
-        sites, has_lanes = self._dispatch.table.route(message.topic).sites, self._dispatch.realm.has_lanes
-        if not sites or not all(self._is_reachable(each.peer) and has_lanes(each.peer) for each in sites):
+        """Whether a retained message of QoS 0 can reach the sites that are up by the log, and be their value too."""
+        sites = [each for each in self._dispatch.table.route(message.topic).sites if self._is_reachable(each.peer)]
+        if not sites or not all(self._dispatch.realm.has_lanes(each.peer) for each in sites):
             return False
         is_short = all(all(map(lt, self.backlog_of(each.peer), _VALUES_BACKLOG_MAX)) for each in sites)
         return is_short and self._topics.touch.knows(name)  # the client must not wait for a hub
@@ -265,9 +264,15 @@ class RealmPublisher:
         seqnos = self._order.take_predecessors(client, audience.readers)
         return with_predecessors(headers, seqnos) if seqnos else headers
 
-    def _headers_with_sites(self, message: MqttMessage, client: str, updated: list[PeerId] | None) -> MessageHeaders:
-        sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
-        tags = site_tags(self._own, sites) if message.retain and updated is not None else b""
+    def _headers_with_sites(
+        self, message: MqttMessage, client: str, audience: Audience, updated: list[PeerId] | None
+    ) -> MessageHeaders:
+        tags = b""
+        if message.retain and updated is not None:
+            sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
+            if not (message.qos or message.will_id):  # it waits for no site that is away
+                sites = [peer for peer in sites if peer in audience.readers]
+            tags = site_tags(self._own, sites, is_open=audience.is_provisional)
         served = self._federation.holders_of(message) if updated is None else updated
         headers = native_headers(message, client, self._clock(), tags, served)
         lost = self._federation.lost_site_of(message.will_id) if updated is None else None
@@ -392,7 +397,7 @@ class RealmPublisher:
         if message.qos:
             entry.refusals = batch.log_refusals
         elif not message.will_id:
-            entry.is_expendable, entry.ttl_s = True, min(ttl_s, _FOLLOWER_TTL_S)
+            entry.is_expendable, entry.ttl_s = True, min(ttl_s, FOLLOWER_TTL_S)
         if packet is not None:
             self.ids.add(packet, message, entry)
         await self._log.append(entry)

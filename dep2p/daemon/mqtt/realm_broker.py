@@ -13,17 +13,16 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.dropped_messages import DroppedMessages
 from dep2p.daemon.mqtt.false_wills import FalseWills
 from dep2p.daemon.mqtt.feed import RealmFeed
-from dep2p.daemon.mqtt.headers import comes_by_link, leaves_out, mqtt_message, takes_value_from_record
+from dep2p.daemon.mqtt.headers import comes_by_link, mqtt_message
 from dep2p.daemon.mqtt.interest_wait import InterestWait
 from dep2p.daemon.mqtt.lane_reader import LaneReader
-from dep2p.daemon.mqtt.late_values import LateValues
 from dep2p.daemon.mqtt.links import SiteLinks
 from dep2p.daemon.mqtt.listeners import confined_names
 from dep2p.daemon.mqtt.moved_clients import MovedClients
 from dep2p.daemon.mqtt.publisher import RealmPublisher
+from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
-from dep2p.daemon.mqtt.winning_values import WinningValues
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.node.joined_realm import Joined
@@ -38,7 +37,8 @@ from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import is_local
 from dep2p.protocols.rights.right_set import RightKind
-from dep2p.pubsub.capture.last_values import stamp_of
+from dep2p.pubsub.retained.keepers import ValueNews
+from dep2p.pubsub.retained.site_tags import leaves_out
 from dep2p.storage.losses import OnLoss
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.wall_clock import WallClock
@@ -96,17 +96,15 @@ class RealmBroker:
         self._traced = TracedClients(
             joined.pubsub.router_trace, self.broker.dispatch.table, space, self._feed.subscriptions
         )
-        self._winners = WinningValues(joined.services.retained, self.broker)
+        self._values = SiteValues(joined.services.retained, self.broker, self.clock)
         self._false_wills = FalseWills(joined.services.retained, self.broker, self.publisher)
         joined.services.retained.on_replacing = self._false_wills.note
-        joined.services.retained.skip_keepers(takes_value_from_record)
         self._dropped = DroppedMessages(self.broker.space, store.location, on_loss)
-        self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self._winners, self.clock)
+        self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self._values, self.clock)
         self._topics.receiver.expect_broker()
-        self._late = LateValues(joined, self.broker.dispatch, self.broker.federation.sites)
         self._moved = MovedClients(joined.services.retained, self.broker)
-        self.broker.federation.on_released = self._on_released
-        self.broker.dispatch.on_retained = self._on_retained
+        self.broker.federation.on_retained = self._on_unstamped
+        self.broker.dispatch.on_retained = self._values.door.forget
         self.broker.failover.peers = frozenset(map(parse_peer_id, config.failover_sites))
         has_users = config.password_file or config.tls_client_is_user
         if config.failover and has_users and not config.failover_sites:
@@ -140,9 +138,9 @@ class RealmBroker:
         except BaseException:
             await self.store.commit.abandon()
             raise
-        self._late.start(self.broker.sessions.values())
+        self._values.start()
         self._joined.services.retained.keep()
-        self._joined.services.retained.on_received = self._on_value
+        self._joined.services.retained.on_value = self._on_value
         self._review_cover()
         sessions = self.broker.sessions.values()
         self.publisher.ids.keep_only({each.record.partition for each in sessions if not each.record.is_restored})
@@ -155,7 +153,7 @@ class RealmBroker:
                     nursery.start_soon(task)
                 nursery.start_soon(self.store.read_pages, self.broker, self.clock)
                 await nursery.start(self._links.run)
-                nursery.start_soon(self._late.replace_lost, self._links.has_sent_all, self.clock)
+                nursery.start_soon(self._values.ask_awaited_sites, self._links.has_sent_all)
                 task_status.started()
                 await self._keep_time()
         finally:
@@ -163,11 +161,13 @@ class RealmBroker:
             self._topics.receiver.broker = None
             self._reader.close()
             self._feed.close()
-            self._winners.close(self.clock())
-            self._late.close()
+            self._values.close()
             self.broker.space.journal.commit_trims()
             await self._dropped.record(is_urgent=True)
-            await self.store.commit.aclose()
+            try:
+                await self.store.commit.aclose()
+            finally:
+                self._values.clear_marks()
 
     async def end_session(self, session: MqttSession) -> int:
         """Do `MqttBroker.end_by_order`, and wait until that and its loss are on disk."""
@@ -193,8 +193,7 @@ class RealmBroker:
                 self.broker.on_time(self.clock())
                 self.broker.space.journal.commit_trims()
                 self._false_wills.undo(self.clock())
-                self._late.deliver(self.clock())
-                self._winners.deliver(self.clock())
+                self._values.clear_marks()
                 self._feed.review_others()
                 self._links.review(self._config.site_timeout_s)
                 await self._dropped.record()
@@ -214,20 +213,15 @@ class RealmBroker:
         self._topics.receiver.expect_broker(self._feed.names())
         self.broker.federation.interest_changed()
 
-    def _on_value(self, name: str) -> None:
-        self._late.note(name)
-        self._moved.note(name)
+    def _on_value(self, news: ValueNews) -> bool:
+        if news.author != self.own:
+            self._moved.note(news.topic)
+        return self._values.take_value(news)
 
-    def _on_retained(self, route: TopicRoute, message: MqttMessage, author: MqttSession | None) -> None:
-        self._winners.forget(route)
-        if author is None:
-            self._late.note_live(route, message)
-
-    def _on_released(self, lost: PeerId, will: MqttMessage) -> None:
-        if will.retain:
-            route = self.broker.dispatch.table.route(will.topic)
-            self._moved.note(route.name)
-            self._winners.note(route, will, lost, 0)
+    def _on_unstamped(self, route: TopicRoute, message: MqttMessage, site: PeerId) -> None:
+        self._moved.note(route.name)
+        self._values.door.note_unstamped(route, message, site)
+        self._values.door.settle(self.clock())
 
     def _on_rights(self) -> None:
         self.broker.dispatch.table.forget_routes()
@@ -266,17 +260,18 @@ class RealmBroker:
                 route = dispatch.table.route(message.topic)
             except MqttError:  # this node allows longer names than MQTT clients can use
                 continue
-            is_stale = message.retain and not is_native and self._winners.is_overtaken(each)
             if gossip.overtaken and not (is_native or message.retain) and gossip.is_overtaken(each):
                 self.broker.space.counts["messages_dropped_overtaken"] += 1
-            elif not (route.is_local or is_stale):
+            elif not route.is_local:
                 self._traced.passing_on(each.id)
-                dispatch.to_sessions(route, message, None, now)
                 if message.retain:
-                    self._winners.note(route, message, None if is_native else author, stamp_of(each.headers))
+                    self._values.take_message(route, stamped(message, author, each.seqno or 0, each.headers), now)
+                else:
+                    dispatch.to_sessions(route, message, None, now)
                 if is_native:
                     dispatch.to_own_groups(route, message, each.id, now)
         self._traced.passing_on(b"")
+        self._values.door.settle(now)
         if self._unconfirmed:
             self._has_unconfirmed.set()
 

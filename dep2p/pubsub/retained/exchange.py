@@ -16,13 +16,13 @@ import trio
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.errors import Dep2pError, HandlerError
 from dep2p.errors.outside_text import one_line
-from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import Reconciliation, answer
 from dep2p.protocols.capture.retained_wire import CompareValues, PutValues, ValuesCompared, ValuesPut, WantValues
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.capture.envelope import sender_of
-from dep2p.pubsub.retained.keepers import RETAINED, Keepers
+from dep2p.pubsub.retained.keepers import RETAINED, Keepers, ValueNews
+from dep2p.pubsub.retained.site_tags import takes_value_from_record
 from dep2p.pubsub.retained.table import KEY_BYTES, KeptValue
 from dep2p.pubsub.retained.value_copy import PAGE_ITEMS, ValueCopy
 from dep2p.types import PeerId
@@ -131,13 +131,15 @@ class ValueExchange:
             self._nursery.start_soon(run_contained, partial(self._serve, peer), "the repair of retained values")
         return self._partners[peer]
 
-    def _pass_on(self, value: KeptValue, source: PeerId, live: RpcMessage | None) -> None:
+    def _pass_on(self, value: KeptValue, source: PeerId, news: ValueNews) -> None:
         if self._awaited and self._is_filling() and value.key in self._awaited:
             self._awaited.remove(value.key)
             self._filling_until_s = trio.current_time() + _FILLING_S
         is_shortcut = source != self._keepers.own and source not in self._partners  # the best keepers get it anyway
         for peer, partner in self._partners.items():
-            if live is not None and (self._keepers.gets_live(live, peer) or (is_shortcut and peer in self._chosen)):
+            if news.has_message and (
+                takes_value_from_record(news.headers, peer) or (is_shortcut and peer in self._chosen)
+            ):
                 continue
             if peer != source and self._may_hold(peer, value):
                 partner.send((value,))

@@ -10,7 +10,7 @@ from msgspec import Struct
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
-from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.capture.wire import S, decode, encode
 from dep2p.protocols.realm.hub_messages import MemberQuery
@@ -34,6 +34,18 @@ _TRIED_MAX: Final = 6
 _ANSWER_S: Final = 10.0
 
 
+class ValueNews(Struct, frozen=True):
+    """A value that this node's copy has just stored."""
+
+    topic: str
+    author: PeerId
+    headers: MessageHeaders
+    has_message: bool
+    """Whether a local MQTT client has published it, or the log has brought it. Otherwise it came by a request."""
+    is_change: bool
+    """False for the removal of a value that the copy did not have."""
+
+
 class Keepers:
     """What the parts that write, read and keep values share."""
 
@@ -54,8 +66,6 @@ class Keepers:
         self.includes_own: bool = False
         self.changed: trio.Event = trio.Event()
         """Set, and replaced, when members, connections or rights change."""
-        self.gets_live: Callable[[RpcMessage, PeerId], bool] = lambda _message, _peer: False
-        """Whether a keeper takes a value from its live message."""
         self.has_bootstrap: bool = False
         self.may_stand_alone: bool = False
         """Whether values that this node takes before it has met a member would outlive it."""

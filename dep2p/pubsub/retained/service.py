@@ -23,7 +23,7 @@ from dep2p.messaging.service import Messaging
 from dep2p.protocols.capture.wire import encode
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.rights.right_set import RightKind
-from dep2p.pubsub.retained.keepers import COPIES, KEEPERS_QUERY, RETAINED, Keepers
+from dep2p.pubsub.retained.keepers import COPIES, KEEPERS_QUERY, RETAINED, Keepers, ValueNews
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription, SubscriptionOwner
 from dep2p.pubsub.topic import PatternOwner
@@ -32,6 +32,7 @@ from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.protocols.capture.retained_wire import KeeperRequest
+    from dep2p.pubsub.capture.last_values import Version
     from dep2p.pubsub.retained.exchange import ValueExchange
     from dep2p.pubsub.retained.value_copy import ValueCopy
     from dep2p.pubsub.retained.writing import SendLive, UnconfirmedValues
@@ -77,12 +78,10 @@ class RetainedValues:
         self._store = store
         self._is_able = limits.retained_items_max > 0 and not store.is_shared
         self._must_keep = False
-        self.on_received: Callable[[str], None] = lambda _topic: None
-        """Called with the topic of each value that this node's copy gets from another member."""
+        self.on_value: Callable[[ValueNews], bool] = self._is_owed_to_next_broker
+        """Takes each value that this node's copy stores, and returns whether its topic is now `owed`."""
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
-        """Called with the topic and headers of such a value, while `current` still has the one before."""
-        self.is_owed: Callable[[str], bool] = lambda _topic: True
-        """Whether MQTT sessions lack a topic's new value. Until a broker has started, any of them may."""
+        """Called with the topic and headers of a received value, while `current` still has the one before."""
         self._kept: tuple[ValueCopy, ValueExchange] | None = None
         self._watchers = FIFOCache[PeerId, bool](_WATCHERS_MAX)
         """The leaves that want news. They ask again with each read, which limits the rate."""
@@ -151,8 +150,7 @@ class RetainedValues:
             if self._kept is None:
                 await self._store.start()
                 copy = ValueCopy(self._keepers, self._engine())
-                copy.on_received = lambda topic: self.on_received(topic)
-                copy.is_owed = lambda topic: self.is_owed(topic)
+                copy.on_value = lambda news: self.on_value(news)
                 copy.on_late = self._tell_watchers
                 copy.on_replacing = lambda topic, headers: self.on_replacing(topic, headers)
                 with trio.CancelScope(shield=True):
@@ -227,10 +225,6 @@ class RetainedValues:
         write = ValueWrite(self._keepers, topic, body, headers, expiry_s, send)
         await write.to_copy((self._kept or await self._open())[0])
 
-    def skip_keepers(self, gets_live: Callable[[RpcMessage, PeerId], bool]) -> None:
-        """Send no values to the keepers that `take_live` them."""
-        self._keepers.gets_live = gets_live
-
     async def take_live(self, author: PeerId, aged: list[tuple[RpcMessage, int]]) -> None:
         """Commit the values of signed messages, given with their ages in milliseconds."""
         from dep2p.protocols.capture.retained_wire import PutValues
@@ -249,13 +243,21 @@ class RetainedValues:
 
     @property
     def owed(self) -> Collection[str]:
-        """The topics for which `is_owed` was true, in this run or an earlier one."""
+        """The topics whose values stored MQTT sessions may lack. They outlast a restart."""
         return () if self._kept is None else self._kept[0].owed
+
+    def _is_owed_to_next_broker(self, news: ValueNews) -> bool:
+        return news.is_change or news.topic in self.owed
 
     def clear_owed(self, topic: str) -> None:
         """Remove a topic from `owed`."""
         if self._kept is not None:
             self._kept[0].clear_owed(topic)
+
+    def version_of(self, topic: str) -> "Version | None":
+        """Return the version of a topic's value or removal in this node's copy."""
+        value = None if self._kept is None else self._kept[0].table.get(topic)
+        return None if value is None else value.version
 
     def current(self, topic: str, *, with_removals: bool = False) -> list[TopicMessage]:
         """Return the values of a topic or pattern in this node's copy."""

@@ -24,9 +24,9 @@ from dep2p.protocols.capture.retained_wire import (
     ValuesPut,
 )
 from dep2p.protocols.capture.wire import decode, encode
-from dep2p.pubsub.capture.envelope import message_of
+from dep2p.pubsub.capture.envelope import message_of, sender_of
 from dep2p.pubsub.retained.checks import ROWS_PER_STEP, AuthorWatch, authentic, is_revoked, opened, parsed, wall_ms
-from dep2p.pubsub.retained.keepers import Keepers
+from dep2p.pubsub.retained.keepers import Keepers, ValueNews
 from dep2p.pubsub.retained.table import KeptValue, ValueTable
 from dep2p.types import PeerId
 
@@ -56,12 +56,11 @@ class ValueCopy:
     def __init__(self, keepers: Keepers, engine: "QueueEngine | None") -> None:
         limits = keepers.limits
         self.table: ValueTable = ValueTable(limits.retained_items_max, limits.retained_bytes_max, self._forget)
-        self.on_stored: Callable[[KeptValue, PeerId, RpcMessage | None], None] = lambda _value, _source, _live: None
-        self.on_received: Callable[[str], None] = lambda _topic: None
+        self.on_stored: Callable[[KeptValue, PeerId, ValueNews], None] = lambda _value, _source, _news: None
+        self.on_value: Callable[[ValueNews], bool] = lambda _news: False
         self.on_late: Callable[[str], None] = lambda _topic: None
         """Called with the topic of a value whose live message may have been lost."""
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
-        self.is_owed: Callable[[str], bool] = lambda _topic: False
         self.owed: set[str] = set()
         """The topics whose values the MQTT broker has yet to pass on. The mark is stored with the value."""
         self._keepers = keepers
@@ -97,28 +96,28 @@ class ValueCopy:
         """Return the records for `load`, should the realm be joined again."""
         return list(map(self._record, self.table.values()))
 
-    def store(self, value: KeptValue, source: PeerId, live: RpcMessage | None = None) -> None:
-        """Take a value, unless a later one is there. It is durable after `flush`.
+    def store(self, value: KeptValue, source: PeerId, message: RpcMessage, *, is_live: bool) -> None:
+        """Take a message's value, unless a later one is there. It is durable after `flush`.
 
-        ``live``: its message, if this node has published that, or has got it from the log.
+        ``is_live``: this node has published the message, or has got it from the log.
         """
-        if self.table.is_news(value, now_ms := wall_ms()):
-            before = self.table.get(value.topic)
-            self.table.put(value, now_ms)
-            self._watch.authors.setdefault(value.version[2], None)
-            is_change = not (value.is_dead and (before is None or before.is_dead))
-            if live is None and is_change and self.is_owed(value.topic):
-                self.owed.add(value.topic)
-            elif live is not None or is_change:
-                self.owed.discard(value.topic)
-            self._write(value.topic, self._record(value))
-            self._keepers.counts["values_stored"] += 1
-            self.on_stored(value, source, live)
-            if source != self._keepers.own and is_change:
-                self.on_received(value.topic)
-                is_late = live is None and now_ms - value.published_ms >= _LATE_MS
-                if is_late and not self._keepers.pubsub.has_seen(message_of(value.envelope, value.data).id):
-                    self.on_late(value.topic)
+        if not self.table.is_news(value, now_ms := wall_ms()):
+            return
+        before = self.table.get(value.topic)
+        self.table.put(value, now_ms)
+        self._watch.authors.setdefault(value.version[2], None)
+        is_change = not (value.is_dead and (before is None or before.is_dead))
+        news = ValueNews(value.topic, sender_of(message.author), message.headers, is_live, is_change)
+        if self.on_value(news):
+            self.owed.add(value.topic)
+        else:
+            self.owed.discard(value.topic)
+        self._write(value.topic, self._record(value))
+        self._keepers.counts["values_stored"] += 1
+        self.on_stored(value, source, news)
+        is_late = not is_live and now_ms - value.published_ms >= _LATE_MS
+        if source != self._keepers.own and is_change and is_late and not self._keepers.pubsub.has_seen(message.id):
+            self.on_late(value.topic)
 
     def clear_owed(self, topic: str) -> None:
         """Remove a topic from `owed`."""
@@ -225,7 +224,7 @@ class ValueCopy:
                     refused = refusal
                 elif table.is_news(value, now_ms):
                     self.on_replacing(value.topic, message.headers)
-                    self.store(value, peer, message if is_live else None)
+                    self.store(value, peer, message, is_live=is_live)
         await self.flush()
         if is_denied and not request.is_repair:
             raise AccessDeniedError("the value lacks its author's signature, or the author may not publish it")

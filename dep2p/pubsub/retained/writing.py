@@ -78,7 +78,7 @@ class ValueWrite(Generic[_Result]):
         own = self._keepers.own
         result, message = await self._publish({own: copy.prepare(self._request)})
         self._keepers.pubsub.complete(message)
-        copy.store(KeptValue.of(message, envelope_of(message), wall_ms()), own, message)
+        copy.store(KeptValue.of(message, envelope_of(message), wall_ms()), own, message, is_live=True)
         return result
 
     async def to_keepers(self) -> _Result:

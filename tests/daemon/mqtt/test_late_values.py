@@ -3,32 +3,79 @@
 import pytest
 import trio
 
+from dep2p.daemon.mqtt.realm_broker import RealmBroker
+from dep2p.protocols.capture.retained_wire import PutValues
 from dep2p.pubsub.retained.service import RetainedValues
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import PERSISTENT, open_sites
 
 
-@pytest.mark.parametrize("qos", [0, 2])
-async def test_a_client_that_subscribes_between_the_two_gets_it_once(autojump_clock, monkeypatch, qos):
-    perform, subscribed = RetainedValues._perform, trio.Event()
+def hold_back(monkeypatch, kind):
+    """Keep the keepers from performing a kind of request until the returned event is set."""
+    perform, go = RetainedValues._perform, trio.Event()
 
-    monkeypatch.setattr("dep2p.daemon.mqtt.headers._TAGGED_SITES_MAX", 0)  # as among very many sites
+    async def delayed(values, peer, request):
+        if isinstance(request, kind):
+            await go.wait()
+        return await perform(values, peer, request)
 
-    async def delayed(*arguments):
-        await subscribed.wait()
-        return await perform(*arguments)
+    monkeypatch.setattr(RetainedValues, "_perform", delayed)
+    return go
 
-    async with open_sites(2) as (one, other):
-        early, writer = await other.subscriber("a"), await one.connect()
-        monkeypatch.setattr(RetainedValues, "_perform", delayed)
-        await writer.publish("a", b"x", qos, retain=True)
+
+async def test_a_client_that_subscribes_between_the_two_gets_it_once(autojump_clock, monkeypatch):
+    async with open_sites(natives=1) as (site, program), trio.open_nursery() as nursery:
+        early, go = await site.subscriber("a"), hold_back(monkeypatch, PutValues)
+        await trio.sleep(5)
+        nursery.start_soon(program.services().retained.publish, "a", b"x")
         assert await early.payloads() == [b"x"]
-        late = await other.subscriber("a")
+        late = await site.subscriber("a")
         assert not await late.payloads()
-        subscribed.set()
+        go.set()
         assert await late.payloads(wait_s=10) == [b"x"]
         assert not await early.payloads()
+
+
+@pytest.mark.parametrize("qos", [0, 2])
+async def test_a_record_brings_its_value_among_very_many_sites(autojump_clock, monkeypatch, qos):
+    monkeypatch.setattr("dep2p.pubsub.retained.site_tags._TAGGED_SITES_MAX", 0)
+    async with open_sites(2) as (one, other):
+        early, go = await other.subscriber("a"), hold_back(monkeypatch, PutValues)
+        await (await one.connect()).publish("a", b"x", qos, retain=True)
+        assert await early.payloads() == [b"x"]
+        late = await other.subscriber("a")
+        assert await late.payloads() == [b"x"]
+        go.set()
+        assert await late.payloads(wait_s=60) == await early.payloads() == []
+
+
+async def test_values_that_overtake_their_messages_come_at_once_and_only_once(autojump_clock, monkeypatch):
+    take, delayed = RealmBroker._take, []
+    monkeypatch.setattr(RealmBroker, "_take", lambda _broker, messages: delayed.extend(messages))
+    async with open_sites(natives=1) as (site, program):
+        watcher = await site.subscriber("a")
+        await trio.sleep(5)
+        for each in (b"1", b"2"):
+            await program.services().retained.publish("a", each)
+            assert await watcher.payloads(wait_s=0.1) == [each]
+        assert len(delayed) == 2
+        take(site.server.site, delayed)
+        assert not await watcher.payloads(wait_s=60)
+
+
+async def test_a_backlog_that_has_lost_is_followed_by_the_winner_once(autojump_clock):
+    network = MemoryNetwork()
+    async with open_sites(2, network=network) as sites:
+        device, watcher = await sites[0].connect(), await sites[1].subscriber("valve")
+        isolate(network, sites[0], sites)
+        await trio.sleep(100)
+        for each in (b"1", b"2", b"3"):
+            await device.publish("valve", each, 1, retain=True)
+        await trio.sleep(10)
+        await watcher.publish("valve", b"won", 1, retain=True)
+        network.heal()
+        assert await watcher.payloads(wait_s=120) == [b"won", b"1", b"2", b"3", b"won"]
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
@@ -48,7 +95,7 @@ async def test_a_value_from_a_partition_comes_once_to_known_and_unknown_subscrip
         assert await unknown.payloads(wait_s=60) == await known.payloads() == [b"busy"]
 
 
-async def test_a_value_that_is_fetched_again_after_a_crash_is_not_repeated_at_qos_2(autojump_clock):
+async def test_a_missed_value_of_qos_2_is_not_repeated_after_a_restart(autojump_clock):
     network = MemoryNetwork()
     async with open_sites(2, network=network) as sites:
         device = await sites[0].connect()
@@ -60,7 +107,6 @@ async def test_a_value_that_is_fetched_again_after_a_crash_is_not_repeated_at_qo
         assert await watcher.payloads(wait_s=120) == [b"online"]
         await sites[1].restart()
         watcher = await sites[1].connect("watcher", **PERSISTENT)
-        sites[1].node.joined_realms(None)[0].services.retained.on_received("status")
         assert not await watcher.payloads(wait_s=60)
         await device.publish("status", b"busy", 2, retain=True)
         assert await watcher.payloads(wait_s=60) == [b"busy"]

@@ -533,7 +533,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "mqtt_messages_dropped_overtaken", "drops", "topics",
-        "MQTT messages of QoS 0 from another site were dropped, because later ones had arrived long before",
+        "MQTT messages of QoS 0 from another site were dropped, because later ones had arrived before",
         "The link to that site is overloaded. Publish with QoS 1 to keep such messages.",
     ),
     ShownCounters(
