@@ -1,6 +1,7 @@
 """Rebuilds a broker from its store."""
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from msgspec import Struct
 from msgspec.msgpack import decode
@@ -17,10 +18,11 @@ from dep2p.protocols.mqtt.backlog import (
     stored_entry,
     stored_payload,
 )
+from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.failover import MOVED_KEY
-from dep2p.protocols.mqtt.federation import LANE_KEY
+from dep2p.protocols.mqtt.federation import LANE_KEY, counted_from
 from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, REFUSED_RANGE_KEY, JobCopy, JobRefusal
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
@@ -35,6 +37,9 @@ from dep2p.types import PeerId
 
 StoredLog = tuple[int, int, Iterable[MessageRow]]
 """The last trimmed number of a partition, its last number, and its messages."""
+_LONG_EXPIRED_S: Final = 86_400
+"""A message that a start finds expired for so long is a loss, since the clock may be wrong."""
+_TOO_OLD: Final = "it was too old at the start: the daemon was off for long, or the clock was ahead"
 
 
 class _HasPartition(Struct):
@@ -66,12 +71,22 @@ def renewed_records(definitions: dict[str, bytes]) -> dict[str, bytes]:
     return {key: encode_record(record) for key, record in renewed.items()}
 
 
+def _is_expired_bridge(record: SessionRecord, now: float) -> bool:
+    return record.token.startswith(BRIDGE_LOGIN) and now >= counted_from(record.left_at_s, now) + record.expiry_s
+
+
 class StoredBroker:
     """What a broker needs of its store. Of a long backlog, it keeps only the size."""
 
-    def __init__(self, definitions: dict[str, bytes], read: Callable[[int], StoredLog]) -> None:
+    def __init__(self, definitions: dict[str, bytes], read: Callable[[int], StoredLog], now: float) -> None:
         """Raises ``msgspec.DecodeError``."""
         self.definitions = definitions
+        self.expired_bridges: list[str] = [
+            key
+            for key, value in definitions.items()
+            if key.startswith(SESSION_KEY) and _is_expired_bridge(decode(value, type=SessionRecord), now)
+        ]
+        """The keys of their records. Their backlogs are read whole, to be set aside."""
         self.backlogs: dict[int, StoredBacklog] = {}
         self.payloads: dict[int, SharedPayload] = {}
         for each in (int(key.removeprefix(PAYLOAD_KEY)) for key in definitions if key.startswith(PAYLOAD_KEY)):
@@ -81,7 +96,9 @@ class StoredBroker:
                 each := decode(value, type=_HasPartition).partition
             ):
                 progress = self.progress_of(key.removeprefix(SESSION_KEY)) if key.startswith(SESSION_KEY) else None
-                backlog = self.backlogs[each] = self._backlog(read(each), progress)
+                backlog = self.backlogs[each] = self._backlog(
+                    read(each), progress, is_whole=key in self.expired_bridges
+                )
                 for shared in (self.payloads[backlog.shared[seq]] for seq in backlog.entries if seq in backlog.shared):
                     shared.data = shared.data or stored_payload(read(shared.partition)[2])
 
@@ -90,7 +107,7 @@ class StoredBroker:
         stored = self.definitions.get(PROGRESS_KEY + key)
         return decode(stored, type=SessionProgress) if stored else SessionProgress()
 
-    def _backlog(self, log: StoredLog, progress: SessionProgress | None) -> StoredBacklog:
+    def _backlog(self, log: StoredLog, progress: SessionProgress | None, *, is_whole: bool) -> StoredBacklog:
         seq, last, rows = log
         progress, size = progress or SessionProgress(sent=last), 0
         found = StoredBacklog(seq, max(last, progress.sent, *progress.holes))  # on a full disk, progress runs ahead
@@ -112,7 +129,7 @@ class StoredBroker:
                 found.expiries.append(EntryExpiry(entry.message.expires_at_s, seq, entry.size_bytes))
             if partition:
                 found.shared[seq] = partition
-            if seq <= progress.sent or entry.share or size <= RESIDENT_BYTES:
+            if is_whole or seq <= progress.sent or entry.share or size <= RESIDENT_BYTES:
                 found.entries[seq] = entry
             else:
                 found.unread += 1
@@ -160,6 +177,17 @@ def _restore_aside(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
             broker.aside.restore(int(key.removeprefix(ASIDE_KEY)), decode(value, type=AsideMessage))
 
 
+def _account_for_late_start(broker: MqttBroker, stored: StoredBroker, now: float) -> None:
+    """A clock that is ahead cannot be told from a long outage, so nothing that is too old goes unnoticed."""
+    for key in stored.expired_bridges:
+        session = broker.sessions[key.removeprefix(SESSION_KEY)]
+        broker.aside.take_backlog(session.key, session.backlog, _TOO_OLD)
+    counts = broker.space.counts
+    before = counts["messages_expired"]
+    broker.drop_expired(now - _LONG_EXPIRED_S)
+    broker.space.lose("messages_dropped_late_start", counts["messages_expired"] - before)
+
+
 def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None:
     """Load sites and sessions, and publish the wills of clients that were connected. Raises ``msgspec.DecodeError``."""
     definitions, logs, payloads = stored.definitions, stored.backlogs, stored.payloads
@@ -200,6 +228,7 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
     _restore_jobs(broker, definitions, logs, now)
     _restore_values(broker, definitions)
     _restore_aside(broker, definitions)
+    _account_for_late_start(broker, stored, now)
     if moved := definitions.get(MOVED_KEY):
         broker.failover.restore(decode(moved, type=list[str]), now)
     broker.dispatch.expect_workers(now)

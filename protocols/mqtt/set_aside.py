@@ -1,16 +1,16 @@
-"""The messages that the broker behind a bridge has refused. Each enters in the commit that ends its wait."""
+"""A bridge's messages that were refused, or too old at a start. Each enters in the commit that ends its wait."""
 
 from typing import Final
 
 from msgspec import Struct
 
-from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
+from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, MqttBacklog
 
 ASIDE_KEY: Final = "aside:"
 
 
 class AsideMessage(Struct, frozen=True):
-    """A refused message."""
+    """A message that waits for an operator."""
 
     bridge: str
     """The client id of its bridge's session."""
@@ -37,6 +37,15 @@ class SetAside:
         if not self._space.has_room(self._size_bytes, message.entry.size_bytes):
             self._space.lose("messages_dropped_refused")
             return
+        self._keep(message)
+
+    def take_backlog(self, bridge: str, backlog: MqttBacklog, reason: str) -> None:
+        """Move the entries of a backlog that is all in memory. They bring their room with them."""
+        for seq, entry in sorted(backlog.entries.items()):
+            backlog.finish(seq)
+            self._keep(AsideMessage(bridge, entry, reason))
+
+    def _keep(self, message: AsideMessage) -> None:
         number = self._space.journal.new_partition()
         self.restore(number, message)
         self._space.journal.put(f"{ASIDE_KEY}{number}", lambda: message)

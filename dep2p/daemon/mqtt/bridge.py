@@ -266,7 +266,10 @@ class MqttBridge:
         if session is None or not session.backlog.has_room(entry.size_bytes):
             return False
         self.history.refused_topics.clear()
-        session.deliver(replace(entry), self._site.clock())
+        message, now = entry.message, self._site.clock()
+        if message.expires_at_s is not None and message.expires_at_s <= now:  # the operator wants it all the same
+            message = replace(message, expires_at_s=None)
+        session.deliver(replace(entry, message=message), now)
         return True
 
     # BridgeOwner

@@ -21,6 +21,7 @@ _CAUSES: Final = {
     "messages_dropped_client_moved": "their client moved to another site, where it got only what was published later",
     "messages_dropped_by_operator": "they were given up with `dep2p mqtt end-session` or `dep2p outbox drop`",
     "messages_dropped_clock_set": "they expired because this machine's clock was set forward",
+    "messages_dropped_late_start": "they expired while the daemon was off, or it started with a clock that was ahead",
     "messages_dropped_too_large": "they exceeded their receiver's maximum packet size",
     "messages_dropped_refused": "their client, or a broker at either end of a bridge, refused them",
     "messages_dropped_worker_gone": "their worker ended its session, and no other could take them, as at QoS 2",

@@ -41,17 +41,17 @@ class BrokerStore:
     async def load(self, broker: MqttBroker, now: float) -> None:
         """Open the store, and give the broker its contents. Raises StoreError."""
         try:
-            restore_broker(broker, await self.commit.open(self._read), now)
+            restore_broker(broker, await self.commit.open(partial(self._read, now)), now)
         except msgspec.DecodeError as error:
             raise StoreError(
                 f"cannot read the MQTT sessions in {self._store.location}: {error}. Move the file away to start empty"
             ) from None
 
-    def _read(self) -> StoredBroker:
+    def _read(self, now: float) -> StoredBroker:
         definitions = open_and_load(self._store)
         if self._mark.exists():
             definitions |= self._renew(definitions)
-        return StoredBroker(definitions, self._log)
+        return StoredBroker(definitions, self._log, now)
 
     def _renew(self, definitions: dict[str, bytes]) -> dict[str, bytes]:
         """Make a restored store safe to use. Nothing is served before the mark is gone, so a crash does no harm."""
