@@ -13,7 +13,7 @@ from dep2p.api.control.monitor import AttentionKind, MonitorQuery
 from dep2p.config.loader import load_config
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.metrics.collector import render
-from dep2p.daemon.api.monitor import own_health, service
+from dep2p.daemon.api.monitor import member_health, own_health, service
 from dep2p.daemon.api.monitor.drop_counters import SHOWN
 from dep2p.daemon.api.monitor.member_health import KIND_TEXTS, health_rows
 from dep2p.daemon.controlled_node import watch_health
@@ -150,3 +150,38 @@ def test_a_log_line_about_a_member_gets_its_name():
     records = [logging.makeLogRecord(each) for each in lines]
     assert all(map(names.filter, records))
     assert [getattr(each, "peer_name", None) for each in records] == ["north", "north", None, None]
+
+
+async def test_a_report_is_dated_again_when_its_members_clock_is_set(autojump_clock, monkeypatch):
+    async with open_nodes(2) as (hub, site), reporting(site, "site"):
+        await trio.sleep(READING_S)
+        right = SimpleNamespace(time=lambda: 1_800_000_000 + trio.current_time())
+        for module in (own_health, member_health):
+            monkeypatch.setattr(module, "time", right)
+        await trio.sleep(READING_S)
+        assert row_of(site, hub).report_age_s <= READING_S
+
+
+async def test_a_daemon_that_cannot_read_its_health_does_not_stay_ok(autojump_clock, monkeypatch):
+    def unreadable(_control):
+        raise OSError("too many open files")
+
+    async with open_nodes(2) as (hub, site), reporting(site, "site") as control:
+        await trio.sleep(READING_S)
+        with monkeypatch.context() as fault:
+            fault.setattr(service, "store_faults", unreadable)
+            await trio.sleep(READING_S)
+            assert row_of(site, hub).health == "warn" and b"dep2p_findings{" in render(control)
+        await trio.sleep(READING_S)
+        assert row_of(site, hub).health == "ok"
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+async def test_the_findings_of_a_retired_member_end(autojump_clock, disks, is_removed):
+    disks["site"] = 0
+    async with open_nodes(2) as (hub, site), reporting(site, "site"), reporting(hub, "hub") as at_hub:
+        await trio.sleep(READING_S)
+        await (hub.governance().remove(site.peer_id) if is_removed else site.leave_realm("test"))
+        await trio.sleep(READING_S)
+        assert b"dep2p_member_findings{" not in render(at_hub, health_rows(hub))
+        assert not (await service.NodeMonitor(at_hub).view(MonitorQuery())).members_with_findings

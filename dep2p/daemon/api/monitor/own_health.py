@@ -7,6 +7,8 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
+import trio
+
 import dep2p
 from dep2p.api.control.monitor import Attention
 from dep2p.api.control.replies import OutboxMessage
@@ -27,6 +29,10 @@ _IN_TRANSIT_S: Final = 60.0
 """A reader has a backlog only once its oldest message has waited this long. Else all traffic would be news."""
 _ABOUT_OTHERS: Final = ("members_down", "cut_off")
 """Each viewer sees these itself. If they were reported, one member's absence would change the records of all."""
+_CLOCK_STEP_S: Final = 600.0
+_UNREADABLE: Final = Attention(
+    kind="problem", level="warn", text="The daemon cannot read its own health", todo="Read its log.", table="log"
+)
 
 
 class HealthReporter:
@@ -36,11 +42,23 @@ class HealthReporter:
         self._control = control
         self._monitor = NodeMonitor(control)
         self._reports: dict[RealmId, HealthReport] = {}
+        self._clock_offset_s = 0.0
 
     async def take_reading(self) -> None:
         """Update `Control.findings`, and the report in each realm."""
+        try:
+            findings = await self._monitor.findings()
+        except Exception:  # the last report must not pass for a current one
+            self._show((*(each for each in self._control.findings if each is not _UNREADABLE), _UNREADABLE))
+            raise
+        self._show(findings)
+
+    def _show(self, findings: tuple[Attention, ...]) -> None:
         control = self._control
-        control.findings = await self._monitor.findings()
+        control.findings = findings
+        offset_s = time.time() - trio.current_time()
+        if abs(offset_s - self._clock_offset_s) > _CLOCK_STEP_S:  # the reports have the time of a wrong clock
+            self._clock_offset_s, self._reports = offset_s, {}
         if control.config.node.report_health:
             codes = self._codes(control.findings)
             realms = control.node.joined_realms(None)
