@@ -49,10 +49,11 @@ async def refuse_self(client: "Client", peer: str) -> None:
         )
 
 
-async def resolve_peer(client: "Client", text: str) -> PeerId:
+async def resolve_peer(client: "Client", text: str, realm_id: str | None = None) -> PeerId:
     """Return the peer for a text: a whole id, a member's name, or an abbreviation that fits exactly one known peer.
 
     ``self`` and an abbreviation of its own id mean the node itself, whose programs reach each other as peers do.
+    With ``realm_id``, only that realm's names count.
     Raises :class:`CliError`: no fit (exit 4), several fits (exit 2).
     """
     whole = whole_peer_id(text)
@@ -62,13 +63,13 @@ async def resolve_peer(client: "Client", text: str) -> PeerId:
     if text == "self":
         return own
     known = await known_peers(client)
-    certified = await member_names(client)
+    certified = await member_names(client, realm_id)
     named = list(dict.fromkeys(peer for name, peer in certified if name == text))
     fitting = named or [peer for peer in [own, *known] if peer_matches(peer, text)]
     if not named:  # any member can choose its own name, so that never overrides an id
-        named = [peer for name, peer in await chosen_names(client) if name == text]
+        named = [peer for name, peer in await chosen_names(client, realm_id) if name == text]
         fitting = list(dict.fromkeys([*named, *fitting]))
-    fitting = fitting or await _named_by_hub(client, text)
+    fitting = fitting or await _named_by_hub(client, text, realm_id)
     if len(fitting) == 1:
         return fitting[0]
     shown = printable(text)
@@ -94,13 +95,13 @@ async def resolve_peer(client: "Client", text: str) -> PeerId:
     )
 
 
-async def _named_by_hub(client: "Client", text: str) -> list[PeerId]:
+async def _named_by_hub(client: "Client", text: str, realm_id: str | None) -> list[PeerId]:
     """A leaf lists only the names that it has used. A ping makes it ask its hub, even if the member is down."""
     if not is_member_name(text) or not any(realm.has_ledger for realm in await client.realms()):
         return []
     with suppress(Dep2pError):
         await client.ping(text, timeout_s=1.0)
-    return list(dict.fromkeys(peer for name, peer in await member_names(client) if name == text))
+    return list(dict.fromkeys(peer for name, peer in await member_names(client, realm_id) if name == text))
 
 
 async def _refuse_removed(client: "Client", text: str) -> None:
@@ -115,11 +116,11 @@ async def _refuse_removed(client: "Client", text: str) -> None:
                 )
 
 
-async def member_names(client: "Client") -> list[tuple[str, PeerId]]:
-    """List the names of the members of all realms, each with its peer."""
+async def member_names(client: "Client", realm_id: str | None = None) -> list[tuple[str, PeerId]]:
+    """List the names of the members of one realm or of all, each with its peer."""
     found: list[tuple[str, PeerId]] = []
     for realm in await client.realms():
-        if realm.has_ledger:
+        if realm.has_ledger and realm_id in (None, realm.realm_id):
             ledger = await client.governance(realm.realm_id).ledger()
             found += [(member.name, member.peer) for member in ledger.members if member.name]
     return found

@@ -48,3 +48,17 @@ def test_commands_and_programs_reach_a_member_through_the_local_daemon(tmp_path,
         desk.run("send", "north", "notes", "after the restart", "--reliable")
         assert "after the restart" in finish(listener)[0]
         assert "peer_name=north" in (desk.directory / "daemon.log").read_text()
+
+
+def test_a_members_name_counts_only_in_the_chosen_realm(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    with Person(tmp_path, "desk") as desk, Person(tmp_path, "north") as north:
+        desk.start()
+        north.start()
+        desk.run("realm", "new", "team")
+        north.run("realm", "join", "-", data=desk.run("realm", "invite", "--name", "north").stdout)
+        desk.run("realm", "new", "lab")
+        add, token = ("context", "add", "north", "--member", "north", "--realm"), "a-token-of-some-node"
+        assert "no known peer" in desk.run(*add, "lab", data=token, expect=None).stderr
+        desk.run(*add, "team", "--select", data=token)
+        assert north.peer_id in desk.run("context", "ls").stdout, "although that member takes no commands"

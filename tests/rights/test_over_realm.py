@@ -94,3 +94,24 @@ async def test_an_open_link_holds_up_the_drain_of_neither_node(autojump_clock, t
         for node in (world.desk.node, world.site.node):
             await node.drain()
             assert not node.counters().get("messaging_drain_abandoned")
+
+
+async def test_a_member_that_accepts_the_stream_and_stays_silent_is_given_up(autojump_clock, tmp_path):
+    async def frozen(_stream):
+        await trio.sleep_forever()
+
+    async with two_admins(tmp_path) as world:
+        world.turn_off()
+        world.site.node.messaging().on_stream(CONTROL_STREAM, frozen)
+        with trio.fail_after(120):
+            answer, _ = await open_link(world, OWNER)
+        assert b"did not answer" in answer.body
+
+
+async def test_ended_links_leave_their_places_to_new_ones(autojump_clock, tmp_path):
+    async with two_admins(tmp_path) as world:
+        for _ in range(70):
+            answer, client = await open_link(world, OWNER)
+            assert answer.status == 101
+            await client.aclose()
+            await trio.sleep(0.1)

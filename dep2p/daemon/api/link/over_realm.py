@@ -18,7 +18,7 @@ from dep2p.daemon.api.link.server import ControlLink
 from dep2p.daemon.asgi import HttpRequest
 from dep2p.daemon.node_interface import MessagingInterface, StreamInterface
 from dep2p.daemon.problems import Problem
-from dep2p.errors import AccessDeniedError, Dep2pError, NoHandlerError
+from dep2p.errors import AccessDeniedError, Dep2pError, NoHandlerError, RequestTimeoutError
 from dep2p.protocols.control_link.opening import CONTROL_STREAM, LINK_PROTOCOL, MEMBER_TOKEN_HEADER, SILENCE_MAX_S
 from dep2p.tracing.event_log import PROGRAM
 from dep2p.types import PeerId
@@ -141,6 +141,12 @@ async def forward_link(control: Control, request: HttpRequest) -> ForwardedLink:
     return link
 
 
+async def _verdict(stream: StreamInterface) -> bytes:
+    with trio.move_on_after(SILENCE_MAX_S / 2):
+        return await anext(aiter(stream), _REFUSED)
+    raise RequestTimeoutError(f"the member {stream.peer} did not answer: check that its daemon is not frozen")
+
+
 async def _hold_stream(
     messaging: MessagingInterface, peer: PeerId, token: bytes, *, task_status: trio.TaskStatus[ForwardedLink]
 ) -> None:
@@ -149,7 +155,7 @@ async def _hold_stream(
         async with messaging.stream(
             peer, CONTROL_STREAM, token, headers=None, open_timeout_s=SILENCE_MAX_S / 2, idle_timeout_s=math.inf
         ) as stream:
-            if await anext(aiter(stream), _REFUSED) != _ADMITTED:
+            if await _verdict(stream) != _ADMITTED:
                 raise Problem("D1008", f"the member {peer} refuses the token: it is wrong, revoked or expired")
             link = ForwardedLink(_ItemBytes(stream))
             task_status.started(link)
