@@ -51,6 +51,9 @@ class NodeConfig:
     key_file: str = "auto"
     """File with the node's private key; created on first start. "auto" is <data_dir>/node.key. If it is not set,
     the node keeps the file of its last start."""
+    backup_staging_dir: str = ""
+    """Directory where the running daemon copies its queues for a backup. By default the copy is beside the queues'
+    file, where a large capture leaves no room for it."""
     invite_file: str = ""
     """File with an invite that the node uses to join a realm at startup, unless it is already a member. The file may
     appear later, and may be deleted once the node is admitted. "" uses none."""
@@ -250,6 +253,11 @@ class Config:
     def key_file(self) -> Path:
         """The node's private key."""
         return self.data_dir / "node.key" if self.node.key_file == "auto" else Path(self.node.key_file).expanduser()
+
+    @property
+    def backup_staging_dir(self) -> Path | None:
+        """Where the queues are copied for a backup, if not beside their file."""
+        return Path(self.node.backup_staging_dir).expanduser() if self.node.backup_staging_dir else None
 
     @property
     def token_file(self) -> Path:

@@ -163,6 +163,8 @@ class NodeServices:
         self.queue_store: NodeQueueStore = NodeQueueStore(
             queues or QueueSettings(), data_dir, host.peer_id, self.fairness, self.losses.add
         )
+        if self.queue_store.file is not None:
+            self.queue_store.file.on_repaired = self.losses.withdraw
 
     async def start(self, nursery: trio.Nursery, *, is_leaf: bool) -> None:
         """Start the parts that all realms share, before the first one is joined. Raises StoreError."""

@@ -53,7 +53,16 @@ class DamageReport:
             self._reported.clear()
         if new := {(what, *each) for each in found} - self._reported:
             self._reported |= new
-            self.on_loss(DataLoss(place=self._place, what=what, cause="their checksums are wrong", count=len(new)))
+            self.on_loss(self._loss(what, len(new)))
+
+    def forget(self, what: str, repaired: Iterable[tuple[int, int]]) -> DataLoss:
+        """Undo `add`, and return the part of the loss that these messages were."""
+        known = {(what, *each) for each in repaired} & self._reported
+        self._reported -= known
+        return self._loss(what, len(known))
+
+    def _loss(self, what: str, count: int) -> DataLoss:
+        return DataLoss(place=self._place, what=what, cause="their checksums are wrong", count=count)
 
 
 class ServerRows:

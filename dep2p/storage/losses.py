@@ -4,6 +4,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -67,6 +68,9 @@ class LossRecord:
         """The oldest first."""
         self.latest: DataLoss | None = None
         """The last loss of a store that this process has noticed, until it is acknowledged."""
+        self._acknowledged: set[str] = set()
+        self._noticed: dict[str, DataLoss] = {}
+        """The candidates for `latest`, the oldest first."""
         self._lock = threading.Lock()
         self._file = None if data_dir is None else losses_file(data_dir / LOSSES_FILE)
         if self._file is None:
@@ -93,8 +97,31 @@ class LossRecord:
             count = loss.count if earlier is None or loss.count is None else loss.count + (earlier.count or 0)
             self.unacknowledged = (*by_key.values(), replace(loss, count=count, noticed_at_s=round(time.time(), 3)))
             if loss.what not in DROPS:
-                self.latest = self.unacknowledged[-1]
+                self._noticed.pop(_key(loss), None)
+                self.latest = self._noticed[_key(loss)] = self.unacknowledged[-1]
             return self._save()
+
+    def withdraw(self, repaired: DataLoss) -> None:
+        """Subtract a part of a store's loss. Blocks.
+
+        It does nothing once such a loss was acknowledged, since the count may then be of other messages.
+        """
+        key = _key(repaired)
+        with self._lock:
+            if key in self._acknowledged or key not in self._noticed:
+                return
+            by_key = {_key(each): each for each in self.unacknowledged}
+            if (left := (by_key[key].count or 0) - (repaired.count or 0)) > 0:
+                by_key[key] = self._noticed[key] = replace(by_key[key], count=left)
+            else:
+                del by_key[key], self._noticed[key]
+            self.unacknowledged = tuple(by_key.values())
+            self.latest = next(reversed(self._noticed.values()), None)
+            if self.unacknowledged:
+                self._save()
+            elif self._file is not None:
+                with suppress(OSError):  # then the next start lists it again
+                    self._file.path.unlink()
 
     def _save(self) -> bool:
         if self._file is not None and self.unacknowledged:
@@ -114,6 +141,8 @@ class LossRecord:
                 except OSError as error:
                     raise StoreError(f"cannot delete {self._file.path}: {error.strerror}. Check the disk") from None
             losses, self.unacknowledged, self.latest = self.unacknowledged, (), None
+            self._acknowledged.update(self._noticed)
+            self._noticed.clear()
         for loss in losses:
             logger.info("acknowledged: %s", one_line(loss.text))
         return losses

@@ -43,6 +43,7 @@ class LogDamage:
         self._copy = copy
         self._seqs = Ranges()
         self._found_s = 0.0
+        self._was_skipped = False
         self.findings: int = 0
         """How often new damage was found."""
         self.is_sought: Callable[[], bool] = lambda: False
@@ -68,14 +69,24 @@ class LogDamage:
 
     async def is_lost(self, seqs: list[int]) -> bool:
         """Return whether a reader must be told of a gap at damaged numbers. Raises StoreError if they may come back."""
-        self.collect()
-        indexed = await self._copy.keys_at(range(seqs[0], seqs[-1] + 1))
-        if set(seqs).isdisjoint(indexed.values()):  # then repair takes them for missing messages
-            return False
-        was_mended = self._queue.has_blocks and seqs[0] not in self._seqs
-        if was_mended or (self.is_sought() and trio.current_time() < self._found_s + _PATIENCE_S):
+        if await self.may_return(seqs):
             raise StoreError(f"a damaged part of the queue {self._queue.name!r} is being repaired from another copy")
-        return True
+        return await self._is_indexed(seqs)
+
+    async def may_return(self, seqs: list[int]) -> bool:
+        """Return whether a reader should read damaged numbers again. If not, it is taken to skip them."""
+        self.collect()
+        if await self._is_indexed(seqs):
+            was_mended = self._queue.has_blocks and seqs[0] not in self._seqs
+            if was_mended or (self.is_sought() and trio.current_time() < self._found_s + _PATIENCE_S):
+                return True
+        self._was_skipped = True
+        return False
+
+    async def _is_indexed(self, seqs: list[int]) -> bool:
+        """Repair takes damaged messages without keys for missing ones."""
+        indexed = await self._copy.keys_at(range(seqs[0], seqs[-1] + 1))
+        return not set(seqs).isdisjoint(indexed.values())
 
     async def mend(self, part: range, found: Sequence[Replacement]) -> None:
         """Commit the replacements of some of a part, which are in rising order."""
@@ -96,6 +107,8 @@ class LogDamage:
         for row in rows:
             self._seqs.remove_range(row.seq, row.seq)
         log.cache.drop(log, [seq for seq in part if seq in log.rows and is_damaged(log.rows[seq])])
+        if not (self._was_skipped or self._queue.counts["dropped_damaged"]):
+            await engine.call(engine.blocks.withdraw_loss, rows)
 
     async def _time_at(self, seq: int, unknown_us: int) -> int:
         found = await self._engine.inspector.page(self._log, seq, 1, 1)

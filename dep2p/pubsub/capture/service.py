@@ -294,6 +294,8 @@ class Captures:
         running = _Running(recorder, history, Repair(context, _capture_of(queue), history, recorder))
         tapping = ExitStack()
         tapping.enter_context(self._pubsub.joined.recording(queue.options.capture, running.recorder))
+        if queue.has_blocks:
+            tapping.enter_context(engine.repairs.offered(queue.partition_ids[0], history.damage.may_return))
         trace = self._pubsub.router_trace
         trace.open_reader(recorder, IndirectReader(queue.options.capture, f"the queue {queue.name}", "capture"))
         tapping.callback(trace.close_reader, recorder)

@@ -20,9 +20,9 @@ async def write_backup(engine: QueueEngine, path: Path) -> BackupSummary:
         return await threads.run_sync(complete, target, path)
 
 
-async def stage_backup(engine: QueueEngine) -> BinaryIO:
+async def stage_backup(engine: QueueEngine, folder: Path | None = None) -> BinaryIO:
     """Return a copy as an open file without a name, for a reader that checks it. Raises StoreError."""
-    return await stage_copy(_embedded(engine), engine.commits.read_in_steps)
+    return await stage_copy(_embedded(engine), engine.commits.read_in_steps, folder)
 
 
 def _embedded(engine: QueueEngine) -> SqliteStore:

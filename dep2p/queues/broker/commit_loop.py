@@ -17,6 +17,7 @@ from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.protocols.queues.registry.changes import Plan
 from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.queues.access import Rights
+from dep2p.queues.broker.awaited_repairs import AwaitedRepairs
 from dep2p.queues.broker.pending_changes import PendingChange, PendingChanges
 from dep2p.queues.trace_events import TracedQueues
 from dep2p.storage.queue_commit import QueueCommit
@@ -80,6 +81,7 @@ class CommitLoop:
         self.nursery: trio.Nursery | None = None
         """The nursery of its tasks, while it runs."""
         self.is_closing: bool = False
+        self.repairs: AwaitedRepairs = AwaitedRepairs()
         self.room: trio.lowlevel.ParkingLot = trio.lowlevel.ParkingLot()
         """Publishers that wait for room."""
         self._durable: list[Callable[[], None]] = []
@@ -334,7 +336,7 @@ class CommitLoop:
 
     async def _read(self, read: Read) -> None:
         try:
-            rows = await self.call(self._scan, read)
+            rows = await self.repairs.read(partial(self.call, self._scan, read))
         except StoreError as error:
             if self.read_problem != str(error):  # it is tried twice a second
                 self.read_problem = str(error)

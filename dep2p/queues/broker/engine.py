@@ -40,6 +40,7 @@ from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.protocols.queues.wire.exclusive import MEMBER_BYTES
 from dep2p.queues.access import Access, Rights
 from dep2p.queues.broker.absent_consumers import AbsentConsumers
+from dep2p.queues.broker.awaited_repairs import AwaitedRepairs
 from dep2p.queues.broker.commit_loop import CommitLoop
 from dep2p.queues.broker.dead_letters import DeadLetters
 from dep2p.queues.broker.exclusive_consumer import BrokerGroupMember
@@ -125,6 +126,7 @@ class QueueEngine:
         """Single messages from this scheduler step, which are batched into one publish."""
         loop = self._loop = CommitLoop(store, self.registry, rights, self._stop_consumers, self._take_joined)
         self.commits: QueueCommit = loop.commits
+        self.repairs: AwaitedRepairs = loop.repairs
         # Bound directly to the loop's methods: an extra call per message would be measurable.
         self.now: Callable[[], float] = loop.now
         """The clock of deadlines: trio's, in seconds."""

@@ -1,5 +1,6 @@
 """Serves readers that keep their own position: ranges of offsets, and their messages in columns."""
 
+from functools import partial
 from typing import Final
 
 from dep2p.base.seams import entropy
@@ -44,7 +45,8 @@ async def read_columns(engine: QueueEngine, queue: Queue, request: ReadColumns) 
         room_bytes = page.room_bytes
         if page.after >= until or room_bytes <= used_bytes:  # a scan that fits only in part is read twice
             break
-        found = await engine.inspector.rows(log, page.after + 1, min(_SCAN_ITEMS, until - page.after), room_bytes)
+        scan = partial(engine.inspector.rows, log, page.after + 1, min(_SCAN_ITEMS, until - page.after), room_bytes)
+        found = await engine.repairs.read(scan)
         last = min(found[-1].seq, until) if found else until
         if found and log.stored(found[0].seq, last) != [(found[0].seq, found[-1].seq)]:
             found = [each for each in found if each.seq <= last and not log.is_gone(each.seq)]

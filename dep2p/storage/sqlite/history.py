@@ -63,6 +63,8 @@ class HistoryFile(Protocol):
 
     def rewrite(self, partition: int, write: Callable[[sqlite3.Connection], None]) -> None: ...
 
+    def withdraw_loss(self, rows: Sequence[MessageRow]) -> None: ...
+
 
 class DiskRoom(NamedTuple):
     """The bytes of a store's disk."""
@@ -233,6 +235,10 @@ class BlockHistory:
                     db.execute(UNCOUNT, (before[0] - len(new), before[1] - _size_of(new), partition))
 
         self._file.rewrite(partition, write)
+
+    def withdraw_loss(self, rows: Sequence[MessageRow]) -> None:
+        """Take back the report of messages that `mend` has replaced before any reader missed them."""
+        self._file.withdraw_loss(rows)
 
     # The index
 

@@ -29,15 +29,16 @@ async def copy_live(store: CopiedStore, in_steps: InSteps, target: Path) -> None
     free = shutil.disk_usage(target.parent).free
     if needed > free:  # the attempt would fill the disk, and new messages would be refused
         raise StoreFullError(
-            f"a backup needs {needed:,} bytes in {target.parent}, and {free:,} are free: free some space, or use "
+            f"a backup needs {needed:,} bytes in {target.parent}, and {free:,} are free: free some space. For the "
+            "queues, you can also set [node] backup_staging_dir to a folder on another disk, or use "
             "`dep2p queue export`, which needs none"
         )
     await in_steps(partial(store.copy_to, target))
 
 
-async def stage_copy(store: CopiedStore, in_steps: InSteps) -> BinaryIO:
+async def stage_copy(store: CopiedStore, in_steps: InSteps, folder: Path | None = None) -> BinaryIO:
     """Return a copy as an open file without a name, for a reader that checks it. Raises StoreError."""
-    target = staged_backup_of(store.path)
+    target = staged_backup_of(store.path if folder is None else folder / store.path.name)
     try:
         target.touch(0o600, exist_ok=False)
     except FileExistsError:

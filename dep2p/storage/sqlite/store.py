@@ -131,6 +131,7 @@ class SqliteStore:
         self._commits = self._fsyncs = self._rows = 0
         self.on_wait = no_wait
         self.on_loss: OnLoss = log_loss
+        self.on_repaired: OnLoss = lambda _loss: None
         self.contents: str = QUEUED
         """The messages, as the report of a loss calls them."""
         self.expendable: Callable[[str], str] = expendable_of_queues
@@ -211,6 +212,10 @@ class SqliteStore:
     def _check_sum(self, total: object, numbers: tuple[object, ...], *blobs: object) -> None:
         if total != row_sum(numbers, *blobs):
             raise damaged(self.path, f"the record with the numbers {', '.join(map(str, numbers))[:80]} is damaged")
+
+    def withdraw_loss(self, rows: Sequence[MessageRow]) -> None:
+        """Tell `on_repaired` of reported messages that are whole again."""
+        self.on_repaired(self._damage.forget(self.contents, [(row.partition, row.seq) for row in rows]))
 
     def _report_damaged_messages(self) -> None:
         found, self._bodies.damaged = self._bodies.damaged, []

@@ -18,6 +18,8 @@ finishes a moment later, and a trim costs the store less than a gap.
 """
 _PERIODS: Final = 64
 """The number of periods into which ``retention_s`` is divided. A message is kept at most one period too long."""
+_LEAP_US: Final = 30 * 86_400 * 1_000_000
+"""If a capture seems to have been off for so long, the clock may be wrong."""
 DISK: Final = "the disk"
 _USUAL: Final = QueueOptions()
 _UNBOUNDED: Final = 1 << 62
@@ -76,6 +78,7 @@ class Retention:
         self._periods: dict[int, list[LogRange]] = {}
         """The messages that were finished in each period, by its end in Unix microseconds."""
         self._dated_us = 0
+        self._swept_us = 0
         self._seen_us: dict[int, int] = {}
         """For each period whose end is in the future, since when that is known: its time counts from then."""
         self._is_swept = False
@@ -97,6 +100,8 @@ class Retention:
     def sweep(self, options: QueueOptions, logs: Mapping[int, PartitionLog], wall_us: int) -> None:
         """Date the messages that were finished lately. The next `due` looks at times, too."""
         self._is_swept = True
+        if options.capture and options.retention_s:
+            self._outlast_leap(options.retention_s * 1e6, wall_us)
         self._seen_us = {each: min(wall_us, self._seen_us.get(each, each)) for each in self._periods if each > wall_us}
         if not options.retention_s or abs(wall_us - self._dated_us) < options.retention_s * 1e6 / _PERIODS:
             return
@@ -108,6 +113,18 @@ class Retention:
         found = [LogRange(partition, *each) for partition, ranges in undated.items() for each in ranges]
         if found:
             self._set(wall_us, self._periods.get(wall_us, []) + found)
+
+    def _outlast_leap(self, retention_us: float, wall_us: int) -> None:
+        """Date anew the history that a leap of the clock would remove. No other copy would bring it back."""
+        known_us, self._swept_us = self._swept_us or max(self._periods, default=wall_us), wall_us
+        if wall_us - known_us < _LEAP_US:
+            return
+        spared: list[LogRange] = []
+        for end_us in [each for each in sorted(self._periods) if wall_us - each >= retention_us]:
+            spared += self._periods[end_us]
+            self._set(end_us, [])
+        if spared:
+            self._set(wall_us, self._periods.get(wall_us, []) + spared)
 
     def prune(self, logs: Mapping[int, PartitionLog]) -> None:
         """Forget the dates of messages that are gone, or unfinished again."""

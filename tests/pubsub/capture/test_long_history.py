@@ -234,7 +234,8 @@ async def test_a_damaged_block_comes_back_from_another_copy_under_its_offsets(au
             if is_read_first:
                 assert await read(hub) == numbered(0, 40)
             await trio.sleep(12)
-            assert [each.count for each in hub.losses.unacknowledged] == [8]
+            assert (hub.losses.unacknowledged, hub.losses.latest) == ((), None)
+            assert not (hubs.root / "hub/losses.json").exists()
             assert [row[:2] for row in await columns(hub)] == before
     assert check_backup(hubs.root / "hub/queues.sqlite").messages == 40
 

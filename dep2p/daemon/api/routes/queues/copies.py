@@ -12,9 +12,10 @@ from dep2p.daemon.api.routes.queues.rights import OnQueue
 from dep2p.daemon.api.routes.storage import SQLITE_FILE, sqlite_response
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, Receive, Scope, Send
+from dep2p.daemon.backup.unfinished import private_folder
 from dep2p.daemon.problems import problem_of, problem_response
 from dep2p.deprecated import routes as deprecated
-from dep2p.errors import Dep2pError
+from dep2p.errors import Dep2pError, StoreError
 from dep2p.protocols.queues.admin import MessageInfo
 from dep2p.protocols.queues.operations.catalog import QUEUE
 from dep2p.protocols.queues.wire.admin import reply_fields
@@ -69,7 +70,16 @@ async def export(control: Control, request: HttpRequest) -> ASGIApp:
 async def backup(control: Control, request: HttpRequest) -> ASGIApp:
     """Download a copy of the embedded store."""
     query_alone(request).finish()
-    return sqlite_response(await stage_backup(control.node.queues.ownership.engine))
+    engine, parent = control.node.queues.ownership.engine, control.config.backup_staging_dir
+    if parent is None:
+        return sqlite_response(await stage_backup(engine))
+    try:
+        with private_folder(parent) as folder:
+            return sqlite_response(await stage_backup(engine, folder))
+    except OSError as error:
+        raise StoreError(
+            f"[node] backup_staging_dir: cannot use {parent}: {error.strerror}. Name a folder that the daemon may write"
+        ) from None
 
 
 ROUTES: list[ApiRoute] = [
