@@ -85,7 +85,7 @@ class Publisher:
                 "published"
             )
         self._rate.check(now)
-        targets = self._all_targets(routes, now)
+        targets = self.all_targets(routes, now)
         if core.is_leaf and (targets or event.if_no_peers != "queue"):
             targets = targets | hubs_yet_to_answer(core, event.topic)
         queued = False
@@ -152,7 +152,7 @@ class Publisher:
         if not is_gossiped:
             return PublishAccepted(0, message, ())
         self._keep(message, routes := core.routes(event.topic))
-        targets = self._all_targets(routes, now) | (hubs_yet_to_answer(core, event.topic) if core.is_leaf else {})
+        targets = self.all_targets(routes, now) | (hubs_yet_to_answer(core, event.topic) if core.is_leaf else {})
         return PublishAccepted(0, message, tuple(targets))
 
     def publish_at_once(
@@ -250,7 +250,7 @@ class Publisher:
             self._rate.is_limited and not self._rate.allows(now, count)
         ):
             return None
-        return self._targets(routes[0], now) if len(routes) == 1 else self._all_targets(routes, now)
+        return self._targets(routes[0], now) if len(routes) == 1 else self.all_targets(routes, now)
 
     def _routes(self, name: str) -> Sequence[TopicState]:
         """Return the routes of a publish. Raises ``ValueError`` for a name that no topic can have."""
@@ -266,7 +266,8 @@ class Publisher:
         for route in routes[1:]:
             mcache.announce_also((message.id,), route.name)
 
-    def _all_targets(self, routes: Sequence[TopicState], now: float) -> dict[PeerId, PeerState]:
+    def all_targets(self, routes: Sequence[TopicState], now: float) -> dict[PeerId, PeerState]:
+        """Return the receivers of a local publish."""
         if len(routes) == 1:
             return self._targets(routes[0], now)
         return {peer: state for route in routes for peer, state in self._targets(route, now).items()}
@@ -341,7 +342,7 @@ class Publisher:
         for name in (topic.name,) if topic.pattern is None else self._pending.topics():
             if topic in core.routes(name):
                 for ref, message in self._pending.take(name):
-                    self._send(message, ref, self._all_targets(core.routes(name), now))
+                    self._send(message, ref, self.all_targets(core.routes(name), now))
 
     def next_deadline(self) -> float | None:
         """When a queued publish has waited too long."""

@@ -37,7 +37,7 @@ from dep2p.gossipsub.gossip.idontwant import IDontWant
 from dep2p.gossipsub.hubs.distant import Distant
 from dep2p.gossipsub.hubs.meshes import BusyMeshes, unmeshed
 from dep2p.gossipsub.hubs.reports import HubReports
-from dep2p.gossipsub.hubs.routing import hubs_for
+from dep2p.gossipsub.hubs.routing import further_targets, hubs_for
 from dep2p.gossipsub.inbound import Inbound
 from dep2p.gossipsub.interest import RealmInterest
 from dep2p.gossipsub.mesh.direct_peers import Direct
@@ -268,6 +268,19 @@ class Router:
         """Note that a message came another way than by pub/sub: copies that come by pub/sub are duplicates."""
         self._core.seen.add(message_id, now, author, seqno)
         self._core.settled(message_id)
+
+    def next_hops(self, topic: str, sender: PeerId | None, now: float) -> list[PeerId]:
+        """Return the neighbours that would get a message from a sender, or an own one. It counts as traffic."""
+        core, routes = self._core, self._core.routes(topic)
+        if sender is None:
+            found = self.publisher.all_targets(routes, now)
+        else:
+            found = further_targets(core, routes, core.peers.get(sender))
+            for route in routes:
+                if route.joined:
+                    found |= route.mesh if core.is_hub else route.mesh | route.extra
+        self._busy_meshes.note_traffic(routes)
+        return list(found)
 
     def peers(self, topic: str | None = None) -> list[PeerId]:
         """Return the connected peers, or the known subscribers of a topic by its name or by a pattern."""

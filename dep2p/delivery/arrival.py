@@ -12,6 +12,7 @@ from dep2p.delivery.signatures import SignedRecords
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.parcels import LaneReport
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import CopyPurpose, TopicRecord
 from dep2p.pubsub.logged import GroupChoice, mark_of
@@ -43,8 +44,8 @@ class LaneSource(Protocol):
     def settle(self, arrival: "Arrival", verdict: TopicVerdict, reason: str = "") -> None:
         """Report what has become of a message. It works after the end of the link, too."""
 
-    def send(self, frame: bytes) -> None:
-        """Write a frame to the sender, unless the link has ended."""
+    def send_cursor(self, report: LaneReport) -> None:
+        """Send this node's cursor towards the author of parcels, unless the link has ended."""
 
     def restart(self, reason: str) -> None:
         """End the link."""
@@ -114,6 +115,11 @@ class Arrival(Struct, eq=False):
     def may_reach(self, peer: str) -> bool:
         """Whether another member may get the message too."""
         return self.sent_to is None or mark_of(peer) in self.sent_to
+
+    def conclude(self, verdict: TopicVerdict, reason: str) -> None:
+        """Give a final verdict to `on_outcome`, if it has one."""
+        if self.on_outcome is not None:
+            self.on_outcome(self, (reason or "the handler failed") if verdict == "rejected" else "")
 
     def let_go(self) -> None:
         """Keep only what a verdict needs: a program may take long, or never come back."""

@@ -85,6 +85,7 @@ class DeliveryContext:
     is_draining: bool = False
     waiting_lines: TokenBucket = field(default_factory=lambda: TokenBucket(_WAITING_LINES_PER_S, burst=16))
     """Lines of the log about messages that wait for an app: members choose the names in them."""
+    _run: bytes = field(init=False, default=b"")
 
     def __post_init__(self) -> None:
         self.gaps = GapReports(self.notes, self.note)
@@ -107,8 +108,13 @@ class DeliveryContext:
 
     @property
     def upload_protocol(self) -> str:
-        """The id of the protocol by which a leaf gives its hub parcels."""
+        """The id of the protocol by which an author gives a holder parcels."""
         return f"/dep2p/app/{self.realm_id}/parcels/1.0.0"
+
+    @property
+    def mesh_protocol(self) -> str:
+        """The id of the protocol by which mesh neighbours pass parcels on."""
+        return f"/dep2p/app/{self.realm_id}/mesh/1.0.0"
 
     def start(self, task: Callable[[], Awaitable[None]]) -> bool:
         """Run a task of a part until the service ends; False if it has ended."""
@@ -156,6 +162,15 @@ class DeliveryContext:
     def new_epoch(self) -> bytes:
         """Return an epoch that no run has used."""
         return self.rng.randbytes(EPOCH_BYTES)
+
+    def current_run(self) -> bytes:
+        """Return the `TopicRecord.run` under which no lane has used its next numbers."""
+        self._run = self._run or self.new_epoch()
+        return self._run
+
+    def end_run(self) -> None:
+        """Note that a lane may count from 1 again."""
+        self._run = b""
 
     def has_idle_acks(self, connection: Connection) -> bool:
         """Whether the peer sends and reads `Ack.is_idle`."""

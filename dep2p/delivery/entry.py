@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sender import LaneUploads, PeerSender
 from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
 
 
@@ -33,6 +33,8 @@ class LogEntry(ABC):
     kept: Sequence[tuple[PeerSender, Receipt]] = ()
     rows: Sequence[OutboxRow] = ()
     """Set until the commit has an outcome."""
+    uploads: LaneUploads | None = None
+    """Set if it has several copies, which may share a route."""
     error: Exception | None = None
     on_stored: Callable[[], None] | None = None
     """Called once, when its commit has an outcome or has missed its deadline."""
@@ -72,6 +74,8 @@ class LogEntry(ABC):
 
     def accept(self) -> None:
         """See `Addition`."""
+        if self.uploads is not None:
+            self.uploads.stored(self.kept)
         for lane, receipt in self.kept:
             lane.add(receipt)
         self.rows = ()

@@ -9,7 +9,7 @@ from dep2p.delivery.log import DROPPED, MessageLog
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.receipts import DISPENSABLE, Receipt
 from dep2p.delivery.sender import PeerSender
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, TOPIC_LANES
+from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, is_of_subscribers
 
 _EVICTED: Final = "it made room in a full outbox, because its subscriber is absent"
 _PAUSE_S: Final = 1.0
@@ -22,7 +22,7 @@ async def evict_when_short(log: MessageLog, known: KnownReaders) -> None:
         await log.short_of_space.wait()
         if not (spare := log.lane(known.own, PRECAUTION_LANE)).pins and spare.drop_all(DROPPED):
             log.unaddressed.note_missing()
-        lanes = [each for each in log.lanes.values() if each.lane == CLIENT_LANE or each.lane in TOPIC_LANES]
+        lanes = [each for each in log.lanes.values() if is_of_subscribers(each.lane)]
         for lane in sorted(lanes, key=lambda each: each.size_bytes + each.tail.size_bytes, reverse=True):
             await log.context.journal.commit()
             is_absent = not known.is_up(lane.peer) and not log.succession.keeps(lane)

@@ -242,6 +242,7 @@ class MessageLog:
         for peer in [peer for peer, lanes in self._by_peer.items() if all(each.is_idle for each in lanes)]:
             for each in self._by_peer.pop(peer):
                 del self.lanes[each.key]
+            self.context.end_run()
 
     def is_connected(self, peer: PeerId) -> bool:
         """Whether the peer is this node, or has a connection to it."""
@@ -367,6 +368,8 @@ class MessageLog:
         if entry.is_expendable:
             for lane, receipt in kept:
                 receipt.flags = EXPENDABLE if lane.tail.items or lane.items > PAGE_ITEMS else EXPENDABLE | UNSTORED
+        if len(kept) > 1:
+            entry.uploads = self.uploads
         if not (kept and self._is_durable):
             entry.accept()
             return

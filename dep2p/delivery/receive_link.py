@@ -21,6 +21,7 @@ from dep2p.host.interface import ByteStream
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.messaging.worker_pool import restore_context
 from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES, lane_key
+from dep2p.protocols.delivery.parcels import LaneReport, forwarding_frame
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX, decode_records
 from dep2p.protocols.delivery.wire import (
@@ -429,7 +430,7 @@ class ReceiveLink:
         elif verdict == "unsubscribed":
             (self._live_link() or self).wait_for(number, ("topic", message.topic))
         elif arrival.on_outcome is not None:
-            arrival.on_outcome(arrival, (reason or "the handler failed") if verdict == "rejected" else "")
+            arrival.conclude(verdict, reason)
         elif verdict == "kept" and not self.is_over and self._context.trace_log is None:
             window.finish(number)
             self._kept.append(number)
@@ -440,8 +441,12 @@ class ReceiveLink:
             self._settle(number, refusal, len(message.data), {HeaderKey.TOPIC: message.topic}, state)
             self._sleeper.wake()  # it reports all results of this step together
 
-    def send(self, frame: bytes) -> None:
+    def send_cursor(self, report: LaneReport) -> None:
         """See `LaneSource`."""
+        self.send(forwarding_frame(FrameType.NOTIFY, [report]))
+
+    def send(self, frame: bytes) -> None:
+        """Write a frame to the sender, unless the link has ended."""
         with contextlib.suppress(StreamClosedError):  # the link ends, and the sender asks again
             self.link.out.put_urgent(frame)
 

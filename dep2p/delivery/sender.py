@@ -57,14 +57,17 @@ def window_items(context: DeliveryContext) -> int:
 
 
 class LaneUploads(Protocol):
-    """A leaf's way to its readers through its hub."""
+    """An author's ways to its readers besides each lane's own link: through a holder, or through the mesh."""
 
     def run_for(self, lanes: "Sequence[PeerSender]") -> bytes:
         """Return the `TopicRecord.run` of the message that enters these lanes now."""
         ...
 
+    def stored(self, copies: "Sequence[tuple[PeerSender, Receipt]]") -> None:
+        """Choose the routes of copies that were committed together, just before they enter their lanes."""
+
     def reaches(self, peer: PeerId) -> bool:
-        """Whether the hub is expected to serve a member of which this leaf knows nothing else."""
+        """Whether another way is expected to serve a member to which this node has never been connected."""
         ...
 
     def added(self, lane: "PeerSender") -> None:
@@ -73,12 +76,8 @@ class LaneUploads(Protocol):
     def paged_in(self, lane: "PeerSender") -> None:
         """End the messages that were confirmed while they were only on disk."""
 
-    def is_held(self, lane: "PeerSender") -> bool:
-        """Whether the hub has a whole lane, and no result is expected within moments."""
-        ...
-
-    def is_uploading(self, lane: "PeerSender") -> bool:
-        """Whether messages of a lane are on their way to the hub."""
+    def is_sending(self, lane: "PeerSender") -> bool | None:
+        """Whether this node, which stops, should wait for a lane. None: only if its own link is making progress."""
         ...
 
     async def until_direct(self, lane: "PeerSender") -> None:
@@ -86,7 +85,7 @@ class LaneUploads(Protocol):
 
 
 class HeldParcels(Protocol):
-    """A hub's store for its leaves."""
+    """A holder's store for other authors."""
 
     def topics_of(self, body: bytes) -> set[str]:
         """Return the topics in one message of the `PARCEL_LANES`."""
@@ -139,7 +138,9 @@ class PeerSender:
         self._owner = owner
         self._uploads = owner.uploads if peer != context.gate.rights.own and has_link(lane) else None
         self.is_forwarded: bool = False
-        """Whether this leaf's hub serves the reader now."""
+        """Whether a holder or the mesh serves the reader now."""
+        self.numbering: int = 0
+        """How often it has begun to count from 1 again."""
         self._unexpired_until_s = -_NEVER
         self._window_items = window_items(context)
         self._is_durable = context.journal.is_durable
@@ -513,6 +514,8 @@ class PeerSender:
     def renew(self) -> None:
         """Count from 1 again, under a new epoch, after the last number is settled."""
         self.core.renew(self._context.new_epoch())
+        self._context.end_run()
+        self.numbering += 1
         self._reach = self.last_topic_number = 0
         if self.link is not None:
             self.link.end(StreamClosedError("the sender begins a new epoch"))

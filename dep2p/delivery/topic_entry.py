@@ -19,7 +19,7 @@ from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.chained_headers import dated_headers
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.topic_types import PublishResult
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, TOPIC_LANES
+from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, is_of_subscribers
 from dep2p.protocols.delivery.records import NO_GROUP, TopicRecord
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import GroupChoice, with_marks
@@ -29,10 +29,6 @@ from dep2p.types import PeerId
 
 _SIGNED_OVERHEAD_BYTES: Final = 512
 """Bytes that the signature, its proof and a seal add to a message in a capture."""
-
-
-def _is_of_reader(lane: PeerSender) -> bool:
-    return lane.lane == CLIENT_LANE or lane.lane in TOPIC_LANES
 
 
 class PublisherParts(Struct, frozen=True):
@@ -85,10 +81,12 @@ class TopicEntry(LogEntry):
         return found
 
     def is_dispensable(self, lane: PeerSender) -> bool:
-        return lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.plain and _is_of_reader(lane))
+        return lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.plain and is_of_subscribers(lane.lane))
 
     def is_awaited(self, lane: PeerSender) -> bool:
-        return not (lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.unawaited and _is_of_reader(lane)))
+        return not (
+            lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.unawaited and is_of_subscribers(lane.lane))
+        )
 
     def may_skip(self, lane: PeerSender) -> bool:
         parts, audience, topic = self._parts, self.audience, self.name

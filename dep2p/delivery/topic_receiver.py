@@ -44,7 +44,7 @@ from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
 
 if TYPE_CHECKING:
-    from dep2p.delivery.forwarding.reader import LeafMessages
+    from dep2p.delivery.forwarding.reader import ForwardedMessages
 
 _BROKER_NOTE: Final = "broker"
 
@@ -116,15 +116,16 @@ class TopicReceiver:
         if source.lane in PARCEL_LANES or (
             source.peer != self._rights.own and any([each.record.run for each in arrivals if each.record is not None])
         ):
-            await self._of_leaves.receive(arrivals)
+            await self.forwarded.receive(arrivals)
         else:
             await self._deliver(arrivals)
 
     @cached_property
-    def _of_leaves(self) -> "LeafMessages":
-        from dep2p.delivery.forwarding.reader import LeafMessages
+    def forwarded(self) -> "ForwardedMessages":
+        """The part for messages that several routes may bring."""
+        from dep2p.delivery.forwarding.reader import ForwardedMessages
 
-        return LeafMessages(self._context, self._pubsub, self._membership, self, self._deliver)
+        return ForwardedMessages(self._context, self._pubsub, self._membership, self, self._deliver)
 
     async def _deliver(self, arrivals: list[Arrival]) -> None:
         source = arrivals[0].source

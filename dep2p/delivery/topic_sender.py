@@ -15,6 +15,7 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.delivery.audience import Audience
 from dep2p.delivery.audience_finder import ProgramPublish
+from dep2p.delivery.forwarding.member import MemberRoutes
 from dep2p.delivery.job_feed import JobFeed
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.programs import ProgramFeed, ProgramFilters
@@ -42,6 +43,8 @@ from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.delivery.forwarding.hub import ParcelKeeper
+    from dep2p.delivery.mesh.author import MeshAuthor
+    from dep2p.delivery.mesh.relay import MeshRelay
     from dep2p.delivery.spare_copies import SpareCopies
 
 _OWN_HEADERS_BYTES: Final = 32
@@ -105,7 +108,24 @@ class DeliveryTopics:
             from dep2p.delivery.forwarding.leaf import LeafUploads
 
             log.uploads = uploads = LeafUploads(log, self.inferred, membership)
-            self._tasks.append(uploads.run)
+            self._tasks.append(uploads.parcels.run)
+        elif not pubsub.hubs.is_leaf:
+            log.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, self._make_mesh_author)
+
+    @cached_property
+    def _mesh(self) -> "MeshRelay":
+        from dep2p.delivery.mesh.relay import MeshRelay
+
+        return MeshRelay(self._log.context, self._pubsub, self._membership, self.receiver.forwarded)
+
+    def _make_mesh_author(self) -> "MeshAuthor":
+        from dep2p.delivery.mesh.author import MeshAuthor
+
+        return MeshAuthor(self._log, self._mesh)
+
+    async def _accept_mesh(self, stream: ByteStream) -> None:
+        if not self._log.context.start(partial(self._mesh.links.serve, stream)):
+            stream.reset()
 
     @cached_property
     def _parcels(self) -> "ParcelKeeper":
@@ -143,27 +163,31 @@ class DeliveryTopics:
                 self.receiver.started.set()
                 if not self._pubsub.hubs.is_leaf:
                     self._host.set_stream_handler(self._log.context.upload_protocol, self._accept_uploads)
+                    self._host.set_stream_handler(self._log.context.mesh_protocol, self._accept_mesh)
                 for task in self._tasks:
                     nursery.start_soon(task)
                 task_status.started()
         finally:
             self._host.remove_stream_handler(self._log.context.upload_protocol)
+            self._host.remove_stream_handler(self._log.context.mesh_protocol)
 
     async def drain(self) -> None:
-        """Store who subscribes. A leaf also sends to the readers that are up: it may never run for longer than now."""
+        """Store who subscribes, and finish uploads. A leaf, which may never run for longer, also serves its readers."""
         self.readers.freeze()
         hubs, log = self._pubsub.hubs, self._log
-        lanes = [each for each in log.lanes.values() if hubs.is_leaf and each.backlog and each.peer != self._rights.own]
+        is_hub_of_leaves = self._membership.topology.is_leaf and not hubs.is_leaf
+        waiting = (each for each in log.lanes.values() if each.backlog and each.peer != self._rights.own)
+        lanes = [] if is_hub_of_leaves else list(waiting)
         with trio.move_on_after(log.context.limits.drain_timeout_s):
             if lanes:
                 await hubs.wait_while_starting()
-            while any(map(self._is_sending, lanes)):  # noqa: ASYNC110  (many lanes; once in a life)
+            while sum(map(self._is_sending, lanes)):  # noqa: ASYNC110  (many lanes; once in a life)
                 await trio.sleep(_POLL_S)
         await trio.lowlevel.checkpoint()
 
     def _is_sending(self, lane: PeerSender) -> bool:
-        if (uploads := self._log.uploads) is not None and (uploads.is_uploading(lane) or uploads.is_held(lane)):
-            return uploads.is_uploading(lane)
+        if self._log.uploads is not None and (is_sending := self._log.uploads.is_sending(lane)) is not None:
+            return is_sending
         has_work = lane.backlog > lane.waiting_for_programs and not lane.is_unreachable
         return has_work and self._membership.topology.may_answer(lane.peer)
 

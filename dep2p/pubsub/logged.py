@@ -121,6 +121,11 @@ class LoggedTopics:
             local = pubsub.deliver_local(message, origin)
         return message, PublishResult(message.id, sent_to, False, dropped, number, local)
 
+    def next_hops(self, topic: str, sender: PeerId | None) -> list[PeerId]:
+        """See `Router.next_hops`."""
+        self._pubsub.wake()
+        return self._router.next_hops(topic, sender, trio.current_time())
+
     # Messages from lanes
 
     def is_brought(self, headers: MessageHeaders) -> bool:

@@ -31,16 +31,24 @@ class _Traffic:
 class BusyMeshes:
     """The subscriber's end: notices the topics with traffic, and reports their meshes."""
 
-    __slots__ = ("_core", "_remind_at", "_traffic")
+    __slots__ = ("_carried_until", "_core", "_remind_at", "_traffic")
 
     def __init__(self, core: RouterState) -> None:
         self._core = core
         self._traffic: dict[str, _Traffic] = {}
         self._remind_at = 0.0
+        self._carried_until: dict[str, int] = {}
+        """The heartbeat until which each route counts as having a message that is not in the cache."""
+
+    def note_traffic(self, routes: Iterable[TopicState]) -> None:
+        """Count a message that the log carries along these routes."""
+        for route in routes:
+            self._carried_until[route.name] = self._core.tick + self._core.params.mcache_gossip_windows
 
     def tend(self, now: float) -> None:
         """Do the work of a heartbeat."""
         core = self._core
+        self._carried_until = {name: tick for name, tick in self._carried_until.items() if tick >= core.tick}
         if core.is_leaf or not (core.hubs or self._traffic):
             return
         before, self._traffic = self._traffic, {}
@@ -50,7 +58,7 @@ class BusyMeshes:
             if traffic is not None and now - traffic.last_s > BUSY_S:
                 traffic = None
             is_shared = (topic.reported or topic.mesh) if topic.joined else topic.fanout and core.is_flooded(topic)
-            if is_shared and core.mcache.has_gossip(name):
+            if is_shared and (core.mcache.has_gossip(name) or name in self._carried_until):
                 traffic = traffic or _Traffic()
                 traffic.heartbeats, traffic.last_s = traffic.heartbeats + 1, now
                 if traffic.heartbeats > core.params.mcache_gossip_windows:  # one message stays for that many

@@ -68,6 +68,11 @@ def is_of_author(lane: int) -> bool:
     return lane < PROGRAM_LANES.start or lane in JOB_LANES
 
 
+def is_of_subscribers(lane: int) -> bool:
+    """Whether a lane has this node's publishes for a member's programs, sessions and captures."""
+    return lane == CLIENT_LANE or lane in TOPIC_LANES
+
+
 class LanePrefixes(Struct, frozen=True):
     """What separates a member's readers into lanes."""
 

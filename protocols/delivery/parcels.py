@@ -1,4 +1,4 @@
-"""What a leaf gives its hub to store and forward, and what comes back (docs/spec/delivery.md §7). Pure."""
+"""What an author gives a holder to store and forward, and what comes back (docs/spec/delivery.md §7). Pure."""
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +20,7 @@ ADDRESSES_MAX: Final = 64
 CURSOR_BYTES_MAX: Final = 49_152
 PARCEL_RECORDS_MAX: Final = RECORDS_MAX - 1
 """The parcel itself takes the last place under the signature."""
-_PARCEL_BYTES: Final = 32_768
+PARCEL_BYTES: Final = 32_768
 
 _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 _Member = Annotated[bytes, Meta(min_length=38, max_length=38)]
@@ -41,10 +41,10 @@ class ParcelAddress(Struct, array_like=True, frozen=True):
     """As in HELLO."""
 
 
-class Parcel(Struct, array_like=True, omit_defaults=True):
+class Parcel(Struct, array_like=True, omit_defaults=True, frozen=True):
     """Consecutive records for the same readers. On the wire it follows its author's signature."""
 
-    addresses: Annotated[list[ParcelAddress], Meta(min_length=1, max_length=ADDRESSES_MAX)]
+    addresses: Annotated[Sequence[ParcelAddress], Meta(min_length=1, max_length=ADDRESSES_MAX)]
     records: Annotated[list[TopicRecord], Meta(min_length=1, max_length=PARCEL_RECORDS_MAX)]
     ages_s: list[_Count]
     left_s: list[_Count]
@@ -135,7 +135,7 @@ def shared_runs(pages: Mapping[K, Sequence[tuple[int, bytes, int]]]) -> Iterator
     while heads := {lane: page[0] for lane, page in rest.items() if page}:
         seqno, more = min(each[1:] for each in heads.values())
         numbers = {lane: head[0] for lane, head in heads.items() if head[1] == seqno}
-        if numbers != expected or count >= PARCEL_RECORDS_MAX or size + more > _PARCEL_BYTES:
+        if numbers != expected or count >= PARCEL_RECORDS_MAX or size + more > PARCEL_BYTES:
             if count:
                 yield starts, count
             starts, count, size = {lane: len(pages[lane]) - len(rest[lane]) for lane in numbers}, 0, 0

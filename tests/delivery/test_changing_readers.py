@@ -11,7 +11,7 @@ from dep2p import Identity, Lagged
 from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.types import AWAITS_CAPTURE
 from dep2p.errors import NoPeersSubscribedError
-from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read, without_holder
 
 
 async def publish(node, bodies, topic="a.b", **options):
@@ -94,7 +94,8 @@ async def test_a_replay_for_a_removed_capture_reaches_the_new_one(fleet):
 async def test_what_a_deleted_capture_refuses_waits_for_the_next(fleet):
     await dead_capture(fleet)
     async with fleet.running("site") as site:
-        await publish(site, numbers(5))
+        with without_holder(site):
+            await publish(site, numbers(5))
     async with fleet.running("old") as old:
         await old.queues.of("fleet").delete("history")
         async with fleet.running("site") as site:
@@ -223,7 +224,7 @@ async def test_publishes_that_an_earlier_release_left_behind_a_waiting_send_move
         await fleet.leave_subscribed("reader", "a.>")
         peer, delivery = fleet.identities["reader"].peer_id, site.delivery()
         await site.send(peer, "unserved", b"", reliable=True, ttl_s=WEEK_S)
-        with patch.object(delivery.log, "lane_of_topic", return_value=delivery.log.lane(peer, 0)):
+        with without_holder(site), patch.object(delivery.log, "lane_of_topic", return_value=delivery.log.lane(peer, 0)):
             await publish(site, numbers(5))
         delivery.context.note("sends apart", None)
     async with fleet.running("site") as site:

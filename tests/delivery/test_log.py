@@ -67,6 +67,11 @@ async def read(subscription, quiet_s=60):
     return found
 
 
+def without_holder(node):
+    """What the node publishes meanwhile takes only its lane's own link, as in a realm of two."""
+    return patch.object(node.delivery().log.uploads, "run_for", return_value=b"")
+
+
 def numbers(count):
     return [b"%d" % each for each in range(count)]
 

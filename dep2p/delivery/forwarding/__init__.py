@@ -1,4 +1,4 @@
-"""Store and forward: a leaf gives its hub each published message once, and the hub keeps it for the readers.
+"""Store and forward: an author gives a holder each published message once, and the holder keeps it for the readers.
 
-The leaf keeps the message too, until a reader's signed cursor covers it. Design: docs/design/log.md.
+The author keeps the message too, until a reader's signed cursor covers it. Design: docs/design/log.md.
 """

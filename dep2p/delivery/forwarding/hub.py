@@ -1,4 +1,4 @@
-"""The hub's part: keeps the parcels of leaves in its own log, and passes the readers' cursors back."""
+"""The holder's part: keeps the parcels of authors in its own log, and passes the readers' cursors back."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -35,22 +35,22 @@ from dep2p.types import PeerId, peer_id_bytes
 
 _LINKS_MAX: Final = 16
 _CURSOR_S: Final = 0.1
-"""How long the answer to a single message waits for its cursors, which saves the leaf two packets."""
+"""How long the answer to a single message waits for its cursors, which saves the author two packets."""
 _SMALL_CURSOR_BYTES: Final = 512
 
 _Lane = tuple[PeerId, int]
-"""A reader, and the number of the leaf's lane to it."""
+"""A reader, and the number of the author's lane to it."""
 
 
-class _LeafLink:
-    """One stream of a leaf, which sends an upload only after the answer to the last one."""
+class _AuthorLink:
+    """One stream of an author, which sends an upload only after the answer to the last one."""
 
     def __init__(self, log: MessageLog, stream: ByteStream) -> None:
         self.uploads: deque[Frame] = deque()
         self.sleeper = Sleeper()
         self.answering: dict[_Lane, LaneReport] = {}
         self.due: dict[_Lane, LaneReport] = {}
-        """Only the latest report of a lane waits for a slow leaf."""
+        """Only the latest report of a lane waits for a slow author."""
         calls = LinkCalls(self._collect, self._on_frames, lambda _link, _error: self.sleeper.wake())
         self.link: SessionLink = log.context.make_link(stream, calls)
 
@@ -84,38 +84,38 @@ class ParcelKeeper:
         self._rights = membership.rights
         self._held = DatedNotes(log.context, "held ")
         self._cursors = DatedNotes(log.context, "cursor ")
-        self._links: dict[PeerId, list[_LeafLink]] = {}
+        self._links: dict[PeerId, list[_AuthorLink]] = {}
         self._failing: set[PeerId] = set()
 
-    # Leaves
+    # Authors
 
     async def serve(self, stream: ByteStream) -> None:
-        """Serve a leaf's stream until it ends."""
+        """Serve an author's stream until it ends."""
         links = self._links.setdefault(author := stream.connection.peer, [])
         if len(links) >= _LINKS_MAX:
             stream.reset()
             return
-        links.append(leaf := _LeafLink(self._log, stream))
+        links.append(inlet := _AuthorLink(self._log, stream))
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._answer_all, leaf)
-                (leaf.link.start if self._membership.is_verified(stream.connection) else leaf.link.lose_membership)()
-                await leaf.link.run()
+                nursery.start_soon(self._answer_all, inlet)
+                (inlet.link.start if self._membership.is_verified(stream.connection) else inlet.link.lose_membership)()
+                await inlet.link.run()
         finally:
-            links.remove(leaf)
+            links.remove(inlet)
             if not links:
                 del self._links[author]
 
-    async def _answer_all(self, leaf: _LeafLink) -> None:
+    async def _answer_all(self, inlet: _AuthorLink) -> None:
         try:
-            while leaf.link.error is None:
-                await (self._answer(leaf, leaf.uploads.popleft()) if leaf.uploads else leaf.sleeper.wait())
+            while inlet.link.error is None:
+                await (self._answer(inlet, inlet.uploads.popleft()) if inlet.uploads else inlet.sleeper.wait())
         except ProtocolError as error:
-            leaf.link.violate(error)
+            inlet.link.violate(error)
 
-    async def _answer(self, leaf: _LeafLink, frame: Frame) -> None:
-        author, reports = leaf.link.peer, leaf.answering
-        upload, parcels = decode_upload(frame, self._context.zstd_for(leaf.link.connection))
+    async def _answer(self, inlet: _AuthorLink, frame: Frame) -> None:
+        author, reports = inlet.link.peer, inlet.answering
+        upload, parcels = decode_upload(frame, self._context.zstd_for(inlet.link.connection))
         for reader, lane in [*upload.asked, *((one.reader, one.lane) for each in parcels for one in each.addresses)]:
             peer = author_id(reader)
             is_absent = not self._membership.topology.is_reachable(peer)
@@ -137,7 +137,7 @@ class ParcelKeeper:
                         await receipt.until_ended()
         if not self._log.bounds.has_spare_room:
             self._context.counts["parcels_refused_full"] += 1
-        leaf.answer()
+        inlet.answer()
 
     def _serves(self, reader: PeerId) -> bool:
         context, connection = self._context, self._membership.verified_connection(reader)
@@ -207,7 +207,7 @@ class ParcelKeeper:
                 lane.drop_all("an earlier parcel has failed")
         for author, links in list(self._links.items()):
             for each in links if self._has_parcels(reader, author) else ():
-                each.link.end(StreamClosedError("the hub has given up parcels"))  # so the leaf asks what is held
+                each.link.end(StreamClosedError("the holder has given up parcels"))  # so the author asks what is held
         self._held.remove_all(reader)
         self._failing.remove(reader)
 

@@ -1,10 +1,11 @@
-"""Makes the parcels of one upload from the next messages of a leaf's lanes."""
+"""Makes the parcels of one upload from the next messages of an author's lanes."""
 
 import math
+from collections.abc import Sequence
 from typing import Final
 
 import trio
-from msgspec import msgpack
+from msgspec import msgpack, structs
 
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane
 from dep2p.delivery.log import MessageLog
@@ -46,11 +47,7 @@ def pack_parcels(log: MessageLog, pages: Pages) -> tuple[list[bytes], dict[Uploa
         parcels.append(parcel)
         for lane, part in parts.items():
             last[lane] = part[-1][0].number
-            for each, _ in part:
-                each.tries = each.tries or 1
-                if log.watchers:
-                    log.notify_watchers(each, DeliveryState.SENDING)
-            context.counts["messages_sent"] += count
+            note_sent(log, [each for each, _ in part])
     return parcels, last
 
 
@@ -61,18 +58,40 @@ def _sharing_key(log: MessageLog, state: UploadedLane, record: TopicRecord) -> b
 
 
 def _signed_parcel(log: MessageLog, parts: Pages) -> bytes:
-    context, now, part = log.context, trio.current_time(), next(iter(parts.values()))
+    state, part = next(iter(parts.items()))
     receipts, records = [each for each, _ in part], [record for _, record in part]
-    parcel = Parcel(
-        [
-            ParcelAddress(peer_id_bytes(each.lane.peer), each.lane.lane, page[0][0].number, each.lane.core.settled)
-            for each, page in parts.items()
-        ],
-        records,
-        [max(0, int(now - each.created_s)) for each in receipts],
-        [max(0, math.ceil(each.created_s + (each.ttl_s or log.policy.age_max_s) - now)) for each in receipts],
-    )
-    if receipts[0].number in next(iter(parts)).lane.core.unsettled:  # only such a receipt learns of its end
-        parcel.gaps, parcel.gaps_id = context.gaps.to_send_with(receipts)
-    encoded, own = msgpack.encode(parcel), peer_id_bytes(context.gate.rights.own)
-    return sign_records(own, signed_with(records, context.realm_id, encoded), context.sign).signature + encoded
+    addresses = [
+        ParcelAddress(peer_id_bytes(each.lane.peer), each.lane.lane, page[0][0].number, each.lane.core.settled)
+        for each, page in parts.items()
+    ]
+    parcel = make_parcel(log, addresses, receipts, records)
+    if receipts[0].number in state.lane.core.unsettled:  # only such a receipt learns of its end
+        gaps, gaps_id = log.context.gaps.to_send_with(receipts)
+        parcel = structs.replace(parcel, gaps=gaps, gaps_id=gaps_id)
+    return sign_parcel(log, parcel)
+
+
+def make_parcel(
+    log: MessageLog, addresses: Sequence[ParcelAddress], receipts: Sequence[Receipt], records: list[TopicRecord]
+) -> Parcel:
+    """Return records with the ages that their messages have now."""
+    now = trio.current_time()
+    ages_s = [max(0, int(now - each.created_s)) for each in receipts]
+    left_s = [max(0, math.ceil(each.created_s + (each.ttl_s or log.policy.age_max_s) - now)) for each in receipts]
+    return Parcel(addresses, records, ages_s, left_s)
+
+
+def sign_parcel(log: MessageLog, parcel: Parcel) -> bytes:
+    """Return a parcel of this node as it travels."""
+    context, encoded = log.context, msgpack.encode(parcel)
+    covered = signed_with(parcel.records, context.realm_id, encoded)
+    return sign_records(peer_id_bytes(context.gate.rights.own), covered, context.sign).signature + encoded
+
+
+def note_sent(log: MessageLog, messages: Sequence[Receipt]) -> None:
+    """Note that messages leave in a parcel, so that their readers may have them from now on."""
+    for each in messages:
+        each.tries = each.tries or 1
+        if log.watchers:
+            log.notify_watchers(each, DeliveryState.SENDING)
+    log.context.counts["messages_sent"] += len(messages)

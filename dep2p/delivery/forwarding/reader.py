@@ -1,4 +1,4 @@
-"""The reader's part: opens parcels, takes each message of a leaf once, and signs its cursor."""
+"""The reader's part: opens parcels, takes each message once whichever routes bring it, and signs its cursor."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -8,27 +8,21 @@ import trio
 from msgspec import Struct, msgpack
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.delivery.arrival import Arrival, ArrivalReader, LaneSource, message_of_record
+from dep2p.delivery.arrival import Arrival, ArrivalReader, LaneSource
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.forwarding.dated_notes import DatedNotes
+from dep2p.delivery.forwarding.opening import CheckedParcel, check_parcel
 from dep2p.delivery.receive_link import STORE_RETRY_S
-from dep2p.delivery.signatures import SignedRecords
 from dep2p.delivery.trace_events import trace_forwarded
 from dep2p.errors import ProtocolError
-from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key, split_key
 from dep2p.protocols.delivery.outcomes import RunOutcomes
 from dep2p.protocols.delivery.parcels import (
-    SIGNATURE_BYTES,
     LaneReport,
     Parcel,
     ParcelAddress,
     cursor_text,
-    decoded,
-    forwarding_frame,
-    signed_with,
 )
-from dep2p.protocols.wire.frame import FrameType
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId, peer_id_bytes
@@ -36,21 +30,20 @@ from dep2p.types import PeerId, peer_id_bytes
 _CERTIFICATE_S: Final = 1.0
 
 
-class _Opened(Struct, eq=False):
-    """A parcel with its author's signature."""
+class OpenedParcel(Struct, eq=False):
+    """A parcel for this node."""
 
     outer: Arrival
-    parcel: Parcel
+    """The parcel as one message of the link that has brought it."""
+    checked: CheckedParcel
     address: ParcelAddress
-    signed: SignedRecords
-    messages: list[RpcMessage]
 
     @property
     def key(self) -> str:
         return lane_key(self.outer.author, self.address.lane)
 
 
-class LeafMessages:
+class ForwardedMessages:
     """Takes the messages that have a run, and confirms them once their outcomes are stored."""
 
     def __init__(
@@ -79,23 +72,31 @@ class LeafMessages:
         self._uncertified: set[tuple[LaneSource, PeerId]] = set()
 
     async def receive(self, arrivals: list[Arrival]) -> None:
-        """Take the next parcels of a hub, or the next messages of a leaf's own link. Raises ProtocolError."""
+        """Take the next parcels of a holder, or the next messages of an author's own link. Raises ProtocolError."""
         source = arrivals[0].source
-        has_parcels = source.lane in PARCEL_LANES
-        parcels = await self._open_all(arrivals) if has_parcels else []
-        keys = {each.key for each in parcels} if has_parcels else {source.key}
+        if source.lane in PARCEL_LANES:
+            await self.receive_parcels(await self._open_all(arrivals))
+        else:
+            await self._deliver_in_turn({source.key}, partial(self._new_of, arrivals))
+
+    async def receive_parcels(self, parcels: list[OpenedParcel]) -> None:
+        """Take the next parcels of one source."""
+        await self._deliver_in_turn(
+            {each.key for each in parcels}, lambda: [one for each in parcels for one in self._unpack(each)]
+        )
+
+    async def _deliver_in_turn(self, keys: set[str], find_new: Callable[[], list[Arrival]]) -> None:
         while not keys.isdisjoint(self._busy):
             await self._turns.wait()
         self._busy |= keys
         try:
-            new = [one for each in parcels for one in self._unpack(each)] if has_parcels else self._new_of(arrivals)
-            if new:
+            if new := find_new():
                 await self._deliver(new)
         finally:
             self._busy -= keys
             self._turns.wake_all()
 
-    # From the leaf
+    # From the author
 
     def _new_of(self, arrivals: list[Arrival]) -> list[Arrival]:
         source, new = arrivals[0].source, list[Arrival]()
@@ -118,10 +119,10 @@ class LeafMessages:
         self._note(arrival, reason)
         self._confirm(arrival, reason)
 
-    # From a hub
+    # From a holder
 
-    async def _open_all(self, arrivals: list[Arrival]) -> list[_Opened]:
-        source, found = arrivals[0].source, list[_Opened]()
+    async def _open_all(self, arrivals: list[Arrival]) -> list[OpenedParcel]:
+        source, found = arrivals[0].source, list[OpenedParcel]()
         if self._membership.topology.is_leaf_peer(source.peer):
             raise ProtocolError("a leaf forwards no parcels")
         await self._membership.admission.need(dict.fromkeys(each.author for each in arrivals))
@@ -142,17 +143,12 @@ class LeafMessages:
             each.let_go()
         return found
 
-    def _open(self, outer: Arrival) -> _Opened:
+    def _open(self, outer: Arrival) -> OpenedParcel:
         """Raises ProtocolError."""
-        signature, encoded = outer.message.data[:SIGNATURE_BYTES], outer.message.data[SIGNATURE_BYTES:]
-        parcel, author, own = decoded(encoded, Parcel), outer.message.author, peer_id_bytes(self._rights.own)
-        signed = SignedRecords(author, signed_with(parcel.records, self._context.realm_id, encoded), signature)
-        messages = [message_of_record(author, each) for each in parcel.records]
-        signed.prove(messages[0], 0)
-        address = next((each for each in parcel.addresses if each.reader == own), None)
-        if address is None or self._pubsub.check_signature(messages[0]) is not None:
+        checked = check_parcel(self._pubsub, self._context.realm_id, outer.message.author, outer.message.data, Parcel)
+        if (address := checked.address_of(self._rights.own)) is None:
             raise ProtocolError("its author has not signed the parcel for this node")
-        return _Opened(outer, parcel, address, signed, messages)
+        return OpenedParcel(outer, checked, address)
 
     def _is_known(self, author: PeerId) -> bool:
         return self._rights.of(author) is not None or self._rights.is_shut_out(author)
@@ -166,8 +162,9 @@ class LeafMessages:
                 source.restart("the certificate of an author has come")
         self._uncertified.remove((source, author))
 
-    def _unpack(self, opened: _Opened) -> list[Arrival]:
-        outer, parcel, key, new = opened.outer, opened.parcel, opened.key, list[Arrival]()
+    def _unpack(self, opened: OpenedParcel) -> list[Arrival]:
+        outer, checked, key, new = opened.outer, opened.checked, opened.key, list[Arrival]()
+        parcel = checked.parcel
         outcomes, unsettled = self._outcomes(key), set[int]()
         outcomes.settled = opened.address.settled
         on_outcome = partial(self._on_forwarded, outer, unsettled)
@@ -177,7 +174,9 @@ class LeafMessages:
                 self._context.counts["messages_repeated"] += 1
                 self._due_cursors[outer.source, key] = None
             elif outer.age_s < parcel.left_s[index]:
-                each = Arrival(outer.source, outer.number, outer.author, opened.messages[index], record, opened.signed)
+                each = Arrival(
+                    outer.source, outer.number, outer.author, checked.messages[index], record, checked.signed
+                )
                 each.index, each.age_s = index, outer.age_s + parcel.ages_s[index]
                 each.place, each.on_outcome = (key, run, number), on_outcome
                 outcomes.note_new(run)
@@ -235,8 +234,8 @@ class LeafMessages:
                 self.save()
                 while not await self._context.journal.commit():  # noqa: ASYNC110  (a retry)
                     await trio.sleep(STORE_RETRY_S)
-                for source, frame in cursors:
-                    source.send(frame)
+                for source, report in cursors:
+                    source.send_cursor(report)
                 for arrival, reason in verdicts:
                     if not arrival.source.is_over:  # else it comes again, and its cursor goes out then
                         arrival.source.settle(arrival, "rejected" if reason else "kept", reason)
@@ -244,7 +243,7 @@ class LeafMessages:
             self._is_writing = False
             self.save()
 
-    def _cursor(self, key: str) -> bytes:
+    def _cursor(self, key: str) -> LaneReport:
         (author, lane), cursor = split_key(key), self._outcomes(key).cursor()
         signature = self._context.sign(cursor_text(self._context.realm_id, author, lane, cursor))
-        return forwarding_frame(FrameType.NOTIFY, [LaneReport(peer_id_bytes(author), lane, signature + cursor)])
+        return LaneReport(peer_id_bytes(author), lane, signature + cursor)

@@ -1,4 +1,4 @@
-"""A stream on which a leaf uploads to its hub, one request at a time."""
+"""A stream on which an author uploads to its holder, one request at a time."""
 
 from collections.abc import Callable
 
@@ -37,7 +37,7 @@ class UploadLink:
     def _on_frames(self, _link: SessionLink, frames: list[Frame]) -> None:
         for frame in frames:
             if frame.flags or frame.type not in (FrameType.NOTIFY, FrameType.RESPONSE):
-                raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} from a hub")
+                raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} from a holder")
             for each in (reports := decoded(frame.payload, list[LaneReport])):
                 self._on_report(each)
             if frame.type == FrameType.RESPONSE:
@@ -49,7 +49,7 @@ class UploadLink:
         self._on_end(self)
 
     async def request(self, upload: ParcelUpload) -> list[LaneReport]:
-        """Return the hub's answer. Raises StreamClosedError, also when the transfer has made no progress."""
+        """Return the holder's answer. Raises StreamClosedError, also when the transfer has made no progress."""
         context, link, frame = self._context, self.link, forwarding_frame(FrameType.REQUEST, upload, self._compression)
         timeout_s = context.gate.topology.timeout_s(2 * context.limits.delivery_ack_timeout_s, 4)
         link.out.put_urgent(frame)
@@ -57,7 +57,7 @@ class UploadLink:
             with trio.move_on_after(timeout_s + len(frame) / SLOWEST_BYTES_PER_S) as waiting:
                 await self._sleeper.wait()
             if waiting.cancelled_caught and not link.flows():
-                link.end(RequestTimeoutError("the hub has not answered an upload"), abort=True)
+                link.end(RequestTimeoutError("the holder has not answered an upload"), abort=True)
         answer, self._answer = self._answer, None
         if answer is None or link.error is not None:
             raise StreamClosedError(str(link.error))

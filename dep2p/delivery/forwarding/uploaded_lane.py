@@ -1,4 +1,4 @@
-"""One of a leaf's lanes as its hub sees it: how much the hub holds, and what the reader has confirmed."""
+"""One of an author's lanes as its holder sees it: how much the holder holds, and what the reader has confirmed."""
 
 import math
 from itertools import takewhile
@@ -18,24 +18,25 @@ from dep2p.protocols.delivery.records import decode_topic_record
 
 
 def run_of(head: bytes, body: bytes) -> bytes:
-    """Return the run of a message; nothing for one that no hub forwards."""
+    """Return the run of a message; nothing for one that no holder forwards."""
     return b"" if head else decode_topic_record(body).run
 
 
 class UploadedLane:
-    """The leaf's own record of a lane stays in ``lane``."""
+    """The author's own record of a lane stays in ``lane``."""
 
     def __init__(self, log: MessageLog, lane: PeerSender) -> None:
         self.lane = lane
         self.held: int | None = None
-        """The hub has all unsettled messages up to this number. None: the leaf has yet to ask."""
+        """The holder has all unsettled messages up to this number. None: the author has yet to ask."""
+        self.numbering: int = lane.numbering
         self.direct_until_s: float = -math.inf
-        """Until then the hub refuses the lane."""
+        """Until then the holder refuses the lane."""
         self.refusals: int = 0
         self.stalled_s: float = -math.inf
         self.progress_s: float = -math.inf
         self.is_absent: bool = False
-        """Whether the hub has said that the reader is down."""
+        """Whether the holder has said that the reader is down."""
         self.sleeper: Sleeper = Sleeper()
         self._log = log
         self._outcomes = RunOutcomes()
@@ -46,7 +47,7 @@ class UploadedLane:
         return next(iter(self.lane.core.unsettled.values()), None)
 
     async def checked(self, run: bytes, number: int) -> int:
-        """Return how much a hub holds that names its last message. A restored leaf has another with that number."""
+        """Return how much a holder holds that names its last message. A restored author has reused that number."""
         found = await self.lane.read(number - 1, 1)
         return number if found and (run_of(found[0].head, found[0].body), found[0].number) == (run, number) else 0
 
@@ -61,7 +62,7 @@ class UploadedLane:
         for each in log.lost.all() if context.gaps.has(lane.peer) else ():
             if (each.peer, each.number // LANE_SPAN) == (lane.peer, lane.lane):
                 if self._outcomes.of(run_of(each.head, each.body), each.number % LANE_SPAN) == "":
-                    log.take_back_loss(each)  # it arrived in time, while this leaf slept
+                    log.take_back_loss(each)  # it arrived in time, while this author slept
 
     def confirm(self) -> None:
         """End the messages in memory that the last cursor covers."""

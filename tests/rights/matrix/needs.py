@@ -179,6 +179,7 @@ PEER_PROTOCOLS = {
     "stream": ("stream",),
     "session": ("session",),
     "delivery": ("send", "publish reliably"),
+    "mesh": ("publish reliably",),  # see tests/delivery/test_mesh.py
     "parcels": ("publish reliably",),  # a leaf's way: see tests/delivery/test_forwarding.py
     "pubsub": ("publish", "subscribe"),
     "trace": ("trace",),

@@ -1,0 +1,91 @@
+"""A full member's use of a holder: for readers that are away, and for several that lie beyond its hub."""
+
+from collections.abc import Iterator
+from typing import Final
+
+import trio
+
+from dep2p.delivery.forwarding.uploads import ParcelUploads
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.previous_release.inferred_readers import InferredReaders
+from dep2p.delivery.sender import PeerSender
+from dep2p.host.interface import Connection
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.types import PeerId
+
+_NOTE: Final = "holder"
+_RETURN_S: Final = 3.0
+"""How long a lane waits for the holder's next result, before it sends a returning reader a second copy."""
+
+
+class Handover:
+    """The `HolderChoice` of its parcels. It keeps its holder, which may have cursors, while that is as good as any."""
+
+    def __init__(self, log: MessageLog, known: InferredReaders) -> None:
+        self.parcels: ParcelUploads = ParcelUploads(log, known, self)
+        self._context = log.context
+        self._gate = log.context.gate
+        self._topics: dict[PeerSender, str] = {}
+        """The topic of the oldest message of each lane that needs a holder."""
+        self._context.start(self.parcels.run)
+
+    def want(self, lane: PeerSender) -> None:
+        """Note that a lane needs a holder."""
+        first = next(iter(lane.core.unsettled.values()), None)
+        if first is not None and self._topics.get(lane) != first.topic:
+            self._topics[lane] = first.topic
+            if (holder := self.holder()) is None or not self._may_hold(holder.peer, first.topic):
+                self.parcels.review()
+
+    async def until_delivered(self, lane: PeerSender) -> None:
+        """Wait while the holder gives a reader that has returned what it has kept."""
+        state = self.parcels.state(lane)
+        state.progress_s = trio.current_time()
+        while (first := state.first) is not None and first.number <= (state.held or 0):
+            with trio.move_on_at(state.progress_s + self._gate.topology.timeout_s(_RETURN_S, 8)) as waiting:
+                await state.sleeper.wait()
+            if waiting.cancelled_caught:
+                return
+
+    # For the parcels
+
+    def holder(self) -> Connection | None:
+        """See `HolderChoice`."""
+        name = self._context.notes.get(_NOTE)
+        return None if name is None else self._connection_to(PeerId(name.decode()))
+
+    def is_holder_expected(self) -> bool:
+        """See `HolderChoice`."""
+        return False
+
+    def review(self) -> None:
+        """Choose the member that may read the most of the waiting lanes."""
+        self._topics = {lane: topic for lane, topic in self._topics.items() if lane.backlog}
+        best, most, topics = None, 0, set(self._topics.values())
+        for peer in self._candidates() if topics else ():
+            if (count := sum(self._may_hold(peer, topic) for topic in topics)) > most:
+                best, most = peer, count
+            if most == len(topics):
+                break
+        if best is not None:
+            self._context.note(_NOTE, best.encode())
+
+    def confirmed(self, reader: PeerId) -> None:
+        """See `HolderChoice`. A full member has all records already."""
+
+    def _candidates(self) -> Iterator[PeerId]:
+        """Yield the present holder, and then the lasting members that others can dial, the steadiest first."""
+        topology = self._gate.topology
+        if (present := self.holder()) is not None:
+            yield present.peer
+        for peer in (*topology.hubs(), *topology.dialable()):
+            if topology.is_expected_back(peer) and self._connection_to(peer) is not None:
+                yield peer
+
+    def _connection_to(self, peer: PeerId) -> Connection | None:
+        connection = None if peer == self._gate.rights.own else self._gate.verified_connection(peer)
+        is_direct = connection is not None and connection.circuit is None and self._context.has_lanes(connection)
+        return connection if is_direct else None
+
+    def _may_hold(self, peer: PeerId, topic: str) -> bool:
+        return self._gate.rights.allows(peer, RightKind.SUBSCRIBE, topic)

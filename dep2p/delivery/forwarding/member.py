@@ -1,0 +1,145 @@
+"""Chooses the route of each lane of a full member: the mesh, a holder, or the lane's own link.
+
+The choice decides only cost and delay. A message leaves its lane by its reader's word alone, and a reader takes each
+run and number once, in order, whichever routes bring it. The lane's own link is what remains when another stalls.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+from weakref import WeakSet
+
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.realm_readers import RealmReaders
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import RESTART_S, PeerSender
+from dep2p.protocols.delivery.lanes import is_of_subscribers
+from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.delivery.forwarding.handover import Handover
+    from dep2p.delivery.mesh.author import MeshAuthor
+
+
+class MemberRoutes:
+    """A `LaneUploads`. A message with more than ``direct_max`` readers takes the mesh."""
+
+    def __init__(
+        self, log: MessageLog, readers: RealmReaders, direct_max: int, make_mesh: "Callable[[], MeshAuthor]"
+    ) -> None:
+        self._log = log
+        self._context = log.context
+        self._gate = log.context.gate
+        self._topology = log.context.gate.topology
+        self._known = readers.known
+        self._inferred = readers.inferred
+        self._direct_max = direct_max
+        self._make_mesh = make_mesh
+        self._mesh: MeshAuthor | None = None
+        self._handover: Handover | None = None
+        self._is_durable = log.context.journal.is_durable
+        self._has_third_member = False
+        self._through_hub: WeakSet[PeerSender] = WeakSet()
+        self._offered_at_stop: set[PeerSender] = set()
+
+    # New messages
+
+    def run_for(self, lanes: Sequence[PeerSender]) -> bytes:
+        """See `LaneUploads`. A reader may die unnoticed, so every message has a run once a holder is conceivable."""
+        if self._is_durable and not self._has_third_member:
+            others = self._topology.full_members()[:2]
+            self._has_third_member = any(each.peer not in (one, self._known.own) for one in others for each in lanes)
+        return self._context.current_run() if self._has_third_member or len(lanes) > self._direct_max else b""
+
+    def stored(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
+        """See `LaneUploads`."""
+        lanes = [each for each in dict(copies) if is_of_subscribers(each.lane) and each.peer != self._known.own]
+        equals = {each for each in lanes if self._is_equal(each.peer)} if len(lanes) > self._direct_max else set()
+        if len(equals) > self._direct_max:
+            self._mesh = self._mesh or self._make_mesh()
+            self._mesh.take([(lane, message) for lane, message in copies if lane in equals])
+        elif len(lanes) > 1 and self._has_third_member:
+            self._share_uplink(lanes)
+
+    def _is_equal(self, peer: PeerId) -> bool:
+        """Whether a reader is up, and takes parcels from the mesh."""
+        has_declared = bool(self._known.directory.get(peer).table.signature)
+        return has_declared and self._known.is_up(peer) and not self._topology.is_leaf_peer(peer)
+
+    def _share_uplink(self, lanes: list[PeerSender]) -> None:
+        """Send lanes through the hub if several of them would cross the link to it anyway."""
+        hubs = self._topology.hubs()
+        crossing = [each for each in lanes if each.peer == hubs[0] or self._is_relayed(each.peer)] if hubs else []
+        if len(crossing) > 1:
+            self._through_hub.update(crossing)
+        if self._through_hub:
+            self._through_hub.difference_update(each for each in lanes if each not in crossing)
+
+    def _is_relayed(self, peer: PeerId) -> bool:
+        if (connection := self._gate.verified_connection(peer)) is not None:
+            return connection.circuit is not None
+        if (dialable := self._topology.dialable()) and self._known.own not in dialable:
+            return peer not in dialable
+        return False
+
+    # Lanes
+
+    def reaches(self, peer: PeerId) -> bool:
+        """See `LaneUploads`."""
+        return self._mesh is not None and peer in self._mesh.reached
+
+    def added(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        if self._mesh is not None and self._mesh.carries(lane):
+            return
+        if self._has_third_member and lane in self._through_hub:
+            self._handover_of(lane).parcels.route(lane)
+        elif lane.link is None and self._is_away(lane) and self._may_hand_on(lane):
+            self._handover_of(lane).parcels.offer(lane)
+
+    def paged_in(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        if self._mesh is not None:
+            self._mesh.paged_in(lane)
+        if self._handover is not None and self._handover.parcels.has(lane):
+            self._handover.parcels.state(lane).confirm()
+
+    def is_sending(self, lane: PeerSender) -> bool | None:
+        """See `LaneUploads`. A reader that is not connected now will not meet this run."""
+        if lane.link is not None or not self._may_hand_on(lane):
+            return False
+        parcels = self._handover_of(lane).parcels
+        if lane not in self._offered_at_stop:
+            self._offered_at_stop.add(lane)
+            parcels.offer(lane)
+        return parcels.is_uploading(lane)
+
+    async def until_direct(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        if self._mesh is not None:
+            await self._mesh.until_direct(lane)
+        if not lane.core.unsettled:
+            return
+        self.added(lane)
+        if self._handover is not None and self._handover.parcels.has(lane):
+            if lane in self._through_hub:
+                await self._handover.parcels.until_direct(lane)
+            elif self._known.is_up(lane.peer):
+                await self._handover.until_delivered(lane)
+        lane.is_forwarded = False
+
+    def _is_away(self, lane: PeerSender) -> bool:
+        return lane.is_unreachable or (self._known.away_s(lane.peer) or 0) >= RESTART_S
+
+    def _may_hand_on(self, lane: PeerSender) -> bool:
+        """A job moves to another worker instead, and a hub is itself the place where its leaves look."""
+        if not (self._is_durable and is_of_subscribers(lane.lane)) or self._log.succession.is_orphaned(lane):
+            return False
+        return not (self._topology.is_leaf_peer(lane.peer) and self._topology.kind_of(self._known.own) == "hub")
+
+    def _handover_of(self, lane: PeerSender) -> "Handover":
+        if self._handover is None:
+            from dep2p.delivery.forwarding.handover import Handover
+
+            self._handover = Handover(self._log, self._inferred)
+        self._handover.want(lane)
+        return self._handover

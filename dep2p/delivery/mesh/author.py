@@ -1,0 +1,206 @@
+"""The author's part: gives the mesh each message once for all its readers, and takes back the lanes that stall.
+
+A lane joins the mesh only while it is empty, and stays while its numbers follow each other. So the first parcel says
+that all before it is settled, and a reader needs nothing but the mesh to keep the order.
+"""
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from itertools import groupby, islice
+from typing import Final
+
+import trio
+from msgspec import Struct
+
+from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.delivery.forwarding.packing import make_parcel, note_sent, sign_parcel
+from dep2p.delivery.forwarding.uploaded_lane import UploadedLane
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.mesh.relay import MeshRelay
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import PeerSender
+from dep2p.errors import ProtocolError, StreamClosedError
+from dep2p.protocols.delivery.lanes import lane_key
+from dep2p.protocols.delivery.mesh import MESH_ADDRESSES_MAX, MeshAddress
+from dep2p.protocols.delivery.parcels import PARCEL_BYTES, PARCEL_RECORDS_MAX, LaneReport
+from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
+from dep2p.protocols.timing.backoff import Backoff
+from dep2p.pubsub.access import author_id
+from dep2p.pubsub.logged import mark_of
+from dep2p.types import PeerId
+
+_STALL_S: Final = 3.0
+"""A lane takes its own link when the mesh has brought no result for so long, besides the time of the transfer."""
+_BYTES_PER_S: Final = 65_536
+_DIRECT: Final = Backoff(first_s=10.0, max_s=3_600.0)
+"""How long a lane avoids the mesh after stalls in a row."""
+_IN_FLIGHT_MAX: Final = 4
+"""Parcels that no reader has confirmed. Further messages wait, and so share the next one."""
+
+
+class _MeshLane(UploadedLane):
+    """``held`` is the last number that has left."""
+
+    numbers: range = range(0)
+    """Those that the mesh carries."""
+
+
+class _Message(Struct, frozen=True):
+    record: TopicRecord
+    size_bytes: int
+    copies: dict[_MeshLane, Receipt]
+
+    def awaited(self) -> dict[_MeshLane, Receipt]:
+        """Return the copies that still rely on the mesh."""
+        return {lane: each for lane, each in self.copies.items() if each.number in lane.numbers and not each.has_ended}
+
+    @property
+    def is_in_flight(self) -> bool:
+        return not any(each.has_ended for each in self.copies.values()) and bool(self.awaited())
+
+
+class MeshAuthor:
+    """Sets itself as `MeshRelay.on_cursor`."""
+
+    def __init__(self, log: MessageLog, relay: MeshRelay) -> None:
+        self.reached: set[PeerId] = set()
+        """The readers whose latest result has come through the mesh."""
+        self._log = log
+        self._context = log.context
+        self._relay = relay
+        self._lanes: dict[str, _MeshLane] = {}
+        self._unsent: deque[_Message] = deque()
+        self._unsent_bytes = 0
+        self._in_flight: list[_Message] = []
+        """The last message of each such parcel."""
+        self._sleeper = Sleeper()
+        relay.on_cursor = self._on_cursor
+        self._context.start(self._send_all)
+
+    def _state(self, lane: PeerSender) -> _MeshLane | None:
+        state = self._lanes.get(lane.key)
+        return state if state is not None and state.lane is lane else None
+
+    # For the log
+
+    def take(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
+        """Carry those of the stored copies whose lanes can use the mesh now."""
+        joining = {lane for lane, _ in copies if not (lane.core.unsettled or lane.tail.items)}
+        for body, alike in groupby(copies, lambda copy: copy[1].body):
+            message = _Message(decode_topic_record(body), len(body), {})
+            if not message.record.run or self._unsent_bytes > self._context.limits.delivery_queue_bytes_max:
+                return
+            for lane, copy in islice(alike, MESH_ADDRESSES_MAX):
+                if lane in joining:
+                    joining.remove(lane)
+                    self._join(lane, copy.number)
+                if (state := self._state(lane)) is not None and state.numbers.stop == copy.number:
+                    state.numbers = range(state.numbers.start, copy.number + 1)
+                    message.copies[state] = copy
+            self._unsent.append(message)
+            self._unsent_bytes += message.size_bytes
+            self._sleeper.wake()
+
+    def _join(self, lane: PeerSender, number: int) -> None:
+        state = self._lanes[lane.key] = self._state(lane) or _MeshLane(self._log, lane)
+        needs_own_link = self._context.gaps.has(lane.peer) or lane.core.is_leaving
+        if needs_own_link or trio.current_time() < state.direct_until_s:
+            state.numbers = range(0)
+            return
+        state.numbers, state.held = range(number, number), number - 1
+        if lane.link is not None:
+            lane.link.end(StreamClosedError("the mesh carries this lane"))
+
+    def carries(self, lane: PeerSender) -> bool:
+        """Whether the oldest message of a lane is left to the mesh."""
+        state = self._state(lane)
+        return state is not None and (first := state.first) is not None and first.number in state.numbers
+
+    def paged_in(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        if (state := self._state(lane)) is not None:
+            state.confirm()
+            self._sleeper.wake()
+
+    async def until_direct(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        if (state := self._state(lane)) is None:
+            return
+        while (first := state.first) is not None and first.number in state.numbers:
+            lane.is_forwarded, now = True, trio.current_time()
+            if first.number > (state.held or 0):
+                state.progress_s = now
+            patience_s = self._context.gate.topology.timeout_s(_STALL_S, 16) + len(first.body) / _BYTES_PER_S
+            if now >= state.progress_s + patience_s:
+                self._leave(state)
+            else:
+                with trio.move_on_at(state.progress_s + patience_s):
+                    await state.sleeper.wait()
+        self._sleeper.wake()
+
+    def _leave(self, state: _MeshLane) -> None:
+        self._context.counts["mesh_lanes_stalled"] += 1
+        self.reached.discard(state.lane.peer)
+        state.refusals += 1
+        state.numbers, state.direct_until_s = range(0), trio.current_time() + _DIRECT.after(state.refusals)
+        state.sleeper.wake()
+
+    # Parcels
+
+    async def _send_all(self) -> None:
+        while True:
+            if self._unsent:
+                self._in_flight = [each for each in self._in_flight if each.is_in_flight]
+            if self._unsent and len(self._in_flight) < _IN_FLIGHT_MAX:
+                self._send(self._next_batch())
+                await trio.lowlevel.checkpoint()
+            else:
+                with trio.move_on_after(_STALL_S if self._unsent else math.inf):  # a message expires without an event
+                    await self._sleeper.wait()
+
+    def _next_batch(self) -> list[_Message]:
+        """Take out the next messages that follow each other in the same lanes."""
+        batch, size, expected = list[_Message](), 0, dict[_MeshLane, int]()
+        while self._unsent and len(batch) < PARCEL_RECORDS_MAX:
+            message = self._unsent[0]
+            numbers = {lane: each.number for lane, each in message.awaited().items()}
+            if batch and (numbers != expected or size + message.size_bytes > PARCEL_BYTES):
+                break
+            batch.append(self._unsent.popleft())
+            size, expected = size + message.size_bytes, {lane: number + 1 for lane, number in numbers.items()}
+        self._unsent_bytes -= size
+        return batch
+
+    def _send(self, batch: list[_Message]) -> None:
+        if not (firsts := batch[0].awaited()):
+            return
+        addresses = [
+            MeshAddress(mark_of(each.peer), each.lane, each.number, state.lane.core.settled)
+            for state, each in firsts.items()
+        ]
+        records, any_lane = [each.record for each in batch], next(iter(firsts))
+        parcel = make_parcel(self._log, addresses, [each.copies[any_lane] for each in batch], records)
+        if not self._relay.publish(sign_parcel(self._log, parcel), records):
+            for state in firsts:
+                self._leave(state)
+            return
+        self._in_flight.append(batch[-1])
+        for state, first in firsts.items():
+            if state.lane.core.settled + 1 >= first.number:
+                state.progress_s = trio.current_time()
+            state.held = first.number + len(batch) - 1
+            note_sent(self._log, [each.copies[state] for each in batch])
+
+    def _on_cursor(self, report: LaneReport) -> None:
+        if (state := self._lanes.get(lane_key(author_id(report.member), report.lane))) is None:
+            return
+        try:
+            state.take_cursor(report.cursor)
+        except ProtocolError:  # the neighbour that has brought it cannot check it
+            self._context.counts["cursors_malformed"] += 1
+            return
+        if state.numbers:
+            state.refusals = 0
+            self.reached.add(state.lane.peer)
+        self._sleeper.wake()

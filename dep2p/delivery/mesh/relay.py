@@ -1,0 +1,85 @@
+"""Every member's part: passes a parcel on as pub/sub would pass a message of its topic, and cursors back."""
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from cachetools import FIFOCache
+from msgspec import structs
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.forwarding.opening import check_parcel
+from dep2p.delivery.forwarding.reader import ForwardedMessages
+from dep2p.delivery.mesh.links import MeshLinks
+from dep2p.delivery.mesh.reader import MeshReader
+from dep2p.protocols.delivery.mesh import HOPS_MAX, MeshMessage, MeshParcel, PassedParcel, ReturnedCursor
+from dep2p.protocols.delivery.parcels import LaneReport
+from dep2p.protocols.delivery.records import TopicRecord
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.pubsub.access import author_id
+from dep2p.pubsub.service import PubSub
+from dep2p.realm.membership import Membership
+from dep2p.types import PeerId, peer_id_bytes
+
+_REMEMBERED_MAX: Final = 16_384
+
+
+class MeshRelay:
+    """It passes on only what an author has signed and may publish, and only to members that may read all of it."""
+
+    def __init__(
+        self, context: DeliveryContext, pubsub: PubSub, membership: Membership, messages: ForwardedMessages
+    ) -> None:
+        self.links: MeshLinks = MeshLinks(context, self._on_message)
+        self.on_cursor: Callable[[LaneReport], None] = lambda _report: None
+        """Gets the cursors for this node's own parcels."""
+        self._context = context
+        self._pubsub = pubsub
+        self._membership = membership
+        self._rights = membership.rights
+        self._reader = MeshReader(context, messages, self._pass_back)
+        self._came_from: FIFOCache[bytes, PeerId] = FIFOCache(_REMEMBERED_MAX)
+
+    def publish(self, data: bytes, records: Sequence[TopicRecord]) -> bool:
+        """Send a parcel of this node, and return whether any neighbour gets it."""
+        passed = PassedParcel(0, peer_id_bytes(self._rights.own), data)
+        self._came_from[passed.parcel_id] = self._rights.own
+        return bool(self._pass_on(passed, list(dict.fromkeys(each.topic for each in records)), None))
+
+    def _on_message(self, sender: PeerId, message: MeshMessage) -> None:
+        if isinstance(message, ReturnedCursor):
+            self._pass_back(message)
+        elif message.parcel_id not in self._came_from:
+            self._take(sender, message)
+
+    def _take(self, sender: PeerId, passed: PassedParcel) -> None:
+        """Raises ProtocolError, because the sender has checked the signature too."""
+        checked = check_parcel(self._pubsub, self._context.realm_id, passed.author, passed.data, MeshParcel)
+        author, topics = author_id(passed.author), list(dict.fromkeys(each.topic for each in checked.messages))
+        if not all(self._rights.allows(author, RightKind.PUBLISH, topic) for topic in topics):
+            self._context.counts["mesh_messages_dropped"] += 1
+            self._membership.admission.want([author])
+            return
+        self._came_from[passed.parcel_id] = sender
+        if passed.hops < HOPS_MAX:
+            self._pass_on(structs.replace(passed, hops=passed.hops + 1), topics, sender)
+        if (address := checked.address_of(self._rights.own)) is not None:
+            self._reader.take(author, passed, checked, address)
+
+    def _pass_on(self, passed: PassedParcel, topics: list[str], sender: PeerId | None) -> int:
+        """All readers of a parcel read each of its topics, so the mesh of the first one leads to them."""
+        having, is_leaf = (sender, author_id(passed.author)), self._membership.topology.is_leaf_peer
+        lacking = (peer for peer in self._pubsub.logged.next_hops(topics[0], sender) if peer not in having)
+        targets = [peer for peer in lacking if not is_leaf(peer) and self._may_read(peer, topics)]
+        count = self.links.send(targets, passed)
+        self._context.counts["mesh_parcels_sent"] += count
+        return count
+
+    def _may_read(self, peer: PeerId, topics: list[str]) -> bool:
+        return all(self._rights.allows(peer, RightKind.SUBSCRIBE, topic) for topic in topics)
+
+    def _pass_back(self, cursor: ReturnedCursor) -> None:
+        peer = self._came_from.get(cursor.parcel_id)
+        if peer == self._rights.own:
+            self.on_cursor(cursor.report)
+        elif peer is not None and cursor.hops < HOPS_MAX:
+            self.links.send([peer], structs.replace(cursor, hops=cursor.hops + 1))

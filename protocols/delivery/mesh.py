@@ -1,0 +1,96 @@
+"""Parcels that a topic's mesh carries, and the cursors that return through it (docs/spec/delivery.md §9). Pure."""
+
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Annotated, Final, Generic, TypeVar
+
+from msgspec import Meta, Struct
+
+from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, LaneReport, Parcel, ParcelAddress
+
+MESH_ADDRESSES_MAX: Final = 4_096
+MESH_ADDRESS_BYTES: Final = 24
+"""More than one takes on the wire."""
+HOPS_MAX: Final = 32
+PARCEL_ID_BYTES: Final = 16
+_EARLY_MAX: Final = 256
+
+_Hops = Annotated[int, Meta(ge=0, le=HOPS_MAX)]
+T = TypeVar("T")
+
+
+class MeshAddress(ParcelAddress, array_like=True, frozen=True):
+    """It names its reader by a mark, because every member gets all addresses."""
+
+    reader: Annotated[bytes, Meta(min_length=6, max_length=6)]
+
+
+class MeshParcel(Parcel, array_like=True, omit_defaults=True, frozen=True):
+    """A parcel with such addresses."""
+
+    addresses: Annotated[Sequence[MeshAddress], Meta(min_length=1, max_length=MESH_ADDRESSES_MAX)]
+
+
+class PassedParcel(Struct, array_like=True, frozen=True, tag=0):
+    """A parcel on its way from its author."""
+
+    hops: _Hops
+    author: Annotated[bytes, Meta(min_length=38, max_length=38)]
+    data: bytes
+    """Its signature and the `MeshParcel`."""
+
+    @property
+    def parcel_id(self) -> bytes:
+        """What a member remembers of it, once the signature is checked."""
+        return sha256(self.author + self.data[:SIGNATURE_BYTES]).digest()[:PARCEL_ID_BYTES]
+
+
+class ReturnedCursor(Struct, array_like=True, frozen=True, tag=1):
+    """A reader's cursor on the way back by which a parcel first came. Those ways form a tree."""
+
+    hops: _Hops
+    parcel_id: Annotated[bytes, Meta(max_length=PARCEL_ID_BYTES)]
+    report: LaneReport
+
+
+MeshMessage = PassedParcel | ReturnedCursor
+
+
+class ParcelLine(Generic[T]):
+    """Puts the parcels of one lane and run into their order.
+
+    Invariant: `take` returns a parcel only if every lower number was returned before, or its author has signed that it
+    is settled. So a mesh that drops or reorders parcels can stall a reader, but cannot make it skip a message.
+    """
+
+    def __init__(self) -> None:
+        self._passed = 0
+        self._early: dict[int, tuple[int, T]] = {}
+        """The last number and the parcel, by the first number."""
+
+    def pass_until(self, settled: int) -> None:
+        """Wait no longer for the numbers that the author has settled."""
+        if settled > self._passed:
+            self._passed = settled
+            self._early = {first: each for first, each in self._early.items() if each[0] > settled}
+
+    def put(self, first: int, count: int, parcel: T) -> None:
+        """Keep a parcel of so many records, unless it is a repeat or too many are waiting."""
+        last = first + count - 1
+        if last > self._passed and len(self._early) < _EARLY_MAX:
+            self._early[first] = last, parcel
+
+    def take(self) -> list[T]:
+        """Return the parcels whose turn has come."""
+        ready: list[T] = []
+        for first in sorted(self._early):
+            if first > self._passed + 1:
+                break
+            last, parcel = self._early.pop(first)
+            self._passed = max(self._passed, last)
+            ready.append(parcel)
+        return ready
+
+    def waiting(self) -> list[T]:
+        """Return the parcels that it keeps."""
+        return [parcel for _, parcel in self._early.values()]

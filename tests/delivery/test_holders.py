@@ -1,0 +1,56 @@
+"""A full member leaves its messages for an absent reader with a member that is up."""
+
+import trio
+
+from dep2p import MemberTerms, RightSet
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+
+async def visit_and_publish(fleet, bodies):
+    async with fleet.running("author") as author:
+        for body in bodies:
+            await author.publish_reliably("a", body, ttl_s=WEEK_S)
+
+
+async def visit_and_read(fleet):
+    async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
+        return await read(messages, 20)
+
+
+@in_a_fleet
+async def test_members_that_never_meet_get_messages_and_receipts(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    await visit_and_publish(fleet, numbers(3))
+    await visit_and_publish(fleet, numbers(6)[3:])
+    assert await visit_and_read(fleet) == numbers(6)
+    async with fleet.running("author") as author:
+        await trio.sleep(30)
+        assert not author.delivery().outbox() + author.delivery().lost()
+        assert await visit_and_read(fleet) == []
+
+
+@in_a_fleet
+async def test_what_was_sent_to_a_reader_that_had_died_unnoticed_is_handed_on_too(fleet):
+    async with fleet.running("author") as author:
+        async with fleet.running("reader") as reader, reader.subscribe("a"):
+            await trio.sleep(5)
+            reader.host.kill()
+            await author.publish_reliably("a", b"0", ttl_s=WEEK_S)
+        await trio.sleep(60)
+        await author.publish_reliably("a", b"1", ttl_s=WEEK_S)
+        await trio.sleep(1)
+        author.host.kill()
+    assert await visit_and_read(fleet) == numbers(2)
+
+
+@in_a_fleet
+async def test_a_member_that_may_not_read_a_topic_holds_none_of_it(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    async with fleet.running("other") as other:
+        await fleet.hub.governance().grant(other.peer_id, MemberTerms(rights=RightSet.parse(["subscribe:b"])))
+        async with fleet.running("author") as author:
+            await fleet.cut(author, fleet.hub)
+            await author.publish_reliably("a", b"secret", ttl_s=WEEK_S)
+            await trio.sleep(60)
+            assert author.delivery().outbox()
+        assert not other.delivery().counters().get("parcels_stored")
