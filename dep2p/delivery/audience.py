@@ -7,6 +7,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.api.receipts import needed_of
+from dep2p.delivery.client_lanes import ClientLanes
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.readers.known import KnownReaders
@@ -80,6 +81,7 @@ class ReaderLanes:
     """Decides how a message reaches each of its readers."""
 
     def __init__(self, log: MessageLog, known: KnownReaders, inferred: InferredReaders, membership: Membership) -> None:
+        self.clients: ClientLanes = ClientLanes(log, known.directory)
         self._log = log
         self._directory = known.directory
         self._was_reached = inferred.has_lanes
@@ -93,10 +95,8 @@ class ReaderLanes:
     def _forget_prefixes(self, peer: PeerId, *_listings: object) -> None:
         self._prefixes.pop(peer, None)
 
-    def lane(self, peer: PeerId, topic: str, is_from_client: bool) -> PeerSender:
-        """Return a reader's lane."""
-        if is_from_client:
-            return self._log.lane(peer, CLIENT_LANE)
+    def lane(self, peer: PeerId, topic: str) -> PeerSender:
+        """Return a reader's lane for what a program publishes."""
         if peer not in self._prefixes:
             rows = self._directory.get(peer).rows
             self._prefixes[peer] = LanePrefixes(
@@ -111,7 +111,7 @@ class ReaderLanes:
             yield self._log.lane(peer, CLIENT_LANE), RowSelection(rows)
         done: tuple[ReaderRow, ...] = ()
         while rest := [each for each in rows if each not in done]:
-            lane = self.lane(peer, rest[0].filter, False)
+            lane = self.lane(peer, rest[0].filter)
             prefixes = self._log.prefixes_in(lane)
             its = (rest[0], *(each for each in rest[1:] if f"{each.filter}.".startswith(prefixes)))
             yield lane, RowSelection(its, done)

@@ -13,6 +13,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack, structs
 
+from dep2p.delivery.client_lanes import ClientLanes
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt, copy_of_receipt
 from dep2p.delivery.receive_link import STORE_RETRY_S
@@ -89,7 +90,8 @@ class _PageCommit:
 class Backfill:
     """``sent_to`` returns the `TopicRecord.sent_to` of a topic's copies."""
 
-    def __init__(self, log: MessageLog, sent_to: Callable[[str], bytes | None]) -> None:
+    def __init__(self, log: MessageLog, clients: ClientLanes, sent_to: Callable[[str], bytes | None]) -> None:
+        self._clients = clients
         self._log = log
         self._context = log.context
         self._journal = log.context.journal
@@ -113,9 +115,11 @@ class Backfill:
                 target.reserve(each.made)
                 target.add(each.made)
                 self._follow(each, rule)
+            self._clients.note_backfill(target)
             return
         places = target.tail.set_aside(len(numbers))
         target.last_topic_number = places[-1]
+        self._clients.note_backfill(target)
         plan = BackfillPlan(source.key, numbers.start, numbers.stop, target.key, places.start, places.stop, rule)
         source.pins += 1
         self._context.note(PLAN_NOTE + plan.name, msgpack.encode(plan))

@@ -6,12 +6,14 @@ from typing import Final
 import trio
 
 from dep2p.delivery.audience import Audience
+from dep2p.delivery.client_lanes import sender_keys
 from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.topic_entry import PublisherParts
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.protocols.delivery.lanes import CLIENT_LANE
 from dep2p.protocols.delivery.records import TopicRecord, encode_topic_record
 
 _MARGIN_BYTES: Final = 4_096
@@ -61,13 +63,21 @@ class ClientWindow(LogEntry):
             lanes, self.size_bytes
         ):
             return False
+        keys, clients = (
+            {topic: sender_keys(topic, self._headers) for topic in dict.fromkeys(topics)},
+            parts.lanes.clients,
+        )
+        if any(clients.choose(lane.peer, topic, keys[topic]) is not lane for lane in lanes for topic in keys):
+            return False
         if is_paced := pubsub.logged.try_pace(len(topics)):
+            for lane in lanes:
+                clients.note(lane, keys.values(), len(topics))
             self.receipts = self.write(lanes)
             parts.log.store(self, lanes * len(topics), set())
         return is_paced
 
     def lanes(self) -> list[PeerSender]:
-        return [self._parts.lanes.lane(peer, self.name, True) for peer in self._audience.readers]
+        return [self._parts.log.lane(peer, CLIENT_LANE) for peer in self._audience.readers]
 
     def may_skip(self, lane: PeerSender) -> bool:
         return False

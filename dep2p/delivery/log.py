@@ -51,7 +51,7 @@ from dep2p.protocols.delivery.lanes import (
 )
 from dep2p.protocols.delivery.late_readers import stored_plans
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.records import NOT_CAPTURED
+from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, decode_topic_record
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
@@ -508,7 +508,7 @@ class MessageLog:
             message.reason = EXPIRED_WHILE_OFF
         if message.lane == UNASKED_LANE:
             self.unaddressed.lost(message)
-        elif message.topic and not (message.was_refused or message.reason == NOT_TAKEN):
+        elif _makes_gap(message) and not message.was_refused:
             self.context.gaps.add(message.peer, message.topic)
         lost = LostMessage(
             peer=message.peer,
@@ -543,7 +543,8 @@ class MessageLog:
     def take_back(self, message: LostMessage) -> None:
         """Count a message as lost no more, neither in the list nor in the gap that its reader has yet to get."""
         self.lost.remove([message])
-        self.context.gaps.remove(PeerId(message.peer), {message.topic: 1})
+        if _makes_gap(message):
+            self.context.gaps.remove(PeerId(message.peer), {message.topic: 1})
 
     def take_back_loss(self, message: LostMessage) -> None:
         """Forget a lost message whose acknowledgement has come after all."""
@@ -559,6 +560,13 @@ class MessageLog:
         """Report a change to those that follow all of them."""
         for watcher in () if message.lane in _FOR_OTHERS else self.watchers:
             watcher.record(message, state, self.context.realm_id)
+
+
+def _makes_gap(message: Receipt | LostMessage) -> bool:
+    """Whether a lost message was for subscriptions that were there to take it."""
+    if not message.topic or message.reason == NOT_TAKEN:
+        return False
+    return bool(message.head) or decode_topic_record(message.body).purpose is not CopyPurpose.ONLY_CAPTURES
 
 
 def _harmless_end(message: Receipt) -> str:

@@ -21,7 +21,7 @@ from dep2p.delivery.succession import CaptureSuccession
 from dep2p.delivery.touch import RealmTouch
 from dep2p.delivery.unaddressed import UnaddressedMessages
 from dep2p.host.interface import Host
-from dep2p.protocols.delivery.lanes import CLIENT_LANE
+from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
@@ -62,7 +62,7 @@ class RealmReaders:
         )
         self.touch: RealmTouch = RealmTouch(host, membership, pubsub.hubs, self._links, self.inferred)
         self.lanes: ReaderLanes = ReaderLanes(log, known, self.inferred, membership)
-        self._backfill = Backfill(log, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
+        self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
         self._unaddressed = UnaddressedMessages(log, known, self.touch, self.lanes, self._backfill)
         self._succession = CaptureSuccession(
             log, known, self.lanes, self._backfill, lambda: self._unaddressed.whole_since_s
@@ -86,6 +86,7 @@ class RealmReaders:
         self.known.restore()
         self._links.restore()
         self.lanes.restore()
+        self.lanes.clients.restore()
         self._succession.restore()
         self._unaddressed.restore()
         self._backfill.resume()
@@ -130,7 +131,7 @@ class RealmReaders:
             self.touch.changed()
         is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
         for lane in self._log.lanes_of(event.peer) if is_gone else ():
-            if lane.lane == CLIENT_LANE and not self._membership.topology.is_expected_back(event.peer):
+            if lane.lane in CLIENT_LANES and not self._membership.topology.is_expected_back(event.peer):
                 self._log.fail_all(lane, "the receiver has left the realm")
 
     async def _meet_subscribers(self, topic: str) -> None:

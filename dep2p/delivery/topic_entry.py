@@ -8,6 +8,7 @@ from msgspec import Struct, structs
 
 from dep2p.delivery.audience import Audience, ReaderLanes
 from dep2p.delivery.audience_finder import AudienceFinder
+from dep2p.delivery.client_lanes import sender_keys
 from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
@@ -19,8 +20,9 @@ from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.chained_headers import dated_headers
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.topic_types import PublishResult
-from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, is_of_subscribers
-from dep2p.protocols.delivery.records import NO_GROUP, TopicRecord
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES, PRECAUTION_LANE, is_of_subscribers
+from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord, encode_topic_record
+from dep2p.protocols.delivery.sender_keys import SenderKeys
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import GroupChoice, with_marks
 from dep2p.pubsub.service import PubSub
@@ -67,18 +69,29 @@ class TopicEntry(LogEntry):
         self.is_long_lived: bool = audience.is_from_client
         self._data = data
         self._headers = headers
+        self._keys = sender_keys(topic, headers) if audience.is_from_client else None
 
     def lanes(self) -> list[PeerSender]:
-        """Return the lanes of the readers, then of each group's worker, then of the readers that are not known."""
+        """Return the lanes of the readers, of each group's worker, of passed captures, and of unknown readers."""
         parts = self._parts
         if self.readdress is not None and self.audience.version != parts.finder.version:
             self.audience = self.readdress()
         audience = self.audience
-        found = [parts.lanes.lane(peer, self.name, audience.is_from_client) for peer in audience.readers]
-        found += [parts.lanes.choose_worker(key, workers) for key, workers in audience.groups.items()]
+        if self._keys is None:
+            found = [parts.lanes.lane(peer, self.name) for peer in audience.readers]
+        else:
+            found = [parts.lanes.clients.choose(peer, self.name, self._keys) for peer in audience.readers]
+        if audience.groups:
+            found += [parts.lanes.choose_worker(key, workers) for key, workers in audience.groups.items()]
+        if self._keys is not None:
+            found += self._passed_captures(found)
         if audience.is_provisional:
             found.append(parts.log.unaddressed.lane_for(self.name))
         return found
+
+    def _passed_captures(self, lanes: Sequence[PeerSender]) -> list[PeerSender]:
+        passed = [each.peer for each in lanes if each.lane in PASSING_LANES and each.peer in self.audience.capturing]
+        return [self._parts.log.lane(peer, CLIENT_LANE) for peer in passed]
 
     def is_dispensable(self, lane: PeerSender) -> bool:
         return lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.plain and is_of_subscribers(lane.lane))
@@ -137,6 +150,8 @@ class TopicEntry(LogEntry):
         receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
         for key, lane in zip(audience.groups, lanes[len(audience.readers) :], strict=False):
             receipts += record_receipts(structs.replace(record, group=key), self.ttl_s, [lane])
+        if self._keys is not None:
+            self._write_for_client(self._keys, record, lanes, receipts)
         if audience.is_provisional:
             receipts += record_receipts(record, self.ttl_s, lanes[-1:])
         for peer in audience.lapsed:
@@ -144,6 +159,17 @@ class TopicEntry(LogEntry):
         for peer in audience.closing:
             parts.reboot_gaps.add(peer, topic)
         return receipts
+
+    def _write_for_client(
+        self, keys: SenderKeys, record: TopicRecord, lanes: Sequence[PeerSender], receipts: list[Receipt]
+    ) -> None:
+        """Note the client in its lanes, and give a capture its own copy of a message that passes others."""
+        for index, lane in enumerate(lanes[: len(self.audience.readers)]):
+            self._parts.lanes.clients.note(lane, [keys])
+            if lane.lane in PASSING_LANES:
+                receipts[index].body = encode_topic_record(structs.replace(record, purpose=CopyPurpose.NO_CAPTURES))
+                for_captures = structs.replace(record, purpose=CopyPurpose.ONLY_CAPTURES)
+                receipts += record_receipts(for_captures, self.ttl_s, self._passed_captures([lane]))
 
     def published(self, receipts: list[Receipt]) -> TopicPublish:
         """Return what the publisher gets."""

@@ -237,7 +237,7 @@ class TopicReceiver:
         broker = self.broker
         if broker is not None:
             await broker.take([each for each in arrivals if self._is_for_broker(each)])
-        is_captured = await self._capture(arrivals)
+        is_captured = await self._capture([each for each in arrivals if each.purpose is not CopyPurpose.NO_CAPTURES])
         if broker is not None:
             return await broker.stored() and is_captured
         topics = {each.message.topic for each in arrivals} if _BROKER_NOTE in self._context.notes else ()

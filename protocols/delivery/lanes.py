@@ -30,9 +30,12 @@ PRECAUTION_LANE: Final = SLOW_LANES.stop
 """As `UNASKED_LANE`, where the node knew the readers until it lost touch. Nobody waits for it or is told of it."""
 UNCAPTURED_LANE: Final = PRECAUTION_LANE + 1
 """Without a link: what a member has refused because it no longer captures it."""
+PASSING_LANES: Final = range(112, 120)
+"""The messages of MQTT clients that pass the backlog of other clients in `CLIENT_LANE`."""
+CLIENT_LANES: Final = (CLIENT_LANE, *PASSING_LANES)
 JOB_LANES: Final = range(128, 144)
 """The jobs of groups for which this node has chosen the member."""
-LINKS_MAX: Final = PARCEL_LANES.stop + len(JOB_LANES)
+LINKS_MAX: Final = PARCEL_LANES.stop + len(PASSING_LANES) + len(JOB_LANES)
 LANE_SPAN: Final = 10**10
 """The number in a message's id is its lane times this, plus its number in the lane."""
 
@@ -60,17 +63,17 @@ def prefixes_of(filters: Iterable[str]) -> frozenset[str]:
 
 def has_link(lane: int) -> bool:
     """Whether a lane's messages are sent."""
-    return (lane < PARCEL_LANES.stop and lane != UNASKED_LANE) or lane in JOB_LANES
+    return (lane < PARCEL_LANES.stop and lane != UNASKED_LANE) or lane in PASSING_LANES or lane in JOB_LANES
 
 
 def is_of_author(lane: int) -> bool:
     """Whether a lane has messages that this node has accepted for the member, and not those of others."""
-    return lane < PROGRAM_LANES.start or lane in JOB_LANES
+    return lane < PROGRAM_LANES.start or lane in PASSING_LANES or lane in JOB_LANES
 
 
 def is_of_subscribers(lane: int) -> bool:
     """Whether a lane has this node's publishes for a member's programs, sessions and captures."""
-    return lane == CLIENT_LANE or lane in TOPIC_LANES
+    return lane in CLIENT_LANES or lane in TOPIC_LANES
 
 
 class LanePrefixes(Struct, frozen=True):

@@ -41,6 +41,8 @@ class CopyPurpose(IntEnum):
     ALSO_CAPTURES = 1
     """All. It is due at a capture that its author learnt of later."""
     ONLY_CAPTURES = 2
+    NO_CAPTURES = 3
+    """It passes other messages of its author. A capture, which keeps them in one order, gets a copy of its own."""
 
 
 class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):

@@ -6,6 +6,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dep2p.protocols.delivery.sender_keys import will_id_for
 from dep2p.protocols.fairness.shares import SHARE_OF_FREE
 from dep2p.protocols.mqtt.acl import AclRights
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, stored_entry
@@ -340,7 +341,8 @@ class MqttBroker:
     def _set_will(self, session: MqttSession, will: Will | None) -> None:
         self.take_will(session)
         if will is not None:
-            will = session.record.will = replace(will, message=replace(will.message, will_id=random_id(self._rng)))
+            will_id = will_id_for(session.record.origin or session.client_id, random_id(self._rng))
+            will = session.record.will = replace(will, message=replace(will.message, will_id=will_id))
             delay_s = min(will.delay_s, session.record.expiry_s)
             self.federation.lodge(will.message.will_id, replace(will, delay_s=delay_s))
 

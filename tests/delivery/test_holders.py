@@ -47,7 +47,7 @@ async def test_what_was_sent_to_a_reader_that_had_died_unnoticed_is_handed_on_to
 async def test_a_member_that_may_not_read_a_topic_holds_none_of_it(fleet):
     await fleet.leave_subscribed("reader", "a")
     async with fleet.running("other") as other:
-        await fleet.hub.governance().grant(other.peer_id, MemberTerms(rights=RightSet.parse(["subscribe:b"])))
+        await fleet.hub.governance().admit(other.peer_id, MemberTerms(rights=RightSet.parse(["subscribe:b"])))
         async with fleet.running("author") as author:
             await fleet.cut(author, fleet.hub)
             await author.publish_reliably("a", b"secret", ttl_s=WEEK_S)

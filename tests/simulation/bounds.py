@@ -15,6 +15,7 @@ PACING = {
     "daemon.mqtt.links": ("_RETRY_UP_S", "_GATHER_S"),
     "daemon.mqtt.window_commit": ("_WINDOW_MAX",),
     "delivery.backfill": ("_PAGE_BYTES",),
+    "delivery.client_lanes": ("_JAM_S", "_JAM_ITEMS", "_ITEMS_PER_CLIENT"),
     "delivery.forwarding.hub": ("_CURSOR_S",),
     "delivery.forwarding.handover": ("_RETURN_S",),
     "delivery.forwarding.uploads": ("_UPLOADS_MAX", "_DIRECT_S", "_PATIENCE_S"),

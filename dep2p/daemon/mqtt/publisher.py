@@ -27,7 +27,7 @@ from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.node.joined_realm import Joined
-from dep2p.protocols.delivery.lanes import CLIENT_LANE
+from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.conversation import Publications
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -62,7 +62,7 @@ class RealmPublisher:
         self.ids: LoggedIds = LoggedIds(self._log.context)
         self._own = joined.membership.rights.own
         self._topology = joined.membership.topology
-        stored = [each for each in self._log.lanes.values() if each.lane == CLIENT_LANE and each.backlog]
+        stored = [each for each in self._log.lanes.values() if each.lane in CLIENT_LANES and each.backlog]
         self._order = ClientOrder(self._own, self._is_reachable, stored)
         self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._clock = clock
@@ -352,7 +352,7 @@ class RealmPublisher:
 
     def backlog_of(self, peer: PeerId) -> tuple[int, int]:
         """Return the number and the bytes of the clients' messages that wait in the log for a member."""
-        lanes = [each for each in self._log.lanes_of(peer) if each.lane == CLIENT_LANE]
+        lanes = [each for each in self._log.lanes_of(peer) if each.lane in CLIENT_LANES]
         return sum(each.backlog for each in lanes), sum(each.size_bytes + each.tail.size_bytes for each in lanes)
 
     async def _publish_plainly(

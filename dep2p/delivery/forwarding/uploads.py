@@ -21,7 +21,7 @@ from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.lanes import JOB_LANES, lane_key
+from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key
 from dep2p.protocols.delivery.parcels import ADDRESSES_MAX, LaneReport, ParcelUpload
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.protocols.rights.right_set import RightKind
@@ -152,7 +152,7 @@ class ParcelUploads:
         """Return a message's record if the holder may see it."""
         if message.head or not self._context.gate.rights.allows(holder, RightKind.SUBSCRIBE, message.topic):
             return None
-        if message.lane in JOB_LANES and self._known.is_old(holder):
+        if message.lane >= PARCEL_LANES.stop and self._known.is_old(holder):
             return None
         record = decode_topic_record(message.body)
         return record if record.run and record.served is None else None
