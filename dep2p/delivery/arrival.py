@@ -133,6 +133,10 @@ class ArrivalReader(Protocol):
     async def receive(self, arrivals: list[Arrival]) -> None:
         """Take the next messages of one link. Raises ProtocolError."""
 
+    def has_handled(self, key: str, run: bytes, number: int) -> bool:
+        """Whether a message of an author's lane was handled, by whichever route it came."""
+        ...
+
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> None:
         """Pass on the `RecordBatch.gaps` of an author's lane."""
 

@@ -26,6 +26,7 @@ from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.sender import HeldParcels, LaneUploads, PeerSender, window_items
 from dep2p.delivery.stand_ins import StandIns
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
+from dep2p.delivery.unconfirmed import UnconfirmedLosses
 from dep2p.errors import (
     DeliveryQueueFullError,
     Dep2pError,
@@ -34,7 +35,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.errors.outside_text import one_line
-from dep2p.host.interface import Host
+from dep2p.host.interface import Connection, Host
 from dep2p.protocols.delivery.lanes import (
     JOB_LANES,
     LANE_SPAN,
@@ -46,6 +47,7 @@ from dep2p.protocols.delivery.lanes import (
     UNCAPTURED_LANE,
     LanePrefixes,
     choose_lane,
+    has_link,
     lane_key,
     split_key,
 )
@@ -112,6 +114,7 @@ class MessageLog:
         self.lanes: dict[str, PeerSender] = {}
         """By `lane_key`."""
         self.lost: LostList = LostList(context)
+        self.unconfirmed: UnconfirmedLosses = UnconfirmedLosses(self)
         self.watchers: dict[Statuses, None] = {}
         self.policy: DeliveryPolicy = DeliveryPolicy(
             ack_timeout_s=limits.delivery_ack_timeout_s,
@@ -495,6 +498,8 @@ class MessageLog:
         harmless = "messages_passed_on" if is_passed_on else _harmless_end(receipt)
         self._counts[harmless or _COUNTED[receipt.state]] += 1
         lost = None if receipt.reason == DROPPED or harmless else self._lose(receipt)
+        if lost is not None and lost.may_have_been_taken and has_link(lane.lane):
+            self.unconfirmed.add(lane, receipt.number)
         if self._is_durable:
             removed = partial(lane.removed, receipt.number)
             self._journal.remove(self.context.realm_id, lane.key, receipt.number, removed, lost=lost)
@@ -539,6 +544,10 @@ class MessageLog:
                 one_line(message.reason),
             )
         return lost
+
+    async def before_link(self, connection: Connection) -> None:
+        """Learn which of a reader's losses are true, before a new epoch makes it forget."""
+        await self.unconfirmed.ask(connection)
 
     def take_back(self, message: LostMessage) -> None:
         """Count a message as lost no more, neither in the list nor in the gap that its reader has yet to get."""

@@ -21,9 +21,10 @@ from dep2p.host.interface import ByteStream
 from dep2p.messaging.handlers import HandlerAwayError, NotifyEntry
 from dep2p.messaging.worker_pool import restore_context
 from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES, lane_key
-from dep2p.protocols.delivery.parcels import LaneReport, forwarding_frame
+from dep2p.protocols.delivery.parcels import LaneReport, decoded, forwarding_frame
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX, decode_records
+from dep2p.protocols.delivery.unconfirmed import PlacesAsked, PlacesHandled
 from dep2p.protocols.delivery.wire import (
     Ack,
     Hello,
@@ -86,6 +87,8 @@ class ReceiveWindows(Protocol):
     def window(self, peer: PeerId, lane: int, epoch: bytes) -> ReceiveWindow | None: ...
 
     def is_current(self, peer: PeerId, window: ReceiveWindow) -> bool: ...
+
+    def handled(self, peer: PeerId, asked: PlacesAsked) -> PlacesHandled: ...
 
     def links_of(self, peer: PeerId, window: ReceiveWindow) -> "list[ReceiveLink]": ...
 
@@ -172,7 +175,8 @@ class ReceiveLink:
                     number += len(bodies) - 1
                     size += sum(map(len, bodies)) + len(bodies) * _OVERHEAD_BYTES
                 elif kind not in (_ACK_REQUEST, _ACK_REQUESTS):
-                    raise ProtocolError(f"unexpected frame type 0x{kind:02x} on a delivery link")
+                    self._answer(frame)
+                    return
                 elif not number and kind == _ACK_REQUEST:
                     if not self._on_hello(decode_hello(frame)):
                         return
@@ -191,6 +195,14 @@ class ReceiveLink:
             self.link.pause(PAUSED_BY_INBOX)
             self._is_paused = True
         self._sleeper.wake()
+
+    def _answer(self, frame: Frame) -> None:
+        """Answer the question that a stream may have in place of HELLO. Raises ProtocolError."""
+        if frame.type != FrameType.REQUEST or frame.flags or self.window is not None:
+            raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} on a delivery link")
+        answer = self._windows.handled(self.peer, decoded(frame.payload, PlacesAsked))
+        self.send(forwarding_frame(FrameType.RESPONSE, answer))
+        self.link.end(StreamClosedError("the question is answered"))
 
     def _on_hello(self, hello: Hello) -> bool:
         """Return whether the link goes on."""
@@ -232,7 +244,7 @@ class ReceiveLink:
         """Write the window, without waiting for that."""
         window = self.window
         if self._is_durable and window is not None and self._windows.is_current(self.peer, window):
-            row = InboxRow(window.epoch, *window.dump(), window.dump_rejected())
+            row = InboxRow(window.epoch, *window.dump(), window.dump_unhandled())
             self._context.journal.note_soon(self._context.realm_id, self.key, row, is_lazy=is_lazy)
 
     def _forget_headers(self) -> None:
@@ -658,7 +670,7 @@ class ReceiveLink:
             self._collected.set()
             if not self._windows.is_current(self.link.peer, window):
                 continue  # the sender has new numbers: nothing waits for these
-            row = InboxRow(window.epoch, *window.dump(), window.dump_rejected())
+            row = InboxRow(window.epoch, *window.dump(), window.dump_unhandled())
             self._is_writing = True
             is_written = await context.journal.note_handled(context.realm_id, self.key, row)
             self._is_writing = False

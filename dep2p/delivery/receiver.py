@@ -8,6 +8,7 @@ from dep2p.delivery.receive_link import ReceiveLink, Wanted
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.lanes import LINKS_MAX, lane_key, split_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
+from dep2p.protocols.delivery.unconfirmed import PlacesAsked, PlacesHandled, SentPlace
 from dep2p.protocols.wire.payload import PayloadReader
 from dep2p.realm.links.pull_link import SessionLink
 from dep2p.storage.delivery_store import InboxRow
@@ -84,6 +85,18 @@ class DeliveryInbound:
     def links_of(self, peer: PeerId, window: ReceiveWindow) -> list[ReceiveLink]:
         """Return the links on which this numbering is used, the newest last. An ended one may still run a handler."""
         return [each for each in self._receiving.get(peer, ()) if each.window is window]
+
+    def handled(self, peer: PeerId, asked: PlacesAsked) -> PlacesHandled:
+        """Say which of a sender's messages were handled here."""
+        keys = {lane_key(peer, each.lane) for each in asked.places}
+        indexes = [index for index, each in enumerate(asked.places) if self._has_handled(peer, each)]
+        return PlacesHandled(indexes, is_final=not any(each.key in keys for each in self._receiving[peer]))
+
+    def _has_handled(self, peer: PeerId, place: SentPlace) -> bool:
+        window = self._windows.get(peer, {}).get(place.lane)
+        if window is not None and window.epoch == place.epoch and window.has_handled(place.number):
+            return True
+        return bool(place.run) and self.topics.has_handled(lane_key(peer, place.lane), place.run, place.number)
 
     def app_came(self, wanted: Wanted) -> None:
         """Note that a handler or a subscription is here now: messages that wait for it come again."""

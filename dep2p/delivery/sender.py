@@ -105,6 +105,7 @@ class LaneOwner(Protocol):
     uploads: LaneUploads | None
     parcels: Callable[[], HeldParcels]
 
+    async def before_link(self, connection: Connection) -> None: ...
     def outlasts_member(self, lane: "PeerSender") -> bool: ...
     def fail_all(self, lane: "PeerSender", reason: str) -> None: ...
     def created(self, receipt: Receipt) -> None: ...
@@ -588,6 +589,7 @@ class PeerSender:
             if self.lane in PARCEL_LANES:
                 self._owner.parcels().on_failure(self.peer)
             raise ProtocolError(f"{self.peer} runs a release before 0.5.0: its messages wait until it is upgraded")
+        await self._owner.before_link(connection)
         stream = await connection.open_stream(context.protocol, timeout_s=limits.stream_open_timeout_s)
         self._frames = FrameWriter(context, connection)
         link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))

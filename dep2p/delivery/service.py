@@ -295,6 +295,7 @@ class ReliableDelivery:
 
     def member_came(self, peer: PeerId) -> None:
         """Retry at once for a member that is up again: it may not connect to this node itself."""
+        self._log.unconfirmed.pursue(peer)
         for sending in self._log.lanes_of(peer):
             if sending.link is None:
                 sending.peer_came()
@@ -303,6 +304,7 @@ class ReliableDelivery:
     def _on_verified(self, connection: Connection) -> None:
         if self.context.ages.is_clock_behind:
             self._review_clock()
+        self._log.unconfirmed.pursue(connection.peer)
         for sending in self._log.lanes_of(connection.peer):
             link = sending.link
             if link is not None and link.connection.is_superseded and link.connection.id != connection.id:

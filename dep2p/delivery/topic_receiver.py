@@ -154,6 +154,10 @@ class TopicReceiver:
         while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
 
+    def has_handled(self, key: str, run: bytes, number: int) -> bool:
+        """See `ArrivalReader`."""
+        return self.forwarded.has_handled(key, run, number)
+
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> None:
         """Tell subscriptions, once, how many messages of each topic a sender has given up."""
         if self._told_gaps.get(key) == gaps_id:

@@ -13,6 +13,7 @@ from dep2p.protocols.delivery.wire import WINDOW_MAX, Hello, as_ranges
 Verdict = Literal["handle", "working", "handled", "rejected"]
 
 _REASONS_MAX: Final = 4_096
+_SKIPPED_MAX: Final = 16
 REASON_UNKNOWN: Final = "rejected; the reason is no longer known"
 
 
@@ -36,8 +37,15 @@ class ReceiveWindow:
         self._working: dict[int, None] = {}
         self._waiting: dict[int, None] = {}
         self._rejected: dict[int, str] = {}
+        self._skipped: list[tuple[int, int]] = []
+        """Rising ranges from 0 on, which cover every number up to the floor that no handler has taken."""
         for low, high in rejected:
-            self._rejected.update(dict.fromkeys(range(low, high + 1), REASON_UNKNOWN))
+            if high <= floor:
+                self._skipped.append((low, high))
+            else:
+                self._rejected.update(dict.fromkeys(range(low, high + 1), REASON_UNKNOWN))
+        if not self._skipped or self._skipped[0][0]:  # release 0.5.0 stored none
+            self._skipped = [(0, floor)]
         self.repeated: int = 0
         """Messages that had come before."""
 
@@ -47,6 +55,7 @@ class ReceiveWindow:
         if hello.epoch != self.epoch:
             raise ProtocolError("a second HELLO changed the link's epoch")
         if hello.settled > self.floor:
+            self._skip_until(hello.settled)
             if hello.settled - self.floor <= len(self._done) + len(self._rejected):
                 for number in range(self.floor + 1, hello.settled + 1):
                     self._done.pop(number, None)
@@ -58,6 +67,29 @@ class ReceiveWindow:
             if self._waiting:
                 self._waiting = {number: None for number in self._waiting if number > self.floor}
         self._raise_floor()
+
+    def _skip_until(self, settled: int) -> None:
+        low, done = self.floor + 1, as_ranges(number for number in self._done if number <= settled)
+        for first, last in (*done, (settled + 1, settled)):
+            if low < first:
+                self._skipped.append((low, first - 1))
+            low = last + 1
+        self._merge_oldest_skipped()
+
+    def _merge_oldest_skipped(self) -> None:
+        if len(self._skipped) > _SKIPPED_MAX:
+            self._skipped[: 1 - _SKIPPED_MAX] = [(0, self._skipped[-_SKIPPED_MAX][1])]
+
+    def _finish_skipped(self, number: int) -> None:
+        parts = (((low, min(high, number - 1)), (max(low, number + 1), high)) for low, high in self._skipped)
+        self._skipped = [(low, high) for pair in parts for low, high in pair if low <= high]
+        self._merge_oldest_skipped()
+
+    def has_handled(self, number: int) -> bool:
+        """Whether a handler is known to have taken a message, even if its sender has given it up since."""
+        if number > self.floor:
+            return number in self._done
+        return not any(low <= number <= high for low, high in self._skipped)
 
     def begin_next(self, number: int) -> bool:
         """Do as `begin` for a message that has just the next number, the usual case. Returns False for others."""
@@ -99,6 +131,8 @@ class ReceiveWindow:
         elif number > self.floor:
             self._done[number] = None
             self._raise_floor()
+        else:
+            self._finish_skipped(number)
 
     def reject(self, number: int, reason: str) -> None:
         """Note that a message is rejected."""
@@ -148,3 +182,7 @@ class ReceiveWindow:
     def dump_rejected(self) -> list[tuple[int, int]]:
         """Return the ranges that were rejected; their reasons end with the run."""
         return as_ranges(self._rejected)
+
+    def dump_unhandled(self) -> list[tuple[int, int]]:
+        """Return the ``rejected`` of the next run: those ranges, after the ones that were skipped below the floor."""
+        return [*self._skipped, *self.dump_rejected()]

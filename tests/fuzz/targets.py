@@ -44,6 +44,7 @@ from dep2p.host.addresses import parse_address
 from dep2p.host.connections.signed_records import open_signed_record
 from dep2p.host.transports.quic.certificate import verify_certificate
 from dep2p.identity import Identity
+from dep2p.protocols.delivery.mesh import MeshMessage, MeshParcel
 from dep2p.protocols.delivery.outcomes import RunOutcomes
 from dep2p.protocols.delivery.parcels import LaneReport, Parcel, ParcelAddress, ParcelUpload, decode_upload, decoded
 from dep2p.protocols.delivery.readers import wire as readers_wire
@@ -51,6 +52,7 @@ from dep2p.protocols.delivery.readers.filter_index import FilterIndex
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, ReaderTable
 from dep2p.protocols.delivery.records import RecordBatch, TopicRecord, decode_records
 from dep2p.protocols.delivery.records import encode_records as encode_log_records
+from dep2p.protocols.delivery.unconfirmed import PlacesAsked, PlacesHandled
 from dep2p.protocols.nsq.commands import CommandParser
 from dep2p.protocols.nsq.errors import NsqError
 from dep2p.protocols.nsq.limits import NsqLimits
@@ -118,6 +120,9 @@ def _parcels(data: bytes) -> None:
     with suppress(ProtocolError):
         for report in decoded(data, list[LaneReport]):
             assert isinstance(decoded(report.cursor[64:], RunOutcomes).of(b"run", 7), str | None)
+    for kind in (list[MeshMessage], MeshParcel, PlacesAsked, PlacesHandled):
+        with suppress(ProtocolError):
+            assert decoded(msgpack.encode(found := decoded(data, kind)), kind) == found
 
 
 def _readers(data):

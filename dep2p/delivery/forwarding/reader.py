@@ -199,6 +199,11 @@ class ForwardedMessages:
 
     # Outcomes
 
+    def has_handled(self, key: str, run: bytes, number: int) -> bool:
+        """See `ArrivalReader`."""
+        is_known = key in self._changed or bool(self._notes.get(key))
+        return is_known and self._outcomes(key).of(run, number) == ""
+
     def _outcomes(self, key: str) -> RunOutcomes:
         if key not in self._changed:
             self._changed[key] = msgpack.decode(self._notes.get(key) or b"\x90", type=RunOutcomes)

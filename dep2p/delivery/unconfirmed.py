@@ -1,0 +1,143 @@
+"""Asks readers about the lost messages that had left without an answer, and takes back the loss of those that arrived.
+
+A lane asks before it opens a link, so the gap that it then carries counts only what the reader lacks.
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol
+from weakref import WeakValueDictionary
+
+import trio
+from msgspec import Struct, msgpack
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.lost_list import LostList
+from dep2p.delivery.sender import PeerSender
+from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
+from dep2p.host.interface import Connection
+from dep2p.protocols.delivery.lanes import LANE_SPAN
+from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.parcels import decoded, forwarding_frame
+from dep2p.protocols.delivery.readers.wire import READERS_FEATURE
+from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.protocols.delivery.unconfirmed import ASKED_MAX, PlacesAsked, PlacesHandled, SentPlace
+from dep2p.protocols.timing.backoff import Backoff
+from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.realm.links.pull_link import LinkCalls, SessionLink
+from dep2p.types import PeerId
+
+_NOTE: Final = "unconfirmed "
+_SPANS_MAX: Final = 64
+_PAUSE: Final = Backoff(first_s=1.0, max_s=30.0)
+_ROUNDS_MAX: Final = 16
+
+
+class _Span(Struct, array_like=True):
+    """Numbers of one lane and epoch, among which are such messages."""
+
+    lane: int
+    epoch: bytes
+    low: int
+    high: int
+
+
+class LossKeeper(Protocol):
+    """The log."""
+
+    context: DeliveryContext
+    lost: LostList
+
+    def take_back_loss(self, message: LostMessage) -> None: ...
+
+
+class UnconfirmedLosses:
+    """A member has a note until it has given a final answer."""
+
+    def __init__(self, log: LossKeeper) -> None:
+        self._log = log
+        self._context = log.context
+        self._gate = log.context.gate
+        self._pursued: set[PeerId] = set()
+        self._turns: WeakValueDictionary[PeerId, trio.Lock] = WeakValueDictionary()
+
+    def _spans(self, peer: PeerId) -> list[_Span]:
+        return msgpack.decode(self._context.notes.get(_NOTE + peer, b"\x90"), type=list[_Span])
+
+    def add(self, lane: PeerSender, number: int) -> None:
+        """Note a lost message that may have arrived."""
+        spans, epoch = self._spans(lane.peer), lane.core.epoch if number < lane.core.epoch_end else b""
+        span = next((each for each in spans if (each.lane, each.epoch) == (lane.lane, epoch)), None)
+        if span is None:
+            spans.append(_Span(lane.lane, epoch, number, number))
+        else:
+            span.low, span.high = min(span.low, number), max(span.high, number)
+        self._context.note(_NOTE + lane.peer, msgpack.encode(spans[-_SPANS_MAX:]))
+        self.pursue(lane.peer)
+
+    def pursue(self, peer: PeerId) -> None:
+        """Begin to ask a member that may be up, if there is a question for it."""
+        if _NOTE + peer in self._context.notes and peer not in self._pursued and self._gate.topology.may_answer(peer):
+            self._pursued.add(peer)
+            self._context.start(partial(self._pursue, peer))
+
+    async def _pursue(self, peer: PeerId) -> None:
+        try:
+            for count in range(1, _ROUNDS_MAX + 1):
+                await trio.sleep(_PAUSE.after(count))
+                if _NOTE + peer not in self._context.notes or not self._gate.topology.may_answer(peer):
+                    return
+                with suppress(Dep2pError):
+                    connection = await self._gate.connect(peer, timeout_s=self._gate.dial_timeout_s)
+                    await self.ask(connection, is_last=count == _ROUNDS_MAX)
+        finally:
+            self._pursued.remove(peer)
+
+    async def ask(self, connection: Connection, *, is_last: bool = False) -> None:
+        """Ask once, if there is a question. Without an answer, the losses stay listed."""
+        peer, context = connection.peer, self._context
+        if _NOTE + peer not in context.notes:
+            return
+        async with self._turns.setdefault(peer, trio.Lock()):
+            noted, asked = context.notes.get(_NOTE + peer), self._questions(peer)
+            can_answer = peer == self._gate.rights.own or READERS_FEATURE in self._gate.features(connection)
+            answer = await self._request(connection, list(asked)) if asked and can_answer else PlacesHandled([], True)
+            if answer is None:
+                return
+            listed, handled = {each.id for each in self._log.lost.all()}, set(answer.indexes)
+            for index, message in enumerate(asked.values()):
+                if index in handled and message.id in listed:
+                    listed.remove(message.id)
+                    self._log.take_back_loss(message)
+            if (answer.is_final or is_last) and context.notes.get(_NOTE + peer) == noted:
+                context.note(_NOTE + peer, None)
+
+    def _questions(self, peer: PeerId) -> dict[SentPlace, LostMessage]:
+        found, spans = dict[SentPlace, LostMessage](), self._spans(peer)
+        for message in (each for each in self._log.lost.all() if each.peer == peer and each.may_have_been_taken):
+            lane, number = divmod(message.number, LANE_SPAN)
+            run = b"" if message.head else decode_topic_record(message.body).run
+            epochs = [each.epoch for each in spans if each.lane == lane and each.low <= number <= each.high]
+            if epochs and len(found) < ASKED_MAX:
+                found[SentPlace(lane, number, epochs[-1], run)] = message
+        return found
+
+    async def _request(self, connection: Connection, places: list[SentPlace]) -> PlacesHandled | None:
+        context, answers, ended = self._context, list[PlacesHandled](), trio.Event()
+
+        def on_frames(_link: SessionLink, frames: list[Frame]) -> None:
+            if frames[0].flags or frames[0].type != FrameType.RESPONSE:
+                raise ProtocolError(f"unexpected frame type 0x{frames[0].type:02x} in place of an answer")
+            answers.append(decoded(frames[0].payload, PlacesHandled))
+            ended.set()
+
+        with suppress(Dep2pError):
+            stream = await connection.open_stream(context.protocol, timeout_s=context.limits.stream_open_timeout_s)
+            link = context.make_link(stream, LinkCalls(lambda _size: [], on_frames, lambda _link, _error: ended.set()))
+            link.start()
+            context.start(link.run)
+            link.out.put_urgent(forwarding_frame(FrameType.REQUEST, PlacesAsked(places)))
+            with trio.move_on_after(self._gate.topology.timeout_s(context.limits.delivery_ack_timeout_s, 4)):
+                await ended.wait()
+            link.end(StreamClosedError("the question is over"), abort=not answers)
+        return answers[0] if answers else None

@@ -1,0 +1,33 @@
+"""The question whether a reader has messages that their author has given up (docs/spec/delivery.md §5). Pure."""
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from dep2p.protocols.delivery.wire import EPOCH_BYTES, NUMBER_MAX
+
+ASKED_MAX: Final = 1_024
+_Name = Annotated[bytes, Meta(max_length=EPOCH_BYTES)]
+
+
+class SentPlace(Struct, array_like=True, frozen=True):
+    """Where a message was sent. The reader knows it by its epoch from a link, and by its run from a parcel."""
+
+    lane: Annotated[int, Meta(ge=0, le=255)]
+    number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
+    epoch: _Name
+    run: _Name
+
+
+class PlacesAsked(Struct, array_like=True, frozen=True):
+    """The author's request."""
+
+    places: Annotated[list[SentPlace], Meta(max_length=ASKED_MAX)]
+
+
+class PlacesHandled(Struct, array_like=True, frozen=True):
+    """The reader's answer."""
+
+    indexes: Annotated[list[int], Meta(max_length=ASKED_MAX)]
+    is_final: bool
+    """False while one of those lanes has a link, whose handlers may still finish."""
