@@ -80,6 +80,8 @@ class Arrival(Struct, eq=False):
     """If a hub may forward it: the key of its author's lane, its run, and its number there."""
     on_outcome: "Callable[[Arrival, str], None] | None" = None
     """Takes the final verdict of such a message: "", or the reason of its rejection."""
+    is_recognised: bool = False
+    """Whether that verdict is ``kept``."""
 
     @property
     def is_from_client(self) -> bool:
@@ -119,6 +121,7 @@ class Arrival(Struct, eq=False):
     def conclude(self, verdict: TopicVerdict, reason: str) -> None:
         """Give a final verdict to `on_outcome`, if it has one."""
         if self.on_outcome is not None:
+            self.is_recognised = verdict == "kept"
             self.on_outcome(self, (reason or "the handler failed") if verdict == "rejected" else "")
 
     def let_go(self) -> None:

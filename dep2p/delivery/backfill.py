@@ -27,6 +27,7 @@ from dep2p.protocols.delivery.late_readers import (
     PLAN_NOTE,
     BackfillPlan,
     CopyRule,
+    InheritingReaders,
     LateCaptures,
     LateGroup,
     WaitingRecord,
@@ -174,7 +175,7 @@ class Backfill:
 
     def _follow(self, copy: _Copy, rule: CopyRule) -> None:
         """Have the receipt that a program may hold for the original follow the copy."""
-        if not isinstance(rule, LateCaptures):
+        if not isinstance(rule, LateCaptures | InheritingReaders):
             self._log.stand_ins.copied(copy.original, copy.made)
             return
         source, number = self._log.lane(copy.original.peer, copy.original.lane), copy.original.number

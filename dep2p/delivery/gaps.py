@@ -1,6 +1,6 @@
 """Reports of messages that will never arrive: to their reader with its next message, and to the operator."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Final
@@ -39,6 +39,8 @@ class GapReports:
         self._notes = notes
         self._note = note
         self._carried: dict[PeerId, tuple[Receipt, dict[str, int]]] = {}
+        self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
+        """The losses on open links about which the reader has yet to be asked. No message carries them meanwhile."""
 
     def counts(self, peer: PeerId) -> dict[str, int]:
         """Return the losses by topic."""
@@ -88,7 +90,9 @@ class GapReports:
         if not self.has(peer):
             return {}, 0
         if peer not in self._carried:
-            self._carried[peer] = messages[0], dict(islice(self.counts(peer).items(), GAPS_MAX))
+            if not (certain := Counter(self.counts(peer)) - self.doubted.get(peer, Counter[str]())):
+                return {}, 0
+            self._carried[peer] = messages[0], dict(islice(certain.items(), GAPS_MAX))
         carrier, counts = self._carried[peer]
         return (counts, crc32(carrier.body) or 1) if carrier in messages else ({}, 0)
 

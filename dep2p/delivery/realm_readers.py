@@ -8,6 +8,7 @@ from dep2p.delivery.audience import ReaderLanes
 from dep2p.delivery.audience_finder import AudienceFinder
 from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.eviction import evict_when_short
+from dep2p.delivery.inheritance import Inheritance
 from dep2p.delivery.job_moves import JobMoves
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
@@ -22,12 +23,14 @@ from dep2p.delivery.touch import RealmTouch
 from dep2p.delivery.unaddressed import UnaddressedMessages
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
+from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.realm.interface import MemberEvent
 from dep2p.realm.membership import Membership
+from dep2p.types import PeerId
 
 _FIRST_CONTACT_S: Final = 4.0
 _POLL_S: Final = 0.05
@@ -64,13 +67,14 @@ class RealmReaders:
         self.lanes: ReaderLanes = ReaderLanes(log, known, self.inferred, membership)
         self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
         self._unaddressed = UnaddressedMessages(log, known, self.touch, self.lanes, self._backfill)
+        inheritance = Inheritance(log, known, self.lanes, self._backfill, self._unaddressed.first_seqno)
         self._succession = CaptureSuccession(
-            log, known, self.lanes, self._backfill, lambda: self._unaddressed.whole_since_s
+            log, known, self.lanes, self._backfill, inheritance, lambda: self._unaddressed.whole_since_s
         )
         # In the order of their messages: what waits for another capture is older.
         known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
         self.reboot_gaps: RebootGaps = RebootGaps(context.gaps)
-        known.subscribers.append(self.reboot_gaps.on_listing)
+        known.subscribers += self.reboot_gaps.on_listing, self._on_listing
         self.finder: AudienceFinder = AudienceFinder(
             known,
             self.touch,
@@ -130,8 +134,17 @@ class RealmReaders:
         if event.kind != "changed" and not self._links.is_complete:
             self.touch.changed()
         is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
-        for lane in self._log.lanes_of(event.peer) if is_gone else ():
-            if lane.lane in CLIENT_LANES and not self._membership.topology.is_expected_back(event.peer):
+        if is_gone and not self._membership.topology.is_expected_back(event.peer):
+            self._fail_readings(event.peer)
+
+    def _on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
+        if new.is_gone and not old.is_gone and self._pubsub.hubs.is_leaf:
+            self._fail_readings(member)
+
+    def _fail_readings(self, member: PeerId) -> None:
+        """What MQTT clients have published would wait for 30 days."""
+        for lane in self._log.lanes_of(member):
+            if lane.lane in CLIENT_LANES:
                 self._log.fail_all(lane, "the receiver has left the realm")
 
     async def _meet_subscribers(self, topic: str) -> None:

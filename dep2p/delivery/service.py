@@ -22,7 +22,7 @@ from dep2p.delivery.log import DROPPED, MessageLog
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiver import DeliveryInbound
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.types import AWAITS_CAPTURE, DeliveryStats, OutboxItem
+from dep2p.delivery.types import DeliveryStats, OutboxItem
 from dep2p.errors import StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
@@ -61,11 +61,11 @@ def checked_ttl_s(ttl_s: float) -> float:
     return ttl_s
 
 
-def _why_waiting(log: MessageLog, lane: PeerSender) -> str:
+def _why_waiting(log: MessageLog, lane: PeerSender, message: Receipt) -> str:
     if lane.lane == UNASKED_LANE:
         return "kept until a hub says who else subscribes"
     if lane.lane != MAIN_LANE and log.succession.is_orphaned(lane):
-        return AWAITS_CAPTURE
+        return log.succession.why_waiting(lane, message)
     return "" if lane.link is not None else lane.last_error
 
 
@@ -554,7 +554,7 @@ class ReliableDelivery:
                 size_bytes=_payload_bytes(message),
                 tries=message.tries,
                 age_s=now - message.created_s,
-                last_error=_why_waiting(self._log, lane),
+                last_error=_why_waiting(self._log, lane, message),
                 backlog=lane.backlog - at,
             )
             for lane in self._log.listed_lanes()

@@ -16,13 +16,15 @@ from msgspec import Struct, msgpack
 from dep2p.base.topic_patterns import includes
 from dep2p.delivery.audience import ReaderLanes
 from dep2p.delivery.backfill import Backfill, waiting_record
+from dep2p.delivery.inheritance import HeirClaim, Inheritance
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.record_entry import MovedEntry
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.service import TTL_MAX_S
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, TOPIC_LANES, UNCAPTURED_LANE
+from dep2p.delivery.types import AWAITS_CAPTURE, AWAITS_SUCCESSOR
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, CLIENT_LANES, PASSING_LANES, TOPIC_LANES, UNCAPTURED_LANE
 from dep2p.protocols.delivery.late_readers import LateCaptures
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, rows_of_topic
@@ -31,7 +33,7 @@ from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
 
 _NOTE: Final = "ended captures"
-_LANES: Final = (UNCAPTURED_LANE, CLIENT_LANE, *TOPIC_LANES)
+_LANES: Final = (UNCAPTURED_LANE, *CLIENT_LANES, *TOPIC_LANES)
 """In the order of their messages."""
 
 
@@ -59,8 +61,10 @@ class CaptureSuccession:
         known: KnownReaders,
         lanes: ReaderLanes,
         backfill: Backfill,
+        inheritance: Inheritance,
         kept_since_s: Callable[[], float],
     ) -> None:
+        self._inheritance = inheritance
         self._log = log
         self._context = log.context
         self._known = known
@@ -74,6 +78,7 @@ class CaptureSuccession:
 
     def restore(self) -> None:
         """Load the captures that have ended."""
+        self._inheritance.restore()
         self._ended = msgpack.decode(self._context.notes.get(_NOTE, b"\x80"), type=dict[PeerId, _EndedCaptures])
 
     def _save(self) -> None:
@@ -87,8 +92,11 @@ class CaptureSuccession:
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         """Give a new capture what is due at the others, and remember one that has ended."""
-        if old.captures == new.captures:
+        replaced = self._inheritance.on_listing(member, old, new)
+        if old.captures == new.captures and not replaced:
             return
+        for each in replaced:
+            self._ended.setdefault(each, _EndedCaptures()).is_gone = True
         if ending := tuple(each for each in old.captures if each not in new.captures):
             earlier = self._ended.get(member, _EndedCaptures()).rows
             self._ended[member] = _EndedCaptures(
@@ -120,6 +128,8 @@ class CaptureSuccession:
     def _plan(
         self, source: PeerSender, member: PeerId, rows: tuple[ReaderRow, ...], before_s: float, first: int = 0
     ) -> None:
+        if source.lane in PASSING_LANES:
+            return
         for target, selection in self._lanes.of_rows(member, rows):
             if source.lane == UNCAPTURED_LANE or (source.lane == CLIENT_LANE) == (target.lane == CLIENT_LANE):
                 rule = LateCaptures(
@@ -160,8 +170,18 @@ class CaptureSuccession:
     # For the log
 
     def keeps(self, lane: PeerSender) -> bool:
-        """Whether a lane may hold messages for a capture, which must outlast the member."""
-        return lane.lane in _LANES and (lane.peer in self._ended or lane.peer in self._directory.capturing)
+        """Whether a lane may hold messages for a capture or a successor, which must outlast the member."""
+        has_captured = lane.peer in self._ended or lane.peer in self._directory.capturing
+        has_successor = lane.peer in self._directory.members and self._known.lineage(lane.peer).is_replaced
+        return lane.lane in _LANES and (has_captured or has_successor)
+
+    def why_waiting(self, lane: PeerSender, message: Receipt) -> str:
+        """Return the `OutboxItem.last_error` of a message in an orphaned lane."""
+        waiting = waiting_record(self._log, message)
+        is_due = waiting.is_due_at_capture(mark_of(lane.peer))
+        lacks_capture = is_due and not self._has_stand_in(lane.peer, message.topic)
+        lacks_heir = self._inheritance.claim(lane.peer, waiting.record) is HeirClaim.AWAITED
+        return AWAITS_SUCCESSOR if lacks_heir and not lacks_capture else AWAITS_CAPTURE
 
     def is_orphaned(self, lane: PeerSender) -> bool:
         """Whether the messages of a lane wait for some member to capture their topics."""
@@ -218,12 +238,18 @@ class CaptureSuccession:
             await self._has_work.wait()
 
     def _taken_over(self, lane: PeerSender, page: list[Receipt]) -> list[Receipt]:
-        """Return the messages that another capture has been given. Fail those that only a removed member wanted."""
+        """Return the messages that others have been given. Fail those that only a removed member wanted."""
         member, found = lane.peer, list[Receipt]()
         removal, own_rows = self._context.gate.rights.removal(member), self._directory.get(member).captures
         for each in page if self.is_orphaned(lane) else ():
-            if not waiting_record(self._log, each).is_due_at_capture(mark_of(member)):
-                if removal is not None or lane.lane == CLIENT_LANE:
+            waiting = waiting_record(self._log, each)
+            claim = self._inheritance.claim(member, waiting.record)
+            if claim is HeirClaim.AWAITED:
+                continue
+            if not waiting.is_due_at_capture(mark_of(member)):
+                if claim is HeirClaim.GIVEN:
+                    found.append(each)
+                elif removal is not None or lane.lane in CLIENT_LANES:
                     lane.drop_read(each, removal or "the receiver has left the realm")
             elif self._has_stand_in(member, each.topic):
                 found.append(each)

@@ -7,7 +7,8 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
 AWAITS_CAPTURE: Final = "its capture has ended: it is kept until a member captures its topic"
-"""An `OutboxItem.last_error`."""
+AWAITS_SUCCESSOR: Final = "its member was replaced: it is kept until the successor subscribes to its topic"
+"""Both are values of `OutboxItem.last_error`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -122,6 +122,14 @@ class UnaddressedMessages:
         """A reader that is learnt now gets all messages from this time of the `AgeClock` on."""
         return math.inf if self._period is None else self._period.whole_since_s
 
+    def first_seqno(self) -> bytes | None:
+        """Return the seqno of the message from which on a reader that is learnt now gets all."""
+        period = self._period
+        if period is None or period.whole_since_s == math.inf:
+            return None
+        waiting = (each for each in self._lane(period.lane).core.unsettled.values() if each.number >= period.first)
+        return next((decode_topic_record(each.body).seqno for each in waiting), None)
+
     def lane_for(self, topic: str) -> PeerSender:
         """Return the lane of a message that is accepted now."""
         if self._period is None:

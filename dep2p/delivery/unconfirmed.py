@@ -13,6 +13,7 @@ from msgspec import Struct, msgpack
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.lost_list import LostList
+from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import Connection
@@ -64,8 +65,11 @@ class UnconfirmedLosses:
     def _spans(self, peer: PeerId) -> list[_Span]:
         return msgpack.decode(self._context.notes.get(_NOTE + peer, b"\x90"), type=list[_Span])
 
-    def add(self, lane: PeerSender, number: int) -> None:
+    def add(self, lane: PeerSender, message: Receipt) -> None:
         """Note a lost message that may have arrived."""
+        number = message.number
+        if lane.link is not None and message.tries:
+            self._context.gaps.doubted[lane.peer][message.topic] += 1
         spans, epoch = self._spans(lane.peer), lane.core.epoch if number < lane.core.epoch_end else b""
         span = next((each for each in spans if (each.lane, each.epoch) == (lane.lane, epoch)), None)
         if span is None:
@@ -92,6 +96,7 @@ class UnconfirmedLosses:
                     await self.ask(connection, is_last=count == _ROUNDS_MAX)
         finally:
             self._pursued.remove(peer)
+            self._context.gaps.doubted.pop(peer, None)
 
     async def ask(self, connection: Connection, *, is_last: bool = False) -> None:
         """Ask once, if there is a question. Without an answer, the losses stay listed."""
@@ -109,6 +114,7 @@ class UnconfirmedLosses:
                 if index in handled and message.id in listed:
                     listed.remove(message.id)
                     self._log.take_back_loss(message)
+            context.gaps.doubted.pop(peer, None)
             if (answer.is_final or is_last) and context.notes.get(_NOTE + peer) == noted:
                 context.note(_NOTE + peer, None)
 

@@ -11,7 +11,7 @@ from msgspec import Struct, msgpack, structs
 
 from dep2p.base.topic_patterns import matches
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, rows_of_topic
-from dep2p.protocols.delivery.records import CopyPurpose, TopicRecord
+from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord
 from dep2p.types import PeerId
 
 PLAN_NOTE: Final = "backfill "
@@ -30,8 +30,9 @@ class WaitingRecord(Struct, frozen=True):
 
     def is_due_at_capture(self, mark: bytes) -> bool:
         """Whether this copy is in a member's lane for the sake of a capture."""
-        is_job = bool(self.record.group)
-        return not is_job and (mark in self.captured_by or self.record.purpose is not CopyPurpose.READERS)
+        if self.record.group or self.record.purpose is CopyPurpose.NO_CAPTURES:
+            return False
+        return mark in self.captured_by or self.record.purpose is not CopyPurpose.READERS
 
 
 class RowSelection(Struct, array_like=True, frozen=True):
@@ -113,6 +114,26 @@ class LateCaptures(Struct, frozen=True, tag="captures"):
         return None if has_own_copy and self.is_undeclared else _for_captures(waiting.record)
 
 
+class InheritingReaders(Struct, frozen=True, tag="inheriting"):
+    """For what waits for the programs and sessions of the member that a successor has replaced."""
+
+    selection: RowSelection
+    awaiting: tuple[ReaderRow, ...]
+    """The rows of the replaced member."""
+    served: tuple[ReaderRow, ...]
+    """The successor's rows that had an earlier rule."""
+    before_seqno: bytes | None
+    """From this one on, messages come by `LateReaders`."""
+
+    def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
+        record, topic = waiting.record, waiting.record.topic
+        was_awaited = record.purpose is not CopyPurpose.ONLY_CAPTURES and rows_of_topic(self.awaiting, topic)
+        comes_otherwise = self.before_seqno is not None and record.seqno >= self.before_seqno
+        if not was_awaited or comes_otherwise or rows_of_topic(self.served, topic) or not self.selection.of(topic):
+            return None
+        return structs.replace(record, purpose=CopyPurpose.NO_CAPTURES, group=NO_GROUP)
+
+
 class MisplacedPublishes(Struct, frozen=True, tag="misplaced"):
     """For the publishes that release 0.5.0 left among reliable sends, unless a hub may hold them by those numbers."""
 
@@ -120,7 +141,7 @@ class MisplacedPublishes(Struct, frozen=True, tag="misplaced"):
         return None if waiting.record.run else waiting.record
 
 
-CopyRule = LateReaders | LateGroup | UnnamedReaders | LateCaptures | MisplacedPublishes
+CopyRule = LateReaders | LateGroup | UnnamedReaders | LateCaptures | InheritingReaders | MisplacedPublishes
 
 
 def _has_capture(rows: list[ReaderRow]) -> bool:

@@ -42,7 +42,7 @@ class CopyPurpose(IntEnum):
     """All. It is due at a capture that its author learnt of later."""
     ONLY_CAPTURES = 2
     NO_CAPTURES = 3
-    """It passes other messages of its author. A capture, which keeps them in one order, gets a copy of its own."""
+    """A capture gets a copy of its own, because this one is out of its author's order, or is inherited."""
 
 
 class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):

@@ -25,6 +25,7 @@ def test_only_the_message_that_the_reader_lacks_stays_lost(tmp_path, author_rest
                 await author.publish_reliably("a", b"arrived", ttl_s=20)
                 assert (await anext(messages)).body == b"arrived"
                 fleet.network.partition(author.peer_id, fleet.hub.peer_id)
+                await author.host.disconnect(fleet.hub.peer_id)
                 await author.publish_reliably("a", b"missed", ttl_s=20)
                 assert await read(messages, 120) == []
                 assert len(author.delivery().lost()) == 2

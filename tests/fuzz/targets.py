@@ -140,7 +140,7 @@ def _reader_seeds():
     member, table = peer_id_bytes(_OWN.peer_id), ReaderTable(7, (ReaderRow("a.>"), ReaderRow("b", ReaderKind.CAPTURE)))
     return [
         msgpack.encode([readers_wire.TablesGreeting(b"x"), readers_wire.HeldStamps({member: table.stamp})]),
-        msgpack.encode([readers_wire.ScopeRequest(("a.*",), b""), readers_wire.StaleCaptures([member])]),
+        msgpack.encode([readers_wire.ScopeRequest(("a.*",), b""), readers_wire.StaleMembers([member])]),
         msgpack.encode([readers_wire.TableNews(member, table, 9), readers_wire.ExchangeComplete()]),
     ]
 

@@ -93,6 +93,7 @@ class ForwardedMessages:
             if new := find_new():
                 await self._deliver(new)
         finally:
+            self.save()
             self._busy -= keys
             self._turns.wake_all()
 
@@ -117,7 +118,11 @@ class ForwardedMessages:
 
     def _on_direct(self, arrival: Arrival, reason: str) -> None:
         self._note(arrival, reason)
-        self._confirm(arrival, reason)
+        if arrival.is_recognised:  # its outcome may share a later commit, as the link's own window does
+            arrival.on_outcome = None
+            arrival.source.settle(arrival, "kept")
+        else:
+            self._confirm(arrival, reason)
 
     # From a holder
 

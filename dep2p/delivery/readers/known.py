@@ -15,7 +15,14 @@ from dep2p.errors import ProtocolError
 from dep2p.identity import verify
 from dep2p.protocols.delivery.addressing import TopicMember
 from dep2p.protocols.delivery.readers.directory import UNLISTED, MemberReaders, ReaderDirectory
-from dep2p.protocols.delivery.readers.rows import VERSION_MAX, ReaderRow, ReaderTable
+from dep2p.protocols.delivery.readers.rows import (
+    NO_LINEAGE,
+    PREDECESSORS_MAX,
+    VERSION_MAX,
+    Lineage,
+    ReaderRow,
+    ReaderTable,
+)
 from dep2p.protocols.delivery.readers.wire import TableNews
 from dep2p.protocols.rights.right_set import RightKind, RightSet
 from dep2p.pubsub.hubs import PubSubHubs
@@ -124,6 +131,15 @@ class KnownReaders:
             return False
         return self._topology.has_heard_of(member) or member not in self._hearsay
 
+    def lineage(self, member: PeerId) -> Lineage:
+        """See `TableHolder`."""
+        if self._hubs.is_leaf:
+            return self.directory.get(member).lineage
+        is_replaced = self._membership.is_replaced
+        replaced = [each for each in self._membership.predecessors(member) if is_replaced(each)]
+        found = Lineage(is_replaced(member), tuple(replaced[-PREDECESSORS_MAX:]))
+        return NO_LINEAGE if found == NO_LINEAGE else found  # only the default itself is left out on the wire
+
     def away_s(self, member: PeerId) -> int | None:
         """See `TableHolder`."""
         since_s = self.directory.get(member).away_since_s
@@ -173,7 +189,7 @@ class KnownReaders:
         if not (news.table.rows or news.is_gone):
             self.directory.set(member, UNLISTED)
         elif self._has_room(member, news.table):
-            self._list(member, news.table, away_s=news.away_s, is_gone=news.is_gone)
+            self._list(member, news.table, away_s=news.away_s, is_gone=news.is_gone, lineage=news.lineage)
 
     def take_inferred(self, member: PeerId, rows: tuple[ReaderRow, ...], away_s: float | None) -> None:
         """Keep what pub/sub shows of a member that declares nothing. Any table that it signs is newer."""
@@ -215,14 +231,16 @@ class KnownReaders:
             if now >= since_s + _RECORD_S:
                 self.directory.set(member, UNLISTED)
 
-    def _list(self, member: PeerId, table: ReaderTable, *, away_s: float | None, is_gone: bool) -> None:
+    def _list(
+        self, member: PeerId, table: ReaderTable, *, away_s: float | None, is_gone: bool, lineage: Lineage | None = None
+    ) -> None:
         since_s = self.directory.get(member).away_since_s
         if away_s is None:
             since_s = None
         elif since_s is None:
             since_s = self._context.ages.now_s() - away_s
         rows = () if is_gone else self._allowed(member, table.rows)
-        self.directory.set(member, MemberReaders(table, rows, since_s, is_gone))
+        self.directory.set(member, MemberReaders(table, rows, since_s, is_gone, lineage or self.lineage(member)))
 
     def _allowed(self, member: PeerId, rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
         rights = self._membership.rights_of(member) or self._membership.lapsed_rights_of(member)

@@ -4,7 +4,7 @@ import math
 from typing import Final
 
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
-from dep2p.protocols.realm.ledger.entries import NEVER_MS, LedgerEntry, MemberCertificate, MemberRemoval
+from dep2p.protocols.realm.ledger.entries import NEVER_MS, REPLACED, LedgerEntry, MemberCertificate, MemberRemoval
 from dep2p.protocols.realm.ledger.epoch_keys import ContentKey, EpochKey
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind, RightSet, denial_text
 from dep2p.protocols.rights.roles import Role
@@ -96,6 +96,11 @@ class LedgerStanding:
         """Return the removed members that had this member's name: the devices that it has replaced."""
         name = self.name_of(peer)
         return self._removed_named(name) if name else ()
+
+    def is_replaced(self, peer: PeerId) -> bool:
+        """Whether an admin has removed a member by inviting its successor."""
+        removal = self._core.ledger.removals.get(peer)
+        return removal is not None and removal[1].reason == REPLACED
 
     def _removed_named(self, name: str) -> tuple[PeerId, ...]:
         return tuple(filter(self.is_removed, self._core.ledger.holders_of(name)))

@@ -10,7 +10,14 @@ from functools import cached_property
 from msgspec import Struct
 
 from dep2p.protocols.delivery.readers.filter_index import FilterIndex
-from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, ReaderTable, filters_overlap
+from dep2p.protocols.delivery.readers.rows import (
+    NO_LINEAGE,
+    Lineage,
+    ReaderKind,
+    ReaderRow,
+    ReaderTable,
+    filters_overlap,
+)
 from dep2p.types import PeerId
 
 
@@ -25,6 +32,7 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
     """On the `AgeClock`; None while it is up."""
     is_gone: bool = False
     """Whether it is not expected back: it has left, was removed or forgotten, or has no lasting identity."""
+    lineage: Lineage = NO_LINEAGE
 
     @cached_property
     def by_filter(self) -> dict[str, list[ReaderRow]]:

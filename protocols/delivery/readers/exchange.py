@@ -15,14 +15,14 @@ from msgspec import Struct, msgpack
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.delivery.readers.directory import MemberReaders, ReaderDirectory
-from dep2p.protocols.delivery.readers.rows import ReaderRow, ReaderTable, TableStamp
+from dep2p.protocols.delivery.readers.rows import Lineage, ReaderRow, ReaderTable, TableStamp
 from dep2p.protocols.delivery.readers.wire import (
-    CAPTURING_MAX,
+    ASKED_MAX,
     ExchangeComplete,
     HeldStamps,
     ReadersMessage,
     ScopeRequest,
-    StaleCaptures,
+    StaleMembers,
     TableNews,
     TablesGreeting,
     member_named,
@@ -42,6 +42,10 @@ class TableHolder(Protocol):
 
     def away_s(self, member: PeerId) -> int | None:
         """Return for how long a member has been down."""
+        ...
+
+    def lineage(self, member: PeerId) -> Lineage:
+        """Return whether a member was replaced, and whom it has replaced."""
         ...
 
     def is_gone(self, member: PeerId) -> bool:
@@ -201,12 +205,13 @@ class LeafExchange(ReadersExchange):
         stale = list(self._stale) if complete.is_replacement else []
         self._stale = {}
         # It matters whether a capture was deleted or its member is gone, and silence does not tell which.
-        capturing = [each for each in stale if each in self._directory.capturing][:CAPTURING_MAX]
+        listed = [each for each in stale if self._directory.get(each).rows]
+        asked = sorted(listed, key=lambda each: each not in self._directory.capturing)[:ASKED_MAX]
         for member in stale:
-            if member not in capturing:
+            if member not in asked:
                 self._node.take_excerpt(member, TableNews(peer_id_bytes(member), ReaderTable()))
-        if capturing:
-            self._first.append(StaleCaptures([peer_id_bytes(each) for each in capturing]))
+        if asked:
+            self._first.append(StaleMembers([peer_id_bytes(each) for each in asked]))
             return
         self.confirmed, self._asked = self._asked, None
         self.ask(self._wanted)
@@ -225,7 +230,7 @@ class HubExchange(ReadersExchange):
         match message:
             case ScopeRequest() if self._last is None:
                 self._on_request(message)
-            case StaleCaptures() if self._last is None:
+            case StaleMembers() if self._last is None:
                 self._first += [self._excerpt_news(member_named(each)) for each in message.members]
                 self._last = ExchangeComplete()
             case TableNews() if message.member == peer_id_bytes(self._peer):
@@ -267,4 +272,10 @@ class HubExchange(ReadersExchange):
 
     def _excerpt_news(self, member: PeerId) -> TableNews:
         table = ReaderTable(self._directory.get(member).table.version, self._excerpt(member).rows)
-        return TableNews(peer_id_bytes(member), table, self._node.away_s(member), self._node.is_gone(member))
+        return TableNews(
+            peer_id_bytes(member),
+            table,
+            self._node.away_s(member),
+            self._node.is_gone(member),
+            self._node.lineage(member),
+        )

@@ -13,6 +13,7 @@ from dep2p.protocols.rights.right_set import overlap
 ROWS_MAX: Final = 4_096
 """More than a node can have: 1,056 filters, each for programs and for sessions, besides groups and closed rows."""
 VERSION_MAX: Final = 2**62
+PREDECESSORS_MAX: Final = 4
 GROUP_KEY_BYTES: Final = 6
 _ROW_OVERHEAD_BYTES: Final = 128
 
@@ -100,6 +101,17 @@ def group_key_of(name: str, group: str) -> bytes:
 def rows_of_topic(rows: Iterable[ReaderRow], topic: str) -> list[ReaderRow]:
     """Return the rows that read a topic."""
     return [each for each in rows if matches(each.filter, topic)]
+
+
+class Lineage(Struct, array_like=True, frozen=True, omit_defaults=True):
+    """What the ledger says about a member's replacement. A leaf, which lacks the ledger, has it from its hub."""
+
+    is_replaced: bool = False
+    predecessors: Annotated[tuple[str, ...], Meta(max_length=PREDECESSORS_MAX)] = ()
+    """The members that it has replaced, the earliest first."""
+
+
+NO_LINEAGE: Final = Lineage()
 
 
 class TableStamp(Struct, array_like=True, frozen=True, order=True):

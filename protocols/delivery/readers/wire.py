@@ -6,7 +6,7 @@ from typing import Annotated, Final
 from msgspec import DecodeError, Meta, Struct, msgpack
 
 from dep2p.errors import ProtocolError
-from dep2p.protocols.delivery.readers.rows import ReaderTable, TableStamp, check_filter
+from dep2p.protocols.delivery.readers.rows import NO_LINEAGE, Lineage, ReaderTable, TableStamp, check_filter
 from dep2p.protocols.delivery.readers.scope import SCOPE_MAX
 from dep2p.protocols.wire.frame import Frame, FrameType, encode_frame
 from dep2p.types import PeerId, peer_id_from_bytes
@@ -15,7 +15,7 @@ READERS_FEATURE: Final = "readers"
 """Offered in the realm handshake by a node that speaks this protocol."""
 FRAME_BYTES_MAX: Final = 5 << 20
 """Room for a table of the most rows, with the longest names."""
-CAPTURING_MAX: Final = 256
+ASKED_MAX: Final = 256
 
 _Member = Annotated[bytes, Meta(min_length=38, max_length=38)]
 _Digest = Annotated[bytes, Meta(max_length=8)]
@@ -62,6 +62,7 @@ class TableNews(Struct, array_like=True, omit_defaults=True, tag=3):
     table: ReaderTable
     away_s: Annotated[int, Meta(ge=0, lt=2**40)] | None = None
     is_gone: bool = False
+    lineage: Lineage = NO_LINEAGE
 
 
 class ExchangeComplete(Struct, array_like=True, omit_defaults=True, tag=4):
@@ -71,13 +72,13 @@ class ExchangeComplete(Struct, array_like=True, omit_defaults=True, tag=4):
     """Whether a leaf has got all its excerpts anew, so that any other that it holds is stale."""
 
 
-class StaleCaptures(Struct, array_like=True, tag=5):
-    """A leaf asks what has become of the capturing members whose excerpts are stale."""
+class StaleMembers(Struct, array_like=True, tag=5):
+    """A leaf asks what has become of the members whose excerpts are stale."""
 
-    members: Annotated[list[_Member], Meta(max_length=CAPTURING_MAX)]
+    members: Annotated[list[_Member], Meta(max_length=ASKED_MAX)]
 
 
-ReadersMessage = TablesGreeting | ScopeRequest | HeldStamps | TableNews | ExchangeComplete | StaleCaptures
+ReadersMessage = TablesGreeting | ScopeRequest | HeldStamps | TableNews | ExchangeComplete | StaleMembers
 _decode: Final = msgpack.Decoder(list[ReadersMessage]).decode
 
 

@@ -76,6 +76,10 @@ class MemberCertificate:
     certificates that it replaces."""
 
 
+REPLACED: Final = "replaced by a new installation"
+"""The reason of the removal that an invite for a successor makes."""
+
+
 class MemberRemoval(Struct, frozen=True):
     """The statement that a peer is no member, whatever certificate it has or gets."""
 

@@ -14,6 +14,7 @@ from dep2p.protocols.realm.ledger.entries import (
     CERTIFICATE_LIFE_MAX_MS,
     CERTIFICATE_LIFE_MIN_MS,
     NEVER_MS,
+    REPLACED,
     Charter,
     EntryContent,
     EpochEnvelopes,
@@ -215,7 +216,7 @@ class LedgerSigner:
         if old is not None:
             if ledger.fill >= 1.0:
                 raise GovernanceError(_FULL)
-            self.remove([old], "replaced by a new installation")
+            self.remove([old], REPLACED)
             for earlier, (_, each) in list(ledger.invitations.items()):
                 if each.grant.name == terms.replaces and ledger.invite_state(earlier, self._now_ms) == "open":
                     self.withdraw(earlier)

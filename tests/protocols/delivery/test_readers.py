@@ -12,7 +12,7 @@ from dep2p.protocols.delivery.addressing import TopicMember, address
 from dep2p.protocols.delivery.readers.directory import UNLISTED, MemberReaders, ReaderDirectory
 from dep2p.protocols.delivery.readers.exchange import EqualExchange, HubExchange, LeafExchange
 from dep2p.protocols.delivery.readers.own_rows import OwnRows
-from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, ReaderTable, RowState
+from dep2p.protocols.delivery.readers.rows import NO_LINEAGE, ReaderKind, ReaderRow, ReaderTable, RowState
 from dep2p.protocols.delivery.readers.scope import SCOPE_MAX, is_in_scope, widened
 from dep2p.protocols.delivery.readers.wire import decode_readers_frame, encode_readers_frame
 from dep2p.protocols.wire.frame import Frame, FrameType
@@ -48,6 +48,9 @@ class Holder:
 
     def away_s(self, member):
         return None
+
+    def lineage(self, member):
+        return NO_LINEAGE
 
     def is_gone(self, member):
         return False

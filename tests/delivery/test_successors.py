@@ -1,0 +1,54 @@
+"""A member that an admin invites with `--replace` gets what waited for the old one."""
+
+import pytest
+import trio
+
+from dep2p import InviteTerms, MemberTerms, Realm
+from dep2p.delivery.types import AWAITS_SUCCESSOR
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+
+async def invite(fleet, machine, **terms):
+    made = Realm.from_invite(await fleet.hub.governance().invite(InviteTerms(**terms)))
+    fleet.invites[machine] = made.realm.with_bootstrap(made.addrs)
+
+
+async def dead_display(fleet):
+    await invite(fleet, "old", member=MemberTerms(name="display"))
+    await fleet.leave_subscribed("old", "a")
+
+
+@pytest.mark.parametrize("is_leaf", [False, True])
+def test_the_successor_gets_the_backlog_before_new_messages(tmp_path, is_leaf):
+    async def story(fleet):
+        await dead_display(fleet)
+        async with fleet.running("site", is_leaf=is_leaf) as site:
+            published = [await site.publish_reliably("a", each, ttl_s=WEEK_S) for each in numbers(3)]
+            await invite(fleet, "new", replaces="display")
+            async with fleet.running("new") as new:
+                assert {each.last_error for each in site.delivery().outbox()} == {AWAITS_SUCCESSOR}
+                async with new.subscribe("a") as messages:
+                    await trio.sleep(0.2)
+                    await site.publish_reliably("a", b"3")
+                    assert await read(messages) == numbers(4)
+            assert {each.acknowledged_by for each in published} == {(new.peer_id,)}
+            assert not site.delivery().outbox() + site.delivery().lost()
+
+    in_a_fleet(story)(tmp_path)
+
+
+@pytest.mark.parametrize("is_leaf", [False, True])
+def test_a_site_that_was_cut_off_meanwhile_sends_each_message_once(tmp_path, is_leaf):
+    async def story(fleet):
+        await dead_display(fleet)
+        async with fleet.running("site", is_leaf=is_leaf) as site:
+            await site.publish_reliably("a", b"0", ttl_s=WEEK_S)
+            await fleet.cut(site, fleet.hub)
+            await site.publish_reliably("a", b"1", ttl_s=WEEK_S)
+        await invite(fleet, "new", replaces="display")
+        fleet.network.heal()
+        async with fleet.running("new") as new, new.subscribe("a") as messages, fleet.running("site") as site:
+            assert await read(messages) == numbers(2)
+            assert not site.delivery().outbox() + site.delivery().lost()
+
+    in_a_fleet(story)(tmp_path)
