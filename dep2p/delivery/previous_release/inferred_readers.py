@@ -20,6 +20,7 @@ from dep2p.gossipsub.rpc import Extent
 from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import UNASKED_LANE
 from dep2p.protocols.delivery.readers.rows import ROWS_MAX, ReaderKind, ReaderRow
+from dep2p.protocols.delivery.readers.wire import READERS_FEATURE
 from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
@@ -222,6 +223,7 @@ class InferredReaders:
         self._note_change()
         if self._is_after_upgrade:
             self._infer({})
+            self._is_after_upgrade = False
 
     def _on_verified(self, connection: Connection) -> None:
         (self._with_lanes.add if self._context.has_lanes(connection) else self._with_lanes.discard)(connection.peer)
@@ -283,7 +285,11 @@ class InferredReaders:
             return True
         if self._old_neighbours and self._known.is_up(peer):
             return True
-        return not self._known.directory.get(peer).table.signature
+        table = self._known.directory.get(peer).table
+        will_declare = self._membership.topology.has_feature(peer, READERS_FEATURE)
+        if will_declare and not (table.rows or self._is_after_upgrade):
+            return False  # a guess that lacks its capture would let new messages overtake that capture's backfill
+        return not table.signature
 
     def _infer(self, answers: dict[PeerId, list[str]], only: Iterable[PeerId] | None = None) -> None:
         captures, sites = self._captures.announced(), set(self._sites)
