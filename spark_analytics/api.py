@@ -8,16 +8,17 @@ Example::
 """
 
 import contextlib
+import dataclasses
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.local import LocalEngine
-from dep2p.spark_analytics.findings.why import MessageStory, story_of
+from dep2p.spark_analytics.findings.why import MessageStory, published_ids, story_of
 from dep2p.spark_analytics.follow import FollowOptions, follow, stored_silver
 from dep2p.spark_analytics.job import ReportOptions, check_places, report_of
-from dep2p.spark_analytics.metrics.analysis import AnalysisOptions
+from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, analyse
 from dep2p.spark_analytics.metrics.selection import SelectionError, TraceSelection
 from dep2p.spark_analytics.output import TraceReport, claimed
 from dep2p.spark_analytics.request import InputError
@@ -97,10 +98,20 @@ def why(
     A place may also be the ``--silver`` of an earlier report or the ``--out`` of a follower, which saves the decoding.
     Arguments and errors are those of `analyze`. Example: ``why(report.tables["spread"]["msg"][0], "traces").lost``.
     """
-    tables = [stored_silver(str(place)) for place in places]
-    if tables and all(tables):
-        options = ReportOptions(AnalysisOptions(settle_s=settle_s, message=message))
-        report = report_of(engine or LocalEngine(), [each for one in tables for each in one], options, [])
-    else:
-        report = analyze(*places, settle_s=settle_s, message=message, engine=engine, silver=silver)
-    return story_of(message, report.analysis)
+    engine, tables = engine or LocalEngine(), [stored_silver(str(place)) for place in places]
+    with contextlib.ExitStack() as stack:
+        if tables and all(tables):
+            decoded, file_errors = [each for one in tables for each in one], []
+        else:
+            given = [str(place) for place in places]
+            file_errors = check_places(given)
+            decoded = [silver or stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-traces-")) + "/silver"]
+            engine.compact(given, decoded[0])
+        options = AnalysisOptions(settle_s=settle_s, message=message)
+        found = report_of(engine, decoded, ReportOptions(options), file_errors).analysis
+        story = story_of(message, found)
+        if story.steps and len(ids := published_ids(found)) == 1:
+            published = analyse(engine, decoded, dataclasses.replace(options, message=ids[0]))
+            if len(published.tables["story"]):
+                return dataclasses.replace(story_of(ids[0], published), message=message, steps=story.steps)
+        return story

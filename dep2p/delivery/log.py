@@ -570,6 +570,10 @@ class MessageLog:
         """Report a change to those that follow all of them."""
         for watcher in () if message.lane in _FOR_OTHERS else self.watchers:
             watcher.record(message, state, self.context.realm_id)
+        if self.context.trace_log is not None and message.lane in PARCEL_LANES:
+            from dep2p.delivery.trace_events import trace_hold
+
+            trace_hold(self.context.trace_log, message, state, self.context.realm_id)
 
 
 def _makes_gap(message: Receipt | LostMessage) -> bool:

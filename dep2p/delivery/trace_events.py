@@ -1,11 +1,14 @@
 """Events of reliable messages. Delivery calls these only while a trace is on."""
 
 from collections.abc import Callable
+from hashlib import sha256
 
 from dep2p.delivery.arrival import Arrival, message_of_record
 from dep2p.delivery.receipts import Receipt, Statuses
-from dep2p.protocols.delivery.lanes import LANE_SPAN, split_key
+from dep2p.errors import ProtocolError
+from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES, UNASKED_LANE, UNCAPTURED_LANE, split_key
 from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, Parcel, decoded
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import delivery_message_id
@@ -43,6 +46,31 @@ def trace_forwarded(log: TraceLog, arrival: Arrival, realm: RealmId) -> None:
         log.put(event)
 
 
+def _word_for(message: Receipt, state: DeliveryState) -> str | None:
+    word = _STATES.get(state)
+    return "left_to_repair" if message.is_spare and word in ("failed", "expired") else word
+
+
+def trace_hold(log: TraceLog, message: Receipt, state: DeliveryState, realm: RealmId) -> None:
+    """Record that the log begins or ceases to keep a publish, or each one of a parcel, under its id in pub/sub."""
+    word, is_publish = _word_for(message, state), bool(message.topic) and not message.head
+    if word is None or word == "sending" or not is_publish:
+        return
+    reader = None if message.lane in (UNASKED_LANE, UNCAPTURED_LANE) else message.peer
+    if reader == log.node:
+        return
+    try:
+        outer = decode_topic_record(message.body)
+        records = decoded(outer.data[SIGNATURE_BYTES:], Parcel).records if message.lane in PARCEL_LANES else [outer]
+    except ProtocolError:  # damaged on disk, which the log reports as its failure
+        return
+    author, word = peer_id_bytes(PeerId(outer.author or log.node)), "held" if word == "created" else word
+    reason = None if word in ("held", "acknowledged") else message.reason
+    for record in records:
+        if log.is_sampled(msg := sha256(author + record.seqno).digest()[:16]):
+            log.put(schema.HoldEvent(V, log.node, 0, log.t_us(), msg, record.topic, word, reader, reason, realm=realm))
+
+
 class TracedStatuses(Statuses):
     """Writes the changes of state of reliable messages, at their sender, to a trace."""
 
@@ -60,11 +88,10 @@ class TracedStatuses(Statuses):
 
     def record(self, message: Receipt, state: DeliveryState, realm: RealmId) -> None:
         """Write a change."""
-        word = _STATES.get(state)
+        word = _word_for(message, state)
         if word is None:
             return
-        if message.is_spare and word in ("failed", "expired"):
-            word = "left_to_repair"
+        trace_hold(self._log, message, state, realm)
         log, peer, number = self._log, message.peer, message.number
         msg = delivery_message_id(self._epoch_of(message), number)
         if log.is_sampled(msg):

@@ -12,7 +12,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.tracing.libp2p_events import TRACE_TYPES, DeliverMessage, TraceBuffer
 from dep2p.pubsub.peer_links import NeighbourStats
 from dep2p.pubsub.subscription import Subscription, program_name
-from dep2p.traces.schema import NOT_ACCEPTED, PUBLIC_REALM, Depth, DiscardEvent, ReaderEvent
+from dep2p.traces.schema import NOT_ACCEPTED, PUBLIC_REALM, Depth, DiscardEvent, HoldEvent, ReaderEvent
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.tracing.event_log import PENDING_MAX, LocalDelivery, TraceLog
 from dep2p.types import PeerId, RealmId
@@ -186,6 +186,16 @@ class RouterTrace:
         """Record that the outbox could not store a message whose publish is recorded."""
         if self.log is not None:
             ReaderTrace(self.log, self.realm, topic, "the outbox").discarded(message_id, topic, NOT_ACCEPTED)
+
+    def captured(self, queue: str, messages: Iterable[RpcMessage], points: Iterable[tuple[int, int]]) -> None:
+        """Record the partition and the position at which a capturing queue has stored each message."""
+        if (log := self.log) is None:
+            return
+        for message, (partition, position) in zip(messages, points, strict=True):
+            if log.is_sampled(message.id):
+                event = HoldEvent(V, log.node, 0, log.t_us(), message.id, message.topic, "captured", realm=self.realm)
+                event.queue, event.partition, event.position = queue, partition, position
+                log.put(event)
 
     def not_captured(self, consumer: str, messages: Iterable[RpcMessage]) -> None:
         """Record messages that a capturing queue has refused."""

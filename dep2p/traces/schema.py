@@ -312,6 +312,24 @@ class DeliveryEvent(NetworkEvent, tag="delivery"):
     name: str | None = None
 
 
+class HoldEvent(NetworkEvent, tag="hold"):
+    """This node keeps a published message. ``msg`` is its id in pub/sub, at its author and at every other holder.
+
+    ``held``: the log keeps it for the reader ``peer``, or without one for readers that are not known yet. That ends
+    with ``acknowledged``, ``failed``, ``expired`` or ``left_to_repair``. ``captured``: a ``queue`` has stored it.
+    """
+
+    msg: bytes
+    topic: str
+    state: str
+    peer: str | None = None
+    reason: str | None = None
+    queue: str | None = None
+    partition: int | None = None
+    position: int | None = None
+    attrs: dict[str, str] | None = None
+
+
 class SessionTraceEvent(TraceEvent, tag="session"):
     """An ordered session changed: ``opened``, ``resumed``, ``lost``, ``reset``, ``closed``, ``failed``, ``skipped``; or
     its pushes went on, some together: ``sent``, ``resent``, ``acknowledged`` (handled by the client's app) at the
@@ -503,7 +521,7 @@ KINDS: Final[dict[str, type[TraceEvent]]] = {
         ),
         *(NodeStartEvent, NodeStopEvent, DroppedEvent, ClockEvent),
         # Add new kinds at the end: stored tables hold the indices of kinds in this list.
-        *(DeliverLocalEvent, ReaderEvent, DiscardEvent, RealmEvent),
+        *(DeliverLocalEvent, ReaderEvent, DiscardEvent, RealmEvent, HoldEvent),
     )
 }
 """All kinds by their names."""

@@ -6,15 +6,46 @@ from dep2p.spark_analytics.findings.apps import of_apps
 from dep2p.spark_analytics.findings.attacks import of_attacks
 from dep2p.spark_analytics.findings.loss_periods import with_loss_periods
 from dep2p.spark_analytics.findings.model import Finding
+from dep2p.spark_analytics.findings.outages import with_outages
 from dep2p.spark_analytics.findings.pubsub import of_pubsub
 from dep2p.spark_analytics.findings.trace import of_trace
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 
 _ORDER: Final = {"bad": 0, "look": 1, "note": 2}
+_SYMPTOMS: Final = ("partition", "loss-period", "undelivered", "lost-messages")
+"""The kinds that count losses whatever caused them."""
+_LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-letters": "dead"}
+"""The evidence that counts a kind's losses, where that is not ``lost``."""
 
 
 def findings(found: Analysis, figures: Figures) -> list[Finding]:
     """Findings about an analysis: sentences with their evidence."""
-    result = [*of_attacks(found), *of_pubsub(found, figures), *of_apps(found, figures), *of_trace(found, figures)]
-    return sorted(with_loss_periods(found, result), key=lambda item: _ORDER[item.level])
+    others = [*of_pubsub(found, figures), *of_apps(found, figures), *of_trace(found, figures)]
+    others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures)
+    return sorted([*of_attacks(found), *others], key=lambda item: _ORDER[item.level])
+
+
+def _by_losses(items: list[Finding], figures: Figures) -> list[Finding]:
+    """Sort by losses, and then by delays. A symptom ranks only by the losses that no named cause explains."""
+    missing = sum(topic["missing_deliveries"] for topic in figures["topics"])
+    total = max([missing, *(_lost(each) for each in items if each.kind in _SYMPTOMS)])
+    explained = sum(_lost(each) for each in items if each.kind not in (*_SYMPTOMS, "dead-letters"))
+    unexplained = max(0, total - explained)
+    parted = sum(_lost(each) for each in items if each.kind == "partition")
+
+    def rank(item: Finding) -> tuple[int, int]:
+        if item.kind not in _SYMPTOMS:
+            return _lost(item), _lost(item) + _count(item, "delayed") + _count(item, "waiting")
+        return min(_lost(item), unexplained if item.kind == "partition" else max(0, unexplained - parted)), 0
+
+    return sorted(items, key=rank, reverse=True)
+
+
+def _lost(item: Finding) -> int:
+    return _count(item, _LOSSES.get(item.kind, "lost"))
+
+
+def _count(item: Finding, name: str) -> int:
+    value = item.evidence.get(name)
+    return value if isinstance(value, int) else 0

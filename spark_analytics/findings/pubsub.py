@@ -26,6 +26,7 @@ def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
         *_islands(found),
         *_slow_subscribers(found),
         *_topics(figures),
+        *_waiting(found, figures),
         *_repeats(figures),
         *_lossy_nodes(found),
         *_late_nodes(found),
@@ -193,6 +194,7 @@ def _topics(figures: Figures) -> list[Finding]:
                     + cause,
                     topic["topic"],
                     evidence={
+                        "lost": lost,
                         "reliability": topic["reliability"],
                         "expected": topic["expected"],
                         "worst_message": topic["worst_message"],
@@ -200,6 +202,20 @@ def _topics(figures: Figures) -> list[Finding]:
                 )
             )
     return capped(result, "topics")
+
+
+def _waiting(found: Analysis, figures: Figures) -> list[Finding]:
+    """A live trace always ends with some messages on their way, so only older ones make a finding."""
+    spread = found.tables["spread"]
+    since_t = spread.loc[spread["waiting"] > 0, "t0"].min()
+    if pd.isna(since_t) or found.last_t - since_t <= SILENT_S * 1e6:
+        return []
+    count = sum(each["waiting_deliveries"] for each in figures["topics"])
+    text = (
+        f"{count:,} deliveries are waiting in their publishers' outboxes, some since {clock_time(since_t)}; they do "
+        "not count as missing"
+    )
+    return [Finding("look", "waiting", text, at_us=int(since_t), evidence={"deliveries": count})]
 
 
 def _slow_subscribers(found: Analysis) -> list[Finding]:
@@ -343,7 +359,9 @@ def _without_witness(figures: Figures) -> list[Finding]:
             topic["topic"],
         )
         for topic in figures["topics"]
-        if topic["messages"] and not topic["expected"] and not figures["input"]["selection"]
+        if topic["messages"]
+        and not (topic["expected"] or topic["waiting_deliveries"])
+        and not figures["input"]["selection"]
     ]
     return capped(result, "topics")
 

@@ -3,16 +3,21 @@
 import re
 import statistics
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
+import numpy as np
 import pandas as pd
+import pyarrow as pa
 
+from dep2p.spark_analytics.findings.outages import outage_text
 from dep2p.spark_analytics.findings.pubsub import silences
+from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
+from dep2p.spark_analytics.kernels.blame import DELAYED_US, blamed
 from dep2p.spark_analytics.kernels.due import covers, discards_of, is_due
 from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
-from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
+from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS, parse_printed_id, printed_id
 from dep2p.spark_analytics.metrics.selection import pattern_regex
 from dep2p.traces.schema import FORWARDED_BY
 
@@ -28,6 +33,13 @@ _RELIABLE_STEPS: Final = {
     "received": "given to the program's handler, from {peer}",
     "repeated": "received again from {peer}, and recognised as a duplicate",
     "acknowledged": "acknowledged by {peer}",
+}
+_HOLD_STEPS: Final = {
+    "held": "holds it for {peer}",
+    "acknowledged": "knows that {peer} has it",
+    "failed": "gave it up for {peer}",
+    "expired": "let it expire for {peer}",
+    "left_to_repair": "left it to {peer} to fetch it from another copy",
 }
 _STEPS: Final = {
     "published": "stored in the queue {queue}",
@@ -77,7 +89,8 @@ class MessageStory:
     """``tree``: each parent before its children. ``publisher`` is None, and ``due`` 0, without a traced publish.
 
     A reliable or a queued message has ``steps`` instead of a tree. Its printed id may fit messages of several senders
-    or brokers: then the steps of each follow one another.
+    or brokers: then the steps of each follow one another. A captured message that is named by its id in the queue has
+    both.
     """
 
     message: str
@@ -93,6 +106,10 @@ class MessageStory:
     """The member name of each node that has one."""
     stored_readers: list[MessageStep] = field(default_factory=list)
     """The programs that read the topic's history or retained values after the publish, and so may have got it."""
+    holds: list[MessageStep] = field(default_factory=list)
+    """What the publisher's log, each other holder and each capturing queue did with a published message."""
+    waiting: list[MessageLoss] = field(default_factory=list)
+    """The readers for which the publisher still holds it."""
 
 
 def story_of(message: str, found: Analysis) -> MessageStory:
@@ -108,13 +125,49 @@ def story_of(message: str, found: Analysis) -> MessageStory:
     spans = spans[(spans["topic"] == first.topic) & covers(spans["begin"], spans["end"], first.t, found.settle_us)]
     spans = spans[is_due(spans["ready"], first.t, scene.was_refused, spans["node"].isin(list(scene.had)))]
     due = {*spans["node"], *scene.given_up} - {publisher} if publisher else set()
+    waits = scene.held_for(due) - scene.had.keys() - scene.given_up.keys()
+    waiting = [
+        scene.outage(node) or MessageLoss(node, "unconfirmed", "it has not taken the message yet")
+        for node in sorted(waits)
+    ]
+    due -= waits
     missed = ((due | scene.rejected.keys()) - scene.had.keys()) | scene.overflowed.keys() | scene.discarded.keys()
     lost = [MessageLoss(node, *scene.loss(node)) for node in sorted(missed)]
     duplicates = int((events["k"] == KIND_CODES["duplicate"]).sum())
     later = _stored_readers(message, found, scene.readers, first.t)
     return MessageStory(
-        message, first.topic, publisher, first.t, len(due), duplicates, scene.tree(), lost, [], found.names, later
+        message,
+        first.topic,
+        publisher,
+        first.t,
+        len(due),
+        duplicates,
+        scene.tree(),
+        lost,
+        [],
+        found.names,
+        later,
+        holds=[_hold_step(message, found, row) for row in scene.holds.itertuples()],
+        waiting=waiting,
     )
+
+
+def _hold_step(message: str, found: Analysis, row: Any) -> MessageStep:
+    if row.state == "captured":
+        text = f"stored it in the queue {row.queue} as {row.partition << QUEUE_POSITION_BITS | row.position:016x}"
+    elif pd.isna(row.peer):
+        text = (
+            "holds it until it knows the readers" if row.state == "held" else "no longer holds it for unknown readers"
+        )
+    else:
+        text = _HOLD_STEPS.get(row.state, "{state}").format(peer=found.label(row.peer), state=row.state)
+    return MessageStep(message, int(row.t), row.node, row.state, f"{text}: {row.reason}" if row.reason else text)
+
+
+def published_ids(found: Analysis) -> list[str]:
+    """Return the ids in pub/sub of the captured messages that have the queue's id which an analysis was asked for."""
+    rows = found.tables["app_story"]
+    return sorted(set(map(printed_id, rows.loc[rows["k"] == KIND_CODES["hold"], "msg"])))
 
 
 def _readers_of(found: Analysis, topic: str, routes: set[str]) -> pd.DataFrame:
@@ -145,6 +198,7 @@ def _stored_readers(message: str, found: Analysis, readers: pd.DataFrame, t: int
 def steps_of(message: str, found: Analysis) -> list[MessageStep]:
     """Return the changes of the reliable or queued message that an analysis was asked for."""
     printed, rows = parse_printed_id(message), found.tables["app_story"]
+    captured_as = {row.node: printed_id(row.msg) for row in rows[rows["state"] == "captured"].itertuples()}
     rows = rows[rows["k"].isin([KIND_CODES["delivery"], KIND_CODES["queue"]])]
     if printed.peer:
         receivers = rows["node"].where(rows["state"].isin(["received", "repeated"]), rows["peer"])
@@ -166,6 +220,8 @@ def steps_of(message: str, found: Analysis) -> list[MessageStep]:
         )
         if row.state in ("created", "received") and (label := found.reliable_label(row.realm_id, row.topic, row.name)):
             text += f" ({label})"
+        if row.state == "published" and row.node in captured_as:
+            text += f" (published as {captured_as[row.node]})"
         text = f"channel {row.channel}: " * bool(row.channel) + text + f": {row.reason}" * bool(row.reason)
         steps.append(MessageStep(row.msg, int(row.t), row.node, row.state, text))
     return steps
@@ -199,7 +255,8 @@ class _Scene:
         rejects = tables["story"][tables["story"]["k"] == KIND_CODES["reject"]]
         self.rejected = dict(zip(rejects["node"], rejects["reason"], strict=True))
         self._traced = set(tables["runs"]["node"])
-        self._found, self._t = found, t
+        self._found, self._t, self._publisher = found, t, publisher
+        self.holds = tables["app_story"][tables["app_story"]["k"] == KIND_CODES["hold"]]
         self._routes = set(tables["routes"].loc[tables["routes"]["topic"] == topic, "route"])
         self.readers = _readers_of(found, topic, self._routes)
         self.overflowed = {
@@ -233,15 +290,33 @@ class _Scene:
             self._reached |= edge
             edge = {peer for node in edge for peer in self._mesh.get(node, ())} - self._reached
 
+    def held_for(self, due: set[str]) -> set[str]:
+        """Return the readers for which the publisher's last event is a hold. One without a reader is for all."""
+        own = self.holds[(self.holds["node"] == self._publisher) & (self.holds["state"] != "captured")]
+        last = own.drop_duplicates("peer", keep="last")
+        readers = last.loc[last["state"] == "held", "peer"]
+        return set(readers.dropna()) | (due if readers.isna().any() else set())
+
+    def outage(self, node: str) -> MessageLoss | None:
+        """Return the outage on which the report blames a delivery to this node."""
+        publisher, reader = keys_of(pa.array([self._publisher or node, node])).to_numpy().reshape(2, 1)
+        (cause,) = blamed(self._found.outage_spans, publisher, reader, np.array([self._t]))
+        outages = self._found.tables["outages"]
+        row = next(outages[outages["outage"] == cause].itertuples(), None)
+        return None if row is None else MessageLoss(node, row.kind, outage_text(self._found, row))
+
     def loss(self, node: str) -> tuple[str, str]:
+        outage = self.outage(node)
+        given_up = f"its publisher gave up: {self.given_up.get(node)}" + (f"; {outage.text}" if outage else "")
         peers = self._mesh.get(node, set())
         holders = len(peers & self.had.keys())
         reasons = (
             (node in self.overflowed, "slow-subscriber", f"the buffer of {self.overflowed.get(node)} was full"),
             (node in self.discarded, "discarded", f"it was dropped for {self.discarded.get(node)}"),
-            (node in self.given_up, "given-up", f"its publisher gave up: {self.given_up.get(node)}"),
+            (node in self.given_up, "given-up", given_up),
             (node in self.rejected, "rejected", f"it rejected the message: {self.rejected.get(node)}"),
             (node in self._silent, "silent", f"it was silent for {self._silent.get(node, 0):.1f} s at that time"),
+            *([(True, outage.reason, outage.text)] if outage else []),
             (
                 node in self._dropped,
                 "dropped",
@@ -275,7 +350,8 @@ class _Scene:
             node, depth = stack.pop()
             if node not in found:
                 row, delay = had[node], delays.get(node, 0)
-                late = f"{delay / 1000:,.0f} ms for this hop: {self._delay(node, row.parent)}" if delay > limit else ""
+                is_late = delay > min(limit, DELAYED_US)
+                late = f"{delay / 1000:,.0f} ms for this hop: {self._delay(node, row.parent)}" if is_late else ""
                 programs: tuple[str, ...] = ()
                 if node in knows_readers and (row.parent or node in local):
                     programs = _programs(apps, self.readers, node, self._t + row.latency_us)
@@ -288,6 +364,10 @@ class _Scene:
     def _delay(self, node: str, parent: str) -> str:
         if node in self._silent or parent in self._silent:
             return f"{self._found.label(node if node in self._silent else parent)} was silent"
+        if outage := self.outage(node):
+            return outage.text
+        if holders := list(self.holds.loc[self.holds["peer"] == node, "node"].unique()):
+            return f"it waited in the outbox of {' and '.join(map(self._found.label, holders))}"
         if parent in self._mesh.get(node, ()) or not self._mesh:
             return "a slow link, a full queue or a slow validator"
         return f"it came by gossip, not over the mesh ({self.loss(node)[0]})"

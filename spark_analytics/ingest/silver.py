@@ -21,7 +21,7 @@ PARTS: Final[dict[str, tuple[str, ...]]] = {
     "messages": ("publish", "reject", "duplicate", "deliver", "deliver_local"),
     "rpcs": ("recv_rpc", "send_rpc", "drop_rpc"),
     "mesh": ("add_peer", "remove_peer", "join", "leave", "graft", "prune"),
-    "app": ("request", "notify", "stream", "delivery", "session", "queue", "reader", "discard"),
+    "app": ("request", "notify", "stream", "delivery", "session", "queue", "reader", "discard", "hold"),
     "node": ("mesh", "scores", "depths", "rtts", "node_start", "node_stop", "dropped", "clock", "realm"),
 }
 """Kinds of events that are read together; all else goes to the part ``bad``."""

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.kernels.apps import ENDS
+from dep2p.spark_analytics.kernels.holds import unfinished_holds
 from dep2p.spark_analytics.kernels.measure import reduce_partition
 from dep2p.spark_analytics.kernels.partials import (
     Tables,
@@ -32,9 +33,11 @@ QUIET_US = 300_000_000
 """A message is finished when it has had no event for this long. Routers forget its id after two minutes."""
 WAIT_US_MAX = 7 * DAY_US
 """How long after its last event an unacknowledged message, a link or a session is carried."""
+HOLD_US_MAX = 31 * DAY_US
+"""The same for a publish that a log holds. MQTT messages wait for 30 days."""
 KEY_US_MAX = DAY_US
 """The same for an order key, of which an app may make one for each message."""
-_PUBSUB = ("copy_rows", "iwant_rows", "idontwant_rows", "text_rows", "ihave_rows", "discard_rows")
+_PUBSUB = ("copy_rows", "iwant_rows", "idontwant_rows", "text_rows", "ihave_rows", "discard_rows", "hold_rows")
 _ORDERED = {"arrived_rows": WAIT_US_MAX, "keyed_rows": KEY_US_MAX}
 _QUEUE_ENDS = ("published", "finished", "dead", "dropped", "expired")
 
@@ -43,6 +46,8 @@ def reduce_period(scope: PassScope, end_us: int, rows: Tables) -> Tables:
     """Return the partial results of all that is finished at ``end_us``, and the `CARRIED` rows."""
     timed = [rows[name] for name in _PUBSUB if "t" in rows[name].column_names]
     spreading = np.concatenate([numbers(each, "msg_id")[numbers(each, "t") >= end_us - QUIET_US] for each in timed])
+    holds = unfinished_holds(rows["hold_rows"], rows["copy_rows"])
+    spreading = np.append(spreading, numbers(holds, "msg_id")[numbers(holds, "t") >= end_us - HOLD_US_MAX])
     keys = rows["key_rows"]
     held = {name: among(rows[name], "msg_id", spreading) for name in _PUBSUB} | {
         "sent_rows": _is_open(rows["sent_rows"], "node_id peer_id", ENDS, end_us),
@@ -53,7 +58,9 @@ def reduce_period(scope: PassScope, end_us: int, rows: Tables) -> Tables:
     carried["key_rows"] = grouped(carried["key_rows"], " ".join(keys.column_names[:-1]), t=("max", "t"))
     carried |= {name: _extremes(rows[name], end_us - wait_us, end_us) for name, wait_us in _ORDERED.items()}
     carried["push_rows"] = _unreceived(rows["push_rows"], end_us)
-    found = reduce_partition(scope, rows | {name: where(rows[name], ~mask) for name, mask in held.items()})
+    finished = {name: where(rows[name], ~mask) for name, mask in held.items()}
+    finished["hold_rows"] = rows["hold_rows"].slice(0, 0)  # what is not carried waits no longer
+    found = reduce_partition(scope, rows | finished)
     return found | {CARRIED + name: table.replace_schema_metadata() for name, table in carried.items()}
 
 
@@ -85,6 +92,11 @@ def carried_digest(stored: Tables) -> list[int]:
         ids = [column for column in rows.column_names if column.endswith("_id") or column in ("series", "position")]
         found.append(int(mixed(*(numbers(rows, column) for column in ids)).sum()))
     return found
+
+
+def carried_since(stored: Tables, end_us: int) -> int:
+    """Return the time of the oldest publish that is carried."""
+    return int(numbers(stored[CARRIED + "copy_rows"], "t").min(initial=end_us))
 
 
 def _carried(stored: Tables) -> Tables:

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from dep2p.spark_analytics.kernels.blame import DELAYED_US, blamed
 from dep2p.spark_analytics.kernels.due import covers, is_due, is_forwarded
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
@@ -55,10 +56,11 @@ class Publishes(NamedTuple):
     published: np.ndarray
 
 
-def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope) -> Tables:
+def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table, scope: PassScope) -> Tables:
     """Return the partial results of the publishes and deliveries of whole messages; ``texts`` has their ids as text.
 
-    ``discards``: see `Discards`. Times are in µs; -1 stands for what is not known or never happened.
+    ``discards``: see `Discards`. ``holds``: see `unfinished_holds`. Times are in µs; -1 stands for what is not known
+    or never happened.
     """
     events = Events(*(numbers(copies, name) for name in ("msg_id", "node_id", "peer_id", "topic_id", "t", "k")))
     intervals = scope.subscribed
@@ -66,7 +68,8 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
     ids, m = _encoded(events.msg)
     count = len(ids)
     # Nodes of the intervals too: one that no event names is still due its messages.
-    nodes, places = _encoded(np.concatenate([node, peer, intervals[1], numbers(discards, "node_id")]))
+    readers = intervals[1], numbers(discards, "node_id"), numbers(holds, "peer_id")
+    nodes, places = _encoded(np.concatenate([node, peer, *readers]))
     width = len(nodes)
     n, p = places[: len(node)], places[len(node) : 2 * len(node)]
     order = np.argsort(t, kind="stable")
@@ -94,7 +97,11 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
     by_time = np.argsort(dm * len(t) + first)  # ``first`` is the place in the order of time
     counted = publishes._replace(published=published * scope.within(t0))
     refused = np.isin(ids, numbers(discards.filter(discards["is_refused"]), "msg_id"))
-    due = _with_given_up(_eligible(counted, nodes, keys, refused, scope), discards, ids, nodes, counted, scope)
+    due = _eligible(counted, nodes, keys, refused, scope)
+    waiting = _waiting(holds, due, ids, nodes, counted, scope)
+    waiting = waiting[~_is_in(waiting, keys)]
+    due = _with_given_up(due[~_is_in(due, waiting)], discards, ids, nodes, counted, scope)
+    waiting = waiting[~_is_in(waiting, due)]
     in_due = _is_in(keys, due)
     is_read = ~is_forwarded(published[dm] == 1, in_due, np.isin(nodes, scope.recording)[dn])
     is_dropped = _is_dropped(ids[dm], nodes[dn], discards)
@@ -127,12 +134,16 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
             **{"last_us": last_us, "latency_sum": latency_sum, "last_hops": last, "parents": parents},
             **{"unreached": unreached, "published": published, "discarded": discarded, "repeated": repeated},
             "forwarded": np.bincount(dm[~is_read], minlength=count),
+            "waiting": np.bincount(waiting // width, minlength=count),
         }
     ).filter(scope.within(t0))
     links = pa.table({"from_id": nodes[dp], "to_id": nodes[dn], "delay": delay}).filter(has_delay)
     each = pa.table({"topic_id": topics[dm], "publisher_id": publishers[dm], "bucket": bucket[dm], "hops": hops})
     timed = with_columns(each, latency_us=bucket_of(latency)).filter(known)
+    lost = due[(eligible > reached)[due // width]]
+    fates = {"lost": lost[~_is_in(lost, keys)], "delayed": keys[in_due & (latency > DELAYED_US)], "waiting": waiting}
     return _of_messages(spread) | {
+        "outage_costs": _outage_costs(fates, nodes, publishes, scope),
         "links": grouped(
             links, "from_id to_id", firsts=COUNT, **{f"delay_{how}": (how, "delay") for how in ("sum", "min", "max")}
         ),
@@ -142,6 +153,30 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, scope: PassScope
         "latency_steps": grouped(timed, "bucket latency_us", deliveries=COUNT),
         "drawn": _drawn(copies, spread, scope.message and scope.message.key),
     }
+
+
+def _outage_costs(fates: dict[str, np.ndarray], nodes: np.ndarray, publishes: Publishes, scope: PassScope) -> pa.Table:
+    """Count the keys (message, node) of each fate by the outage that explains them."""
+    message, reader = np.divmod(np.concatenate(list(fates.values())), len(nodes))
+    outage = blamed(scope.outages, nodes[publishes.publisher[message]], nodes[reader], publishes.t0[message])
+    fate = np.repeat(np.arange(len(fates)), [len(each) for each in fates.values()])
+    return grouped(
+        pa.table({"outage": outage}), "outage", **{name: ("sum", fate == at) for at, name in enumerate(fates)}
+    )
+
+
+def _waiting(
+    holds: pa.Table, due: np.ndarray, ids: np.ndarray, nodes: np.ndarray, publishes: Publishes, scope: PassScope
+) -> np.ndarray:
+    """The sorted keys (message, node) that publishers still hold. A hold without a reader is for all that are due."""
+    holds = holds.filter(_is_in(numbers(holds, "msg_id"), ids) & (numbers(holds, "held") > 0))
+    if not len(holds):
+        return due[:0]
+    m, reader = np.searchsorted(ids, numbers(holds, "msg_id")), numbers(holds, "peer_id")
+    is_own = (publishes.published[m] == 1) & (nodes[publishes.publisher[m]] == numbers(holds, "node_id"))
+    is_named = is_own & (reader != 0) & scope.selects(reader, np.zeros_like(reader), publishes.t0[m])
+    named = (m * len(nodes) + np.searchsorted(nodes, reader))[is_named]
+    return _distinct(np.append(named, due[np.isin(due // len(nodes), m[is_own & (reader == 0)])]))
 
 
 def _of_messages(spread: pa.Table) -> Tables:
@@ -154,7 +189,7 @@ def _of_messages(spread: pa.Table) -> Tables:
         for name in _COVERAGES
     )
     times = with_columns(times, time_us=bucket_of(numbers(times, "us"))).filter(numbers(times, "us") >= 0)
-    rank = -((eligible - reached) << 40) - np.clip(last_us, 0, (1 << 40) - 1)
+    rank = -((eligible - reached + numbers(spread, "waiting")) << 40) - np.clip(last_us, 0, (1 << 40) - 1)
     lossy = spread.select(["topic_id", "t0", "eligible"])
     lossy = with_columns(lossy, slot=numbers(lossy, "t0") // LOSS_SLOT_US, missing=eligible - reached)
     losses = sums("missing") | {"due": ("sum", "eligible"), "first_t": ("min", "t0"), "last_t": ("max", "t0")}
@@ -167,7 +202,7 @@ def _of_messages(spread: pa.Table) -> Tables:
             spread,
             "topic_id published",
             messages=COUNT,
-            **sums("eligible reached delivered latency_sum parents unreached discarded repeated forwarded"),
+            **sums("eligible reached delivered latency_sum parents unreached discarded repeated forwarded waiting"),
             last_us=("max", "last_us"),
             worst=("min", only(eligible > 0, pa.array(reached / np.maximum(eligible, 1)))),
             last_hops=("sum", np.maximum(last_hops, 0)),

@@ -5,6 +5,7 @@ import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.kernels.due import discards_of
+from dep2p.spark_analytics.kernels.holds import map_holds
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
@@ -41,6 +42,7 @@ def map_readers(split: SilverSplit, scope: PassScope) -> Tables:
         "history_gaps": grouped(gaps, "node_id topic_id consumer reason", gaps=COUNT, first_t=("min", "t")),
         "discards": grouped(counted, "node_id topic_id consumer reason", messages=COUNT, first_t=("min", "t")),
         "discard_rows": shuffled(where(losses, fates.is_dropped | fates.is_given_up), "msg_id"),
+        **map_holds(rows),
         "app_story": _story(split, scope),
     }
 
@@ -52,7 +54,8 @@ def _story(split: SilverSplit, scope: PassScope) -> pa.Table:
     if wanted is None:
         keep = np.zeros(0, dtype=bool)
     elif wanted.kind:
-        keep = is_kind(rows, wanted.kind) & (numbers(rows, "position", -1) == wanted.position)
+        kinds = ("queue", "hold") if wanted.kind == "queue" else (wanted.kind,)
+        keep = is_kind(rows, *kinds) & (numbers(rows, "position", -1) == wanted.position)
         keep &= numbers(rows, "partition") == wanted.partition
     else:
         keep = (numbers(rows, "msg_id") == wanted.key) | is_kind(rows, "reader")

@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
+from dep2p.spark_analytics.kernels.blame import NO_OUTAGES, OutageSpans
 from dep2p.spark_analytics.kernels.partials import among, mixed, numbers, ranges_of, where, with_columns
 from dep2p.spark_analytics.kernels.skew import Cuts
 from dep2p.spark_analytics.kernels.stages import SilverSplit
@@ -109,6 +110,7 @@ class PassScope:
     groups: Sequence[str] = ()
     group_of: Mapping[int, int] = field(default_factory=dict)
     """The topics whose results count for one of the patterns ``groups``, each with that pattern's key."""
+    outages: OutageSpans = NO_OUTAGES
 
     def read(self, split: SilverSplit, part: str, names: str) -> pa.Table:
         """Read the events of the selected topics, with their corrected ``t``, ``k``, three ids, and these columns."""

@@ -17,12 +17,13 @@ from dep2p.spark_analytics.ingest.decode import FILE_FAULT, file_of
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, layout
 from dep2p.spark_analytics.kernels import delivery_trees
+from dep2p.spark_analytics.kernels.blame import NO_OUTAGES, OutageSpans
 from dep2p.spark_analytics.kernels.measure import map_split, reduce_partition
 from dep2p.spark_analytics.kernels.partials import Tables, is_full, merged, ordered, ranges_of
 from dep2p.spark_analytics.kernels.scope import Clocks, PassScope
 from dep2p.spark_analytics.kernels.stages import SilverPass
 from dep2p.spark_analytics.kernels.survey import survey
-from dep2p.spark_analytics.metrics import heartbeats, mesh, readers, restated, runs
+from dep2p.spark_analytics.metrics import heartbeats, mesh, outages, readers, restated, runs
 from dep2p.spark_analytics.metrics.clock_fit import ClockFit, fit_clocks
 from dep2p.spark_analytics.metrics.loss_periods import loss_periods
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
@@ -144,6 +145,7 @@ class Analysis:
     """The times that every plot over time marks, each with a text."""
     answers: Sequence[QueryAnswer] = ()
     """The results of the user's queries."""
+    outage_spans: OutageSpans = NO_OUTAGES
 
     def label(self, node: object) -> str:
         """Return a node's member name, or else its id, shortened."""
@@ -361,6 +363,7 @@ def _timeline(
         "members": first["realms"].drop(columns="realm_id"),
         "rejected_lines": first["rejected_lines"],
     }
+    tables["outages"] = outages.outages_of(changes, each, observed, tables["pauses"])
     return tables, fit.clocks, doubled + strays
 
 
@@ -395,6 +398,7 @@ def _scope(
     nodes = matching(
         "node", [by_name.get(text, text) for text in selection.nodes], {key: names[key] for key in traced.tolist()}
     )
+    found.outage_spans = outages.outage_spans(tables["outages"])
     found.selected_nodes = [names[node] for node in nodes]
     if nodes or selection.peers:  # no message is due from one certain peer
         due = due[due["node_id"].isin([] if selection.peers else nodes)]
@@ -418,6 +422,7 @@ def _scope(
         cuts={series: rows.to_numpy() for series, rows in tables["cuts"].groupby("series")["position"]},
         shared_topics=known.shared,
         recording=[] if selection.peers else readers.recording_nodes(tables["runs"]),
+        outages=found.outage_spans,
         groups=options.groups,
         group_of=groups_of(options.groups, known.keyed(tables["message_topics"])["topic_id"], names),
     )
@@ -472,6 +477,7 @@ def _mesh_tables(samples: pd.DataFrame) -> dict[str, pd.DataFrame]:
 def _finish(tables: _Frames) -> None:
     """Compute means and quantiles, which cannot be merged, from the sums and histograms, which can."""
     del tables["spread"]["rank"]
+    tables["outages"] = outages.with_costs(tables["outages"], tables.pop("outage_costs"))
     for name in ("answers", "streams"):
         tables[name]["mean_us"] = tables[name].pop("sum_us") / tables[name].pop("timed")
     tables["samples"] = tables["samples"].groupby("share").size().reset_index(name="nodes")

@@ -18,6 +18,7 @@ class TopicFigures(TypedDict):
     expected: int
     reliability: float | None
     missing_deliveries: int
+    waiting_deliveries: int
     dropped_by_subscribers: int
     repeated_deliveries: int
     worst_message: float | None

@@ -101,6 +101,7 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
                 "expected": int(known["eligible"].sum()),
                 "reliability": ratio(int(known["reached"].sum()), int(known["eligible"].sum())),
                 "missing_deliveries": int((known["eligible"] - known["reached"]).sum()),
+                "waiting_deliveries": int(known["waiting"].sum()),
                 "dropped_by_subscribers": int(known["discarded"].sum()),
                 "repeated_deliveries": int(spread["repeated"].sum()),
                 "worst_message": _worst(known),

@@ -13,6 +13,7 @@ from dep2p.spark_analytics.ingest.dates import DAY_US, HOUR_US
 from dep2p.spark_analytics.kernels.partials import mixed
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX, ClockPiece, Clocks, PassPeriod, PassScope, whole_minutes
 from dep2p.spark_analytics.kernels.skew import OPEN_END
+from dep2p.spark_analytics.rollup.store import StoredPeriod
 
 LATE_US: Final = 900_000_000
 """An hour is stored when the newest event is this far beyond its end. Events that come later make it stale."""
@@ -58,19 +59,23 @@ class PeriodPlan:
         first = int(self._first.min())
         return sorted(end for end in ends if first < end <= last)
 
-    def input(self, begin: int, end: int, carried: list[int]) -> PeriodInput:
-        """Describe a period. ``carried`` identifies what the period before hands to it."""
+    def input(self, begin: int, end: int, before: StoredPeriod | None) -> PeriodInput:
+        """Describe a period. It also depends on the readers and outages at the time of what ``before`` hands to it."""
+        carried, oldest_t = (before.carried, before.carried_t // HOUR_US * HOUR_US) if before else ([], begin)
         scope, mine = self._scope, np.flatnonzero((self._first < end) & (self._last >= begin))
         raw, events, node = self._raw[:, mine], self._events[mine], self._node[mine]
         low, high = (int(raw.min()), int(raw.max())) if len(mine) else (0, -1)
-        near = (begin - SPREAD_US_MAX, end + SPREAD_US_MAX + scope.settle_us)
+        near = (min(begin - SPREAD_US_MAX, oldest_t), end + SPREAD_US_MAX + scope.settle_us)
         topic, subscriber, *times = scope.subscribed
         due = np.flatnonzero((times[0] < near[1]) & (times[-1] >= near[0]))
+        away, cause, *spans = scope.outages
+        hit = np.flatnonzero((spans[0] < end) & (spans[1] >= near[0]))
         source, first_t, last_t = self._excluded
         facts = (
             *(begin, carried, int(np.unique(self._digest[mine]).sum()), int((self._shift[:, mine] * events).sum())),
             # In seconds, because each new fit of the clocks moves these times a little.
             int(mixed(topic[due], subscriber[due], *(t[due].clip(*near) // 1_000_000 for t in times)).sum()),
+            int(mixed(away[hit], cause[hit], *(t[hit].clip(*near) // 1_000_000 for t in spans)).sum()),
             np.unique(source[(first_t <= high) & (last_t >= low)]).tolist(),
             scope.window and np.clip(scope.window, *near).tolist(),
             (scope.settle_us, scope.message, scope.topics, scope.nodes, scope.peers, scope.shared_topics),

@@ -20,7 +20,7 @@ from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.ingest.dates import DAY_US, HOUR_US
 from dep2p.spark_analytics.ingest.silver import layout, silver_files
-from dep2p.spark_analytics.kernels.carry import carried_digest, reduce_period, resumed
+from dep2p.spark_analytics.kernels.carry import carried_digest, carried_since, reduce_period, resumed
 from dep2p.spark_analytics.kernels.partials import Tables, numbers
 from dep2p.spark_analytics.kernels.scope import PassScope
 from dep2p.spark_analytics.kernels.skew import OPEN_END
@@ -136,19 +136,25 @@ class Rollup(RunningSurvey):
 
         ends, begin, before = plan.ends(int(first.timeline["runs"]["last_t"].max()), index.periods), -OPEN_END, None
         for end in ends:
-            given = plan.input(begin, end, before.carried if before else [])
+            given = plan.input(begin, end, before)
             if end not in index.periods or not _holds(index.periods[end], given):
                 tables = run(given, before, end)
                 peers = np.append(numbers(tables["copies"], "peer_id"), numbers(tables["gossip"], "peer_id"))
                 untraced = np.setdiff1d(peers, scope.traced).tolist()
                 file, step_us = store.write(tables), given.scope.bucket_us
                 index.periods[end] = StoredPeriod(
-                    file, given.key, step_us, given.ahead_us, untraced, carried_digest(tables)
+                    file,
+                    given.key,
+                    step_us,
+                    given.ahead_us,
+                    untraced,
+                    carried_digest(tables),
+                    carried_since(tables, end),
                 )
                 store.commit()  # catching up with a long past resumes here after an interrupt
             begin, before = end, index.periods[end]
         index.periods = {end: index.periods[end] for end in ends}
-        return self._with_totals(engine, run(plan.input(begin, OPEN_END, []), before, OPEN_END), scope.bucket_us)
+        return self._with_totals(engine, run(plan.input(begin, OPEN_END, None), before, OPEN_END), scope.bucket_us)
 
     def _with_totals(self, engine: AnalysisEngine, newest: Tables, bucket_us: int) -> Tables:
         """Merge the results of the open period with those of all stored ones."""

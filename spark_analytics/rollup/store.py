@@ -20,7 +20,7 @@ from dep2p.spark_analytics.kernels.partials import Tables
 from dep2p.spark_analytics.kernels.stages import SURVEY_VERSION
 from dep2p.spark_analytics.kernels.totals import Merge, write_total
 
-_VERSION: Final = f"{__version__} {SURVEY_VERSION} 2"
+_VERSION: Final = f"{__version__} {SURVEY_VERSION} 3"
 """Raise the last number when the tables of the second pass change."""
 _INDEX: Final = "index.json"
 _INDEX_BYTES_MAX: Final = 1 << 30
@@ -42,7 +42,7 @@ class StoredPeriod(msgspec.Struct):
     """The results of a period, and what they depend on.
 
     ``key``: a hash of its input. ``ahead_us``: the mean correction of each clock. ``untraced``: the peers that had no
-    trace. ``carried``: identifies what it hands to the next period.
+    trace. ``carried``: identifies what it hands to the next period, whose oldest publish is from ``carried_t``.
     """
 
     file: str
@@ -51,6 +51,7 @@ class StoredPeriod(msgspec.Struct):
     ahead_us: dict[int, int]
     untraced: list[int]
     carried: list[int]
+    carried_t: int = 0
 
 
 class StoredTotal(msgspec.Struct):

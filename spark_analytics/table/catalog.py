@@ -11,7 +11,9 @@ import numpy as np
 import pandas as pd
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
+from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.screen import T_END_US
+from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, surveyed
 from dep2p.spark_analytics.metrics.readers import recording_nodes
 from dep2p.spark_analytics.metrics.runs import by_common_clock
@@ -46,6 +48,8 @@ class Catalog:
     copied_files: Sequence[int] = ()
     ahead_us: tuple[int, int] = (0, 0)
     span_us: tuple[int, int] = (0, T_END_US)
+    has_overnight_outage: bool = False
+    """Whether a backlog may have been delivered on a later date than that of its publishes."""
 
 
 def catalog_of(
@@ -73,6 +77,8 @@ def catalog_of(
             for t, seq in (("first_t", "first_seq"), ("last_t", "last_seq"))
         ]
     )
+    outages = tables["outages"].query("is_over")
+    is_overnight = outages["begin"] // DAY_US < outages["end"] // DAY_US
     return Catalog(
         nodes=[(key, node, found.names.get(node, node)) for key, node in nodes],
         clocks=clocks,
@@ -83,6 +89,7 @@ def catalog_of(
         copied_files=survey.excluded,
         ahead_us=(int(ahead.min()), int(ahead.max())),
         span_us=(found.first_t, found.last_t),
+        has_overnight_outage=bool((is_overnight & (outages["end"] - outages["begin"] > SPREAD_US_MAX)).any()),
     )
 
 

@@ -122,10 +122,11 @@ def deliveries(table: TraceTable) -> DataFrame:
 def _by_publish_date(table: TraceTable, rows: DataFrame) -> tuple[DataFrame, bool]:
     """Give each event every ``date`` that its publish may have, so that a filter on that date prunes all files.
 
-    Events near midnight count for the neighbouring date, too. Returns False when clocks are too far apart for this.
+    Events near midnight count for the neighbouring date, too. Returns False when clocks are too far apart for this,
+    or when messages may have waited overnight.
     """
     least, most = table.catalog.ahead_us
-    if most - least + SPREAD_US_MAX >= DAY_US:
+    if most - least + SPREAD_US_MAX >= DAY_US or table.catalog.has_overnight_outage:
         return rows, False
     first, last = table.catalog.span_us
     if (first + least) // DAY_US == (last + most) // DAY_US:

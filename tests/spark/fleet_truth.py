@@ -1,6 +1,8 @@
 """Compares the report of a simulated fleet with what its readers got: ``python -m tests.spark.fleet_truth 0 100``.
 
-Both sides count pairs of a message and another machine on which it has a program, an MQTT session or a capture.
+Both sides count pairs of a message and another machine on which it has a program, an MQTT session or a capture. The
+live pipeline must count the same, each gap of a durable reader needs its finding, and the first finding must name a
+planted fault.
 """
 
 import sys
@@ -16,18 +18,31 @@ from msgspec.structs import replace
 from dep2p.delivery.entry import LogEntry
 from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.spark_analytics.api import analyze
+from dep2p.spark_analytics.engines.local import LocalEngine
+from dep2p.spark_analytics.job import ReportOptions, report_of
+from dep2p.spark_analytics.kernels import carry
+from dep2p.spark_analytics.metrics.analysis import AnalysisOptions
+from dep2p.spark_analytics.rollup.periods import PeriodPlan
+from dep2p.spark_analytics.rollup.rollup import Rollup
 from tests.daemon.mqtt.world import RawClient
 from tests.simulation.devices import PUBLISH, MqttReader
+from tests.simulation.fleet import Peers
 from tests.simulation.history import Event, message_in
 from tests.simulation.operator import Operator
-from tests.simulation.plan import plan_of
+from tests.simulation.plan import ACTOR_FAULTS, DAEMON_STEPS, DEPARTURES, NETWORK_FAULTS, plan_of
 from tests.simulation.virtual import simulate
 
-_READERS = ("program", "capture", "mqtt1", "mqtt2")
+_READERS = ("program", "capture", "mqtt1", "mqtt2", "durable", "shared")
+_PERIOD_US = 30_000_000
+_FAULTS_OF_FINDING = {
+    **dict.fromkeys(("killed", "restarted", "down", "silent", "stalled"), DAEMON_STEPS),
+    "cut-off": (*NETWORK_FAULTS, *DEPARTURES, "freeze"),
+    **dict.fromkeys(("slow-subscriber", "discarded"), (*ACTOR_FAULTS, *DAEMON_STEPS, "unplug", "full-disk")),
+}
 
 
 def topic_plan(seed, **choices):
-    """Return a seed's plan with only its topics, and without readers of history and shared subscriptions."""
+    """Return a seed's plan with only its topics."""
     plan = plan_of(seed, **choices)
     readers = tuple(each for each in plan.readers if each.channel.startswith("topic") and each.kind in _READERS)
     senders = tuple(each for each in plan.senders if each.channel in {reader.channel for reader in readers})
@@ -55,15 +70,21 @@ def true_counts(history):
     """Return the delivered and the lost messages of each topic."""
     plan, seen, counts = history.plan, defaultdict(set), Counter()
     times, places = defaultdict(Counter), {each.name: each.machine for each in plan.readers}
+    durables = {each.name for each in plan.readers if each.kind == "durable"}
     for event in history.events:
         seen[event.who, event.what].add(event.message)
         if event.what == "connected":
             places[event.who] = event.detail
-        elif event.what == "got":
+        elif event.what == "got" and event.who not in durables:
             times[event.message, places[event.who]][event.who] += 1
-    lacks = {
-        (r.channel, *pair) for r in plan.readers for pair in _owed(history, r) if pair[0] not in seen[r.name, "got"]
-    }
+    lacks = set()
+    for reader in (each for each in plan.readers if each.name not in durables):
+        sharing = [each for each in plan.readers if each is reader or each.competes_with(reader)]
+        handled = set().union(*(seen[each.name, "got"] for each in sharing))
+        lacks |= {(reader.channel, *pair) for pair in _owed(history, reader) if pair[0] not in handled}
+        for pair in _owed(history, reader) if reader.kind == "shared" else ():
+            if pair[0] in handled:  # counts are by node, and each site of a group gets the message
+                times[pair][reader.name] = max(1, times[pair][reader.name])
     for sender, machine in product(plan.senders, range(plan.machines)):
         if machine != sender.machine:
             missed = {each for each in seen[sender.name, "tried"] if (sender.channel, each, machine) in lacks}
@@ -129,25 +150,81 @@ def traced(plan, folder):
     return history, analyze(folder)
 
 
+def live_report(folder):
+    """Return the report of a pipeline whose hours, and whose wait for further copies, fit into a simulation."""
+
+    def ends(plan, newest_us, _stored):
+        first_us = int(plan._first.min())
+        return list(range(first_us, min(newest_us, first_us + 5 * _PERIOD_US), _PERIOD_US))[1:]
+
+    engine = LocalEngine()
+    with (
+        tempfile.TemporaryDirectory() as out,
+        patch.object(PeriodPlan, "ends", ends),
+        patch.object(carry, "QUIET_US", _PERIOD_US // 2),
+    ):
+        engine.compact([str(folder)], f"{out}/silver")
+        options = ReportOptions(AnalysisOptions(is_live=True), survey=Rollup(Path(out, "figures")))
+        return report_of(engine, f"{out}/silver", options, [])
+
+
+def _count_errors(history, report):
+    """Return (true, reported) where they differ."""
+    true, reported = true_counts(history), reported_counts(report)
+    kinds = {each.name: each.kind for each in history.plan.senders}
+    return {
+        (*key, kinds.get(key[0])): (true[key], reported[key]) for key in true | reported if true[key] != reported[key]
+    }
+
+
+def _gap_errors(history, report):
+    """Return the nodes at which durable readers had a gap without a finding, or the reverse."""
+    peers, with_gap = Peers(history.plan), {each.who for each in history.events if each.what == "gap"}
+    true = {peers[each.machine] for each in history.plan.readers if each.kind == "durable" and each.name in with_gap}
+    return true ^ {each.subject for each in report.findings if each.kind == "history-gap"}
+
+
+def wrong_first_finding(history, report):
+    """Return the text of the first finding, unless it names a planted fault, or all findings are notes."""
+    if not report.findings or report.findings[0].level == "note":
+        return ""
+    first, plan, peers = report.findings[0], history.plan, Peers(history.plan)
+    for step in plan.steps:
+        machines = {step.machine, *(each for one in plan.readers if one.name == step.actor for each in one.machines)}
+        is_either_side = step.kind == "uplink" or (step.kind in NETWORK_FAULTS and plan.machines == 2)
+        is_named = is_either_side or first.subject in [peers[each] for each in machines]
+        if is_named and step.kind in _FAULTS_OF_FINDING.get(first.kind, ()):
+            return ""
+    return f"{first.kind}: {first.text}"
+
+
+def errors_of(history, report, folder):
+    """Return what each check has found wrong."""
+    return {
+        "batch counts": _count_errors(history, report),
+        "live counts": _count_errors(history, live_report(folder)),
+        "gaps of durable readers": _gap_errors(history, report),
+        "first finding": wrong_first_finding(history, report),
+    }
+
+
 def _has_pairs(plan):
     return any(a.channel == b.channel and a.machine != b.machine for a, b in product(plan.senders, plan.readers))
 
 
 def main(first, count):
     plans = (plan for plan in map(topic_plan, range(first, first + 10 * count)) if _has_pairs(plan))
-    wrong = 0
+    passed = Counter()
     for _, plan in zip(range(count), plans, strict=False):
         with tempfile.TemporaryDirectory() as folder:
             history, report = traced(plan, Path(folder))
-        true, reported = true_counts(history), reported_counts(report)
-        kinds = {each.name: each.kind for each in plan.senders}
-        differences = {(*key, kinds.get(key[0])): (true[key], reported[key]) for key in true | reported}
-        differences = {key: both for key, both in differences.items() if both[0] != both[1]}
+            errors = errors_of(history, report, folder)
+        passed.update({check: int(not error) for check, error in errors.items()})
         faults = sorted({each.kind for each in plan.steps} - {"send"})
-        print(plan.seed, plan.topology, *faults, f"of {true.total()}:", differences or "equal", flush=True)
-        wrong += bool(differences)
-    print(f"{count - wrong} of {count} reports equal the readers' counts; a difference is (true, reported)")
-    return bool(wrong)
+        wrong = {check: error for check, error in errors.items() if error}
+        print(plan.seed, plan.topology, *faults, f"of {true_counts(history).total()}:", wrong or "right", flush=True)
+    print(f"right of {count}: {dict(passed)}; a difference of counts is (true, reported)")
+    return min(passed.values()) < count
 
 
 if __name__ == "__main__":

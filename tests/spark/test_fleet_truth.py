@@ -1,21 +1,21 @@
 """The report of whole daemons in virtual time, against what their readers got."""
 
+import json
 import tempfile
-from functools import partialmethod
 from pathlib import Path
 
 import pytest
 import trio
+import zstandard
 
-from dep2p.client import Client
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, LANE_SPAN
 from dep2p.spark_analytics import dataframes
 from dep2p.spark_analytics.api import analyze, why
 from dep2p.traces.files import read_events
-from tests.simulation.fleet import Fleet
+from tests.simulation.fleet import Fleet, Peers
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.real import RealWorld, run_on_daemons
-from tests.spark.fleet_truth import reported_counts, traced, true_counts
+from tests.spark.fleet_truth import errors_of, reported_counts, traced, true_counts
 
 
 def test_a_healthy_fleet_has_no_finding_and_nothing_is_due_at_its_hub(tmp_path):
@@ -59,6 +59,11 @@ def test_what_a_hub_forwards_while_the_leaf_sleeps_past_its_expiry_is_not_lost(t
     assert {each.kind for each in report.findings} == {"restarted"} and report.figures["delivery"]["messages"] == 7
     story = why(report.tables["spread"]["msg"][0], tmp_path)
     assert (story.lost, story.tree[-1].programs) == ([], ("given to the queue topic0",))
+    author, hub, reader = (Peers(history.plan)[each] for each in (1, 0, 2))
+    holds = [(each.node, each.state) for each in story.holds]
+    assert holds[:4] == [(author, "held"), (hub, "held"), (reader, "captured"), (hub, "acknowledged")]
+    assert "was down for" in story.tree[-1].late
+    assert why(story.holds[2].text.split()[-1], tmp_path).tree == story.tree, "by its id in the queue"
     assert (report.figures["delivery"]["received"], report.figures["delivery"]["reordered"]) == (7, 0)
     events = (each for file in tmp_path.rglob("*.zst") for each in read_events(file))
     last = [each for each in events if each.get("state") == "received"][-1]
@@ -66,10 +71,34 @@ def test_what_a_hub_forwards_while_the_leaf_sleeps_past_its_expiry_is_not_lost(t
     assert len({each.message for each in steps}) == 1 and any("forwarded by" in each.text for each in steps)
 
 
+def test_a_site_that_was_cut_off_is_the_first_finding_and_the_live_report_awaits_its_backlog(tmp_path):
+    senders = Actor("kept", "mqtt1", 1, "topic0"), Actor("plain", "mqtt0", 1, "topic0")
+    steps = Step(1, "kill", 2, lasts_s=1), Step(3, "partition", 1, lasts_s=110)
+    steps += Step(50, "send", 1, "kept", count=5), Step(50, "send", 1, "plain", count=3)
+    plan = Plan(0, "leaves", 3, senders=senders, readers=(Actor("r", "capture", 0, "topic0"),), steps=steps)
+    history, report = traced(plan, tmp_path)
+    errors = errors_of(history, report, tmp_path)
+    assert not any(errors.values()), errors
+    first = report.findings[0]
+    assert (first.kind, first.evidence["lost"], first.evidence["delayed"]) == ("cut-off", 3, 5)
+    assert [each.reason for each in why(report.tables["spread"]["msg"][0], tmp_path).lost] == ["cut-off"]
+
+    for file in tmp_path.rglob("*.zst"):  # as the files were shortly before the site came back
+        now_us = first.at_us + (first.evidence["seconds"] - 5) * 1e6
+        lines = [json.dumps(each) + "\n" for each in read_events(file) if each["t"] < now_us]
+        file.write_bytes(zstandard.compress("".join(lines).encode()))
+    during = analyze(tmp_path)
+    counts = {
+        each["topic"]: (each["missing_deliveries"], each["waiting_deliveries"]) for each in during.figures["topics"]
+    }
+    assert counts == {"data.topic0.kept": (0, 5), "data.topic0.plain": (3, 0)}
+    story = why(during.tables["spread"].query("waiting > 0")["msg"].iloc[0], tmp_path)
+    assert (story.lost, [each.reason for each in story.waiting]) == ([], ["cut-off"])
+
+
 @pytest.mark.parametrize("absence_s", [20, pytest.param(400, marks=pytest.mark.long)])
-def test_what_an_absent_capture_fetches_from_another_copy_is_not_lost(tmp_path, absence_s, monkeypatch):
-    monkeypatch.setattr(Client, "publish_reliably", partialmethod(Client.publish_reliably, wait_for="any"))
-    senders = (Actor("s", "publish", 0, "topic0", ttl_s=10),)
+def test_what_an_absent_capture_fetches_from_another_copy_is_not_lost(tmp_path, absence_s):
+    senders = (Actor("s", "publish", 0, "topic0", ttl_s=10, wait_for="any"),)
     readers = Actor("a", "capture", 1, "topic0"), Actor("b", "capture", 2, "topic0")
     steps = Step(5, "stop", 2, lasts_s=absence_s), Step(9, "send", 0, "s", count=3)
     history, report = traced(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), tmp_path)

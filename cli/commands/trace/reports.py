@@ -99,7 +99,7 @@ def why(
         run.print(printable(f"{message}: first seen at {clock_time(steps[0].at_us)} UTC"))
         for step in steps:
             run.print(printable(f"{(step.at_us - steps[0].at_us) / 1000:>10,.1f} ms  {named(step.node)}  {step.text}"))
-    if story.steps:
+    if story.steps and not story.tree:
         return
     origin = f"published by {named(story.publisher)}" if story.publisher else "its publish was not traced; first seen"
     run.print(printable(f"{story.topic}: {origin} at {clock_time(story.at_us)} UTC"))
@@ -109,6 +109,12 @@ def why(
         run.print(line + (run.paint(f"  late, {printable(hop.late)}", "yellow") if hop.late else ""))
         for text in (*hop.programs, *[f"delivered {hop.repeats + 1} times"] * bool(hop.repeats)):
             run.print(printable(f"{'':>15}{'  ' * hop.depth}  {text}"))
+    if story.holds:
+        run.print("its holders:")
+    for step in story.holds:
+        run.print(printable(f"{(step.at_us - story.at_us) / 1000:>10,.1f} ms  {named(step.node)}  {step.text}"))
+    for wait in story.waiting:
+        run.print(printable(f"{'waiting':>13}  {named(wait.node)}  {wait.reason}: {wait.text}"))
     for loss in story.lost:
         run.print(
             f"{run.paint('lost'.rjust(13), 'red')}  " + printable(f"{named(loss.node)}  {loss.reason}: {loss.text}")

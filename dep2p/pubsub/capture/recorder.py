@@ -326,6 +326,7 @@ class Recorder:
             self._doubtful_until = self._log.last_seq
             raise
         self._counts["messages_stored"] += len(batch)
+        self._pubsub.router_trace.captured(queue.name, (each.message for each in entries), points)
         seqs = [seq for _, seq in points]
         if not entries[0].stored_us and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
             self._copy.stored(seqs[0], [each.message for each in entries])

@@ -1,0 +1,30 @@
+"""Reliable publishes that are still in a log. Such a message is on its way, and not missing."""
+
+import numpy as np
+import pyarrow as pa
+
+from dep2p.spark_analytics.kernels.partials import Tables, among, grouped, mixed, numbers, shuffled, sums, where
+from dep2p.spark_analytics.kernels.scope import is_kind, of_kinds
+
+
+def map_holds(events: pa.Table) -> Tables:
+    """Shuffle the events of the kind ``hold`` by message. ``held`` is 1 when a hold begins, and -1 when it ends."""
+    rows = where(events, is_kind(events, "hold") & ~among(events, "state", ["captured"]))
+    columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
+    columns["held"] = np.where(among(rows, "state", ["held"]), 1, -1)
+    columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
+    return {"hold_rows": shuffled(pa.table(columns), "msg_id")}
+
+
+def unfinished_holds(holds: pa.Table, copies: pa.Table) -> pa.Table:
+    """(msg_id, node_id, peer_id, t, held): the reader ``peer_id`` lacks the message, and may yet get it.
+
+    Either ``node_id`` still holds it, or ``held`` is 0, and the reader is to fetch it from another copy of its capture.
+    """
+    each = grouped(holds, "msg_id node_id peer_id", t=("max", "t"), **sums("held left_to_repair"))
+    each = where(each, numbers(each, "held") + numbers(each, "left_to_repair") > 0)
+    if not len(each):
+        return each
+    delivered = of_kinds(copies, "deliver")
+    arrivals = mixed(numbers(delivered, "msg_id"), numbers(delivered, "node_id"))
+    return where(each, ~np.isin(mixed(numbers(each, "msg_id"), numbers(each, "peer_id")), arrivals))

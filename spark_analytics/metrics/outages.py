@@ -1,0 +1,121 @@
+"""When each node was of no use to the others: down, stalled, or running without any connection.
+
+A node also loses its last connection when its only neighbour has an outage. That outage is then the *cause* of both.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, fields
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+import pandas as pd
+
+from dep2p.spark_analytics.ingest.screen import T_END_US
+from dep2p.spark_analytics.ingest.silver import KIND_CODES
+from dep2p.spark_analytics.kernels.blame import OutageSpans
+from dep2p.spark_analytics.kernels.partials import mixed
+from dep2p.spark_analytics.metrics.runs import CLOSING_US
+from dep2p.spark_analytics.metrics.topics import SETUP_US
+
+CUT_OFF, DOWN, STALLED = "cut-off", "down", "stalled"
+_NOTICE_US: Final = 60_000_000
+"""How long a node may take to notice that a connection is dead."""
+_REDIAL_US: Final = 120_000_000
+"""How long it may take to reach a neighbour that is back."""
+_RUN: Final = ["node_id", "run"]
+
+
+@dataclass(slots=True)
+class _Outage:
+    node_id: int
+    kind: str
+    begin: int
+    end: int
+    is_over: bool
+    peer_id: int = 0
+    """The neighbour that a cut-off node had last."""
+    outage: int = 0
+    cause: int = 0
+
+
+def outages_of(changes: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame, pauses: pd.DataFrame) -> pd.DataFrame:
+    """Return a row for each outage. ``outage`` is its id, and ``cause`` the same or that of its neighbour's outage."""
+    links = changes[changes["k"].isin([KIND_CODES["add_peer"], KIND_CODES["remove_peer"]])]
+    found = [*_downs(runs), *_cut_offs(links, runs, observed)]
+    found += [_Outage(row.node_id, STALLED, row.begin, row.end, True) for row in pauses.itertuples() if row.is_reported]
+    found.sort(key=lambda each: (each.node_id, each.begin, each.kind))
+    of_node: dict[int, list[_Outage]] = {}
+    for each in found:
+        # In seconds, because each new fit of the clocks moves the time a little, and stored figures have these ids.
+        parts = np.array([[each.node_id], [each.begin // 1_000_000], [(CUT_OFF, DOWN, STALLED).index(each.kind)]])
+        each.outage = int(mixed(*parts)[0])
+        of_node.setdefault(each.node_id, []).append(each)
+    neighbours = links.groupby("node_id")["peer_id"].nunique().to_dict()
+    for each in found:
+        root = each
+        while (deeper := _cause_of(root, of_node, neighbours)) is not None:
+            root = deeper
+        each.cause = root.outage
+    types = {field.name: {int: "int64", bool: "bool", str: "object"}[field.type] for field in fields(_Outage)}
+    return pd.DataFrame(found, columns=list(types)).astype(types)
+
+
+def _downs(runs: pd.DataFrame) -> Iterator[_Outage]:
+    for run, later in pairwise([*runs.sort_values(["node_id", "first_t"]).itertuples(), None]):
+        assert run is not None
+        if later is not None and later.node_id == run.node_id:
+            yield _Outage(run.node_id, DOWN, run.last_t, later.first_t, True)
+        elif run.stopped or run.is_gone:
+            yield _Outage(run.node_id, DOWN, run.last_t, T_END_US, False)
+
+
+def _cut_offs(links: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame) -> Iterator[_Outage]:
+    """A node is not cut off before its first connection, nor where its trace does not show its connections."""
+    links = links.sort_values("seq", kind="stable")
+    events, of_run = links[["seq", "t", "k", "peer_id", "realm_id"]].to_numpy(np.int64), links.groupby(_RUN).indices
+    node_end, last_peer = runs.groupby("node_id")["last_t"].max().to_dict(), dict[int, int]()
+    for span in observed[observed["known_t"] >= 0].sort_values("first_t").itertuples():
+        node, own = span.node_id, events[of_run.get((span.node_id, span.run), [])]
+        connected, alone_t = set[tuple[int, int]](), span.known_t
+        for _, t, k, peer, realm in own[(own[:, 0] >= span.first_seq) & (own[:, 0] <= span.last_seq)].tolist():
+            if k == KIND_CODES["add_peer"]:
+                if not connected and node in last_peer and t > alone_t:
+                    yield _Outage(node, CUT_OFF, alone_t, t, True, last_peer[node])
+                connected.add((peer, realm))
+                last_peer[node] = peer
+            elif (peer, realm) in connected:
+                connected.remove((peer, realm))
+                last_peer[node], alone_t = peer, t
+        if not connected and node in last_peer and span.last_t - alone_t > CLOSING_US:
+            yield _Outage(node, CUT_OFF, alone_t, span.last_t, span.last_t < node_end[node], last_peer[node])
+
+
+def _cause_of(outage: _Outage, of_node: dict[int, list[_Outage]], neighbours: dict[int, int]) -> _Outage | None:
+    """Of two nodes that have lost each other, the one with more neighbours is the cause: it has lost them all."""
+    if outage.kind != CUT_OFF:
+        return None
+    for own in of_node[outage.node_id]:
+        if own.kind != CUT_OFF and own.begin <= outage.begin and outage.end <= own.end + SETUP_US:
+            return own
+    is_peer_central = neighbours.get(outage.peer_id, 0) > neighbours[outage.node_id]
+    for other in of_node.get(outage.peer_id, ()):
+        lead_us = _NOTICE_US if other.kind == CUT_OFF else CLOSING_US
+        begins_within = other.begin - lead_us <= outage.begin <= other.end + CLOSING_US
+        if begins_within and outage.end <= other.end + _REDIAL_US and (other.kind != CUT_OFF or is_peer_central):
+            return other
+    return None
+
+
+def outage_spans(outages: pd.DataFrame) -> OutageSpans:
+    """Return the outages, and after them their margins: the time to notice one, and the time to rejoin the meshes."""
+    rows = outages.assign(is_cut=outages["kind"] == CUT_OFF).sort_values(["is_cut", "begin", "outage"])
+    node, cause, begin, end = (rows[name].to_numpy(np.int64) for name in ("node_id", "cause", "begin", "end"))
+    is_own_cut = (rows["is_cut"] & rows["cause"].isin(rows.loc[rows["is_cut"], "outage"])).to_numpy()
+    since = begin - np.where(is_own_cut, _NOTICE_US, CLOSING_US)
+    return OutageSpans(np.tile(node, 2), np.tile(cause, 2), np.append(begin, since), np.append(end, end + SETUP_US))
+
+
+def with_costs(outages: pd.DataFrame, costs: pd.DataFrame) -> pd.DataFrame:
+    """Add the deliveries that each outage has ``lost`` and ``delayed``, and those that are still ``waiting``."""
+    return outages.join(costs.set_index("outage").reindex(outages["outage"], fill_value=0).set_axis(outages.index))
