@@ -1,6 +1,6 @@
 """A full member's use of a holder: for readers that are away, and for several that lie beyond its hub."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import trio
@@ -21,7 +21,8 @@ _RETURN_S: Final = 3.0
 class Handover:
     """The `HolderChoice` of its parcels. It keeps its holder, which may have cursors, while that is as good as any."""
 
-    def __init__(self, log: MessageLog, known: InferredReaders) -> None:
+    def __init__(self, log: MessageLog, known: InferredReaders, is_wanted: Callable[[PeerSender], bool]) -> None:
+        self._is_wanted = is_wanted
         self.parcels: ParcelUploads = ParcelUploads(log, known, self)
         self._context = log.context
         self._gate = log.context.gate
@@ -57,6 +58,10 @@ class Handover:
     def is_holder_expected(self) -> bool:
         """See `HolderChoice`."""
         return False
+
+    def needs_holder(self, lane: PeerSender) -> bool:
+        """See `HolderChoice`."""
+        return self._is_wanted(lane)
 
     def review(self) -> None:
         """Choose the member that may read the most of the waiting lanes."""

@@ -102,6 +102,10 @@ class LeafUploads:
             return False
         return trio.current_time() < self._started_s + _STARTING_S or self._topology.expects_hub()
 
+    def needs_holder(self, lane: PeerSender) -> bool:
+        """See `HolderChoice`."""
+        return True
+
     def review(self) -> None:
         """See `HolderChoice`."""
         if (hub := self.holder()) is not None and not self.parcels.is_failing:

@@ -105,7 +105,8 @@ class MemberRoutes:
 
     def is_sending(self, lane: PeerSender) -> bool | None:
         """See `LaneUploads`. A reader that is not connected now will not meet this run."""
-        if lane.link is not None or not self._may_hand_on(lane):
+        is_direct = self._gate.verified_connection(lane.peer) is not None and lane not in self._through_hub
+        if is_direct or not self._may_hand_on(lane):
             return False
         parcels = self._handover_of(lane).parcels
         if lane not in self._offered_at_stop:
@@ -128,7 +129,12 @@ class MemberRoutes:
         lane.is_forwarded = False
 
     def _is_away(self, lane: PeerSender) -> bool:
+        if self._gate.verified_connection(lane.peer) is not None:
+            return False
         return lane.is_unreachable or (self._known.away_s(lane.peer) or 0) >= RESTART_S
+
+    def _needs_holder(self, lane: PeerSender) -> bool:
+        return lane in self._through_hub or lane in self._offered_at_stop or self._is_away(lane)
 
     def _may_hand_on(self, lane: PeerSender) -> bool:
         """A job moves to another worker instead, and a hub is itself the place where its leaves look."""
@@ -140,6 +146,6 @@ class MemberRoutes:
         if self._handover is None:
             from dep2p.delivery.forwarding.handover import Handover
 
-            self._handover = Handover(self._log, self._inferred)
+            self._handover = Handover(self._log, self._inferred, self._needs_holder)
         self._handover.want(lane)
         return self._handover

@@ -49,6 +49,10 @@ class HolderChoice(Protocol):
         """Whether, without one, a lane should wait instead of dialing its reader."""
         ...
 
+    def needs_holder(self, lane: PeerSender) -> bool:
+        """Whether a lane that was offered is still worth uploading."""
+        ...
+
     def review(self) -> None:
         """Act on a connection that has come or gone."""
 
@@ -220,8 +224,7 @@ class ParcelUploads:
 
     async def _exchange(self, holder: Connection, lanes: list[UploadedLane]) -> None:
         """Make one request. Removes from ``lanes`` those that another upload may take meanwhile."""
-        now = trio.current_time()
-        ready = [each for each in lanes if self._failures or (each.lane.link is None and now >= each.direct_until_s)]
+        ready = [each for each in lanes if self._failures or self._may_upload(each)]
         asked = [each for each in ready if self._must_ask(each)]
         pages = {} if asked else await self._pages(holder.peer, ready)
         chosen = first_to_go(pages)
@@ -244,6 +247,10 @@ class ParcelUploads:
                 self._idle.append(link)
         self._failures = 0
         self._due |= {each: None for each in lanes if (each.held or 0) < each.lane.last_topic_number}
+
+    def _may_upload(self, state: UploadedLane) -> bool:
+        is_refused = trio.current_time() < state.direct_until_s
+        return state.lane.link is None and not is_refused and self._choice.needs_holder(state.lane)
 
     def _must_ask(self, state: UploadedLane) -> bool:
         """Whether the holder may hold some of a lane already, or a cursor for messages that count as lost."""
