@@ -69,6 +69,7 @@ class Changes:
         async def forget(client):
             with contextlib.suppress(PeerNotFoundError):
                 await client.forget_member(self._fleet.peers[step.machine])
+            await client.outbox.drop(peer=self._fleet.peers[step.machine])  # a forgotten member may still return
 
         await self._destroy(step.machine)
         await trio.sleep(step.lasts_s)

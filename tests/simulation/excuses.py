@@ -548,5 +548,13 @@ class Excuses:
 
     def is_true_finding(self, kind, text):
         """Whether `check` is right to keep a finding after healing."""
+        if "did not subscribe again" in text:  # "`dep2p check` reports a later one"
+            exits = [each.step for each in self._during(0, kinds=["unsubscribe"])]
+            stops = [each.step for each in self._during(0, kinds=["stop", "kill", "power-cut"])]
+            return any(
+                stop.machine == one.machine and 0 <= stop.at_s - one.at_s <= _REBOOT_S
+                for one in exits
+                for stop in stops
+            )
         queued = [each for each in self._plan.senders if each.channel.startswith("queue")]
         return kind == "no_consumer" and not all(map(self.has_readers, queued))

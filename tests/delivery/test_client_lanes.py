@@ -1,0 +1,48 @@
+"""An MQTT client's message passes the backlog of other clients, but never its own or that of its topic."""
+
+import pytest
+import trio
+
+from dep2p.daemon.mqtt.headers import native_headers
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES
+from dep2p.protocols.delivery.sender_keys import will_id_for
+from dep2p.protocols.mqtt.packets import MqttMessage
+from tests.delivery.test_changing_readers import capture, history
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+
+async def publish(site, client, topic, body, will_id=0):
+    """Return the lane that the message takes to its reader's programs."""
+    topics = site.delivery().topics
+    await topics.prepare_for_client(topic)
+    audience = topics.audience_of_client(topic, WEEK_S, [], lambda _peer: False)
+    headers = native_headers(MqttMessage(b"", b"", 1, will_id=will_id), client, 0.0)
+    entry = await topics.entry_of_client(audience, topic, body, headers, WEEK_S)
+    await site.delivery().log.append(entry)
+    await entry.stored()
+    return entry.receipts[0].lane
+
+
+@pytest.mark.parametrize("is_leaf", [False, True])
+def test_clients_keep_their_lanes_through_a_restart_and_a_capture_its_one_order(tmp_path, is_leaf):
+    async def story(fleet):
+        async with fleet.running("reader") as reader, reader.subscribe("a.>"):
+            await capture(reader)
+            await trio.sleep(5)
+        async with fleet.running("site", is_leaf=is_leaf) as site:
+            for body in numbers(70):
+                await publish(site, "sensor", "a.temp", body)
+                await trio.sleep(0.1)
+            assert await publish(site, "door", "a.alarm", b"open") == PASSING_LANES[0]
+        async with fleet.running("site") as site:
+            assert await publish(site, "sensor", "a.alarm", b"hot") == CLIENT_LANE
+            assert await publish(site, "one-shot", "a.temp", b"70") == CLIENT_LANE
+            assert await publish(site, "", "a.state", b"gone", will_id_for("sensor", 1)) == CLIENT_LANE
+            assert await publish(site, "door", "a.temp", b"cold") == PASSING_LANES[0]
+            sent = [*numbers(70), b"open", b"hot", b"70", b"gone", b"cold"]
+            async with fleet.running("reader") as reader, reader.subscribe("a.>") as messages:
+                assert sorted(await read(messages)) == sorted(sent)
+                assert await history(reader) == sent
+            assert not site.delivery().outbox() + site.delivery().lost()
+
+    in_a_fleet(story)(tmp_path)
