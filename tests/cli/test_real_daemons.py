@@ -15,6 +15,8 @@ from typing import Any, Self
 
 import pytest
 
+from tests.cli.forked import run_forked
+
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 DEP2P = [sys.executable, "-m", "dep2p.cli.main"]
@@ -37,7 +39,8 @@ def wait_for(what: str, condition: Callable[[], Any]) -> Any:
 class Person:
     """A data directory, its daemon, and the command line that talks to it."""
 
-    def __init__(self, root: Path, name: str) -> None:
+    def __init__(self, root: Path, name: str, program: list[str] = DEP2P) -> None:
+        self.program = program
         self.directory = root / name
         self.directory.mkdir(mode=0o700)
         names = ("DEP2P_DATA_DIR", "DEP2P_SOCKET", "DEP2P_CONFIG")
@@ -53,7 +56,7 @@ class Person:
     def start(self, *options: str) -> None:
         with (self.directory / "daemon.log").open("ab") as log:
             self.daemon = subprocess.Popen(
-                [*self.machine, *DEP2P, "daemon", "--listen", self.listen, *options],
+                [*self.machine, *self.program, "daemon", "--listen", self.listen, *options],
                 env=self.environment, stdout=log, stderr=log,
             )  # fmt: skip
         wait_for("the daemon's start", self._answers)
@@ -74,9 +77,17 @@ class Person:
         self.daemon.wait(WAIT_S)
 
     def run(self, *words: str, expect: int | None = 0, data: str | None = None) -> "subprocess.CompletedProcess[str]":
-        done = subprocess.run(
-            [*DEP2P, *words], env=self.environment, capture_output=True, text=True, input=data, timeout=WAIT_S
-        )
+        if data is None and self.program == DEP2P:
+            done = run_forked(words, self.environment, WAIT_S)
+        else:
+            done = subprocess.run(
+                [*self.program, *words],
+                env=self.environment,
+                capture_output=True,
+                text=True,
+                input=data,
+                timeout=WAIT_S,
+            )
         assert expect is None or done.returncode == expect, (words, done.returncode, done.stdout, done.stderr)
         return done
 
@@ -86,7 +97,7 @@ class Person:
     def background(self, *words: str) -> "subprocess.Popen[str]":
         """A command that waits for others; returns when it is registered."""
         child = subprocess.Popen(
-            [*DEP2P, *words], env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+            [*self.program, *words], env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
         self.children.append(child)
         assert child.stderr is not None

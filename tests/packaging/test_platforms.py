@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dep2p.base.system.sockets import peer_state
-from tests.cli import test_real_daemons
 from tests.cli.test_real_daemons import Person, finish, wait_for
 from tests.services.servers import free_port
 
@@ -34,9 +33,9 @@ def test_a_half_close_is_told_from_a_close(has_pollrdhup, monkeypatch):
         assert peer_state(ours.fileno()) == "closed"
 
 
-def test_a_daemon_without_the_names_of_linux_serves_commands(tmp_path, monkeypatch):
-    monkeypatch.setattr(test_real_daemons, "DEP2P", [sys.executable, OTHER_PLATFORM, "darwin"])
-    with Person(tmp_path, "mac") as mac, Person(tmp_path, "laptop") as laptop:
+def test_a_daemon_without_the_names_of_linux_serves_commands(tmp_path):
+    as_on_macos = [sys.executable, OTHER_PLATFORM, "darwin"]
+    with Person(tmp_path, "mac", as_on_macos) as mac, Person(tmp_path, "laptop", as_on_macos) as laptop:
         (mac.directory / "config.toml").write_text(f'[control]\ntls = "127.0.0.1:{free_port()}"\n')
         mac.start()
         mac.run("realm", "new", "team")
