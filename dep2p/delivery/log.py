@@ -114,6 +114,8 @@ class MessageLog:
         """Woken when space is short for a reader that must not lose its message."""
         self.lanes: dict[str, PeerSender] = {}
         """By `lane_key`."""
+        self.older_publishes: dict[PeerId, trio.Event] = {}
+        """Set when the publishes that 0.4.0 stored for a member have ended."""
         self.lost: LostList = LostList(context)
         self.unconfirmed: UnconfirmedLosses = UnconfirmedLosses(self)
         self.watchers: dict[Statuses, None] = {}
@@ -214,6 +216,11 @@ class MessageLog:
     def is_caught_up(self, peer: PeerId) -> bool:
         """Whether no published message waits for a member."""
         return not any(each.backlog for each in self.lanes_of(peer) if each.lane not in _NOT_PUBLISHED)
+
+    async def until_turn(self, lane: PeerSender) -> None:
+        """Wait while a lane's messages would overtake `older_publishes`."""
+        if lane.lane != MAIN_LANE and lane.peer in self.older_publishes:
+            await self.older_publishes[lane.peer].wait()
 
     def prefixes_in(self, lane: PeerSender) -> tuple[str, ...]:
         """Return the prefixes of the topics that a lane has taken on."""

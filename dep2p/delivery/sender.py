@@ -106,6 +106,7 @@ class LaneOwner(Protocol):
     parcels: Callable[[], HeldParcels]
 
     async def before_link(self, connection: Connection) -> None: ...
+    async def until_turn(self, lane: "PeerSender") -> None: ...
     def outlasts_member(self, lane: "PeerSender") -> bool: ...
     def fail_all(self, lane: "PeerSender", reason: str) -> None: ...
     def created(self, receipt: Receipt) -> None: ...
@@ -274,9 +275,9 @@ class PeerSender:
         self.go_on()
         return dropped
 
-    async def flush(self) -> None:
-        """Wait until the messages so far have ended, or the node stops."""
-        core, end = self.core, self.core.next_number
+    async def flush(self, end: int | None = None) -> None:
+        """Wait until the messages so far, or those below a number, have ended, or the node stops."""
+        core, end = self.core, end or self.core.next_number
         while self._context.nursery is not None:
             first = next(iter(core.unsettled.values()), None)
             if (core.paged_from if first is None else first.number) >= end:
@@ -590,6 +591,7 @@ class PeerSender:
                 self._owner.parcels().on_failure(self.peer)
             raise ProtocolError(f"{self.peer} runs a release before 0.5.0: its messages wait until it is upgraded")
         await self._owner.before_link(connection)
+        await self._owner.until_turn(self)
         stream = await connection.open_stream(context.protocol, timeout_s=limits.stream_open_timeout_s)
         self._frames = FrameWriter(context, connection)
         link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))

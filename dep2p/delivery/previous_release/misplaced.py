@@ -1,10 +1,13 @@
 """Moves the publishes that release 0.5.0 stored among a member's reliable sends to their own lanes.
 
-There a send that waits for its handler cannot block them, and new publishes follow them.
+There a send that waits for its handler cannot block them, and new publishes follow them. Those of 0.4.0 and
+earlier are no records, and cannot move, so the member's other lanes wait for them.
 """
 
 from functools import partial
 from typing import Final
+
+import trio
 
 from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.log import MessageLog
@@ -22,6 +25,9 @@ def move_misplaced(log: MessageLog, backfill: Backfill) -> None:
     """Begin at the first start of this release, and go on after a restart. Call it before any lane has a link."""
     context = log.context
     for lane in [each for each in log.lanes.values() if each.lane == MAIN_LANE]:
+        if any(each.topic and each.head for each in lane.core.unsettled.values()):
+            log.older_publishes[lane.peer] = trio.Event()
+            context.start(partial(_await_older, log, lane))
         if _DONE_NOTE not in context.notes and lane.backlog and lane.last_topic_number:
             context.note(_MOVING_NOTE + lane.key, b"%d" % lane.core.next_number)
             for number in (CLIENT_LANE, TOPIC_LANES[0]):
@@ -30,6 +36,11 @@ def move_misplaced(log: MessageLog, backfill: Backfill) -> None:
             lane.is_paused = True
             context.start(partial(_remove_moved, log, lane))
     context.note(_DONE_NOTE, b"")
+
+
+async def _await_older(log: MessageLog, lane: PeerSender) -> None:
+    await lane.flush(lane.last_topic_number + 1)
+    log.older_publishes.pop(lane.peer).set()
 
 
 async def _remove_moved(log: MessageLog, lane: PeerSender) -> None:
