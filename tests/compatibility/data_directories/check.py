@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.compatibility.data_directories.daemons import ENVIRONMENT, STRANGER, b64, facts, meet, unpack, until
@@ -65,13 +64,6 @@ def check(archive, root, ann, bob):  # noqa: C901 - one inner function for each 
 
     def channel(wanted):
         name, place, label = wanted["queue"], wanted["place"], f"{wanted['queue']}/{wanted['name']}"
-        if "later" in wanted and time.time() > wanted["later"]["due_s"]:
-            due = wanted["later"]["message"]
-            wanted |= {
-                "messages": [due, *wanted["messages"]],
-                "tried": [due["id"], *wanted["tried"]],
-                "deferred": wanted["deferred"] - 1,
-            }
 
         def state():
             return next(
@@ -173,7 +165,7 @@ def check(archive, root, ann, bob):  # noqa: C901 - one inner function for each 
             same(f"durable name {name}", ann.subscribe(len(bodies), "sensors.>", "--durable", name), bodies)
         same("last values", sorted(ann.subscribe(len(wanted["last"]), "state.>", "--last")), wanted["last"])
 
-    ann.start(), bob.start()
+    ann.start_soon_after(archive), bob.start_soon_after(archive)
     ann.ready(), bob.ready()
     with ThreadPoolExecutor(2) as beside:
         part("identity", identity)

@@ -6,12 +6,15 @@ import http.client
 import json
 import os
 import socket
+import struct
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
 from pathlib import Path
+
+from bench.history import shifted
 
 DEP2P = str(Path(sys.executable).with_name("dep2p"))
 ENVIRONMENT = {k: v for k, v in os.environ.items() if not k.startswith(("DEP2P_", "XDG_"))}
@@ -30,11 +33,21 @@ class Refused(Exception):
 class Daemon:
     def __init__(self, root, name):
         self.root, self.name, self.process = root, name, None
+        self._program = [DEP2P]
+
+    def start_soon_after(self, archive):
+        """Start with a clock of two hours after the archive was made. Otherwise its keys and messages would age."""
+        with tarfile.open(archive) as tar:
+            made_s = max(each.mtime for each in tar)
+        clock = self.root / f"{self.name}.clock"
+        clock.write_bytes(struct.pack("d", made_s + 7_200 - time.time()))
+        self._program = [sys.executable, "-P", shifted.__file__, clock, "dep2p.cli.main"]
+        return self.start()
 
     def start(self, *flags):
         flags += ("--set", "node.port_mapping=off")
         with open(self.root / f"{self.name}.log", "ab") as log:
-            command = [DEP2P, "--data-dir", self.name, "daemon", "--listen", LOOPBACK, *flags]
+            command = [*self._program, "--data-dir", self.name, "daemon", "--listen", LOOPBACK, *flags]
             environment = ENVIRONMENT | {"HOME": str(self.root)}
             self.process = subprocess.Popen(command, cwd=self.root, env=environment, stdout=log, stderr=log)
         return self
@@ -80,7 +93,7 @@ class Daemon:
     def command(self, *words):
         environment = ENVIRONMENT | {"HOME": str(self.root)}
         done = subprocess.run(
-            [DEP2P, "--data-dir", self.name, *words],
+            [*self._program, "--data-dir", self.name, *words],
             cwd=self.root,
             env=environment,
             capture_output=True,

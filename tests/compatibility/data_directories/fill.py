@@ -84,7 +84,6 @@ def fill_queues(ann, bob, expected):
     put("mail", "", b"in nine years", YEARS_9, headers=HEADERS)
     ann.call("POST", "/v1/queues/mail/pause", {"channel": "audit"})
     dead = [mail[n] | {"reason": f"no such user {n}"} for n in (1, 3)]
-    later = {"message": mail[4], "due_s": time.time() + REQUEUE_S}
     channel(
         "mail",
         "",
@@ -94,7 +93,6 @@ def fill_queues(ann, bob, expected):
         deferred=2,
         dead=dead,
         tried=[mail[5]["id"], mail[7]["id"]],
-        later=later,
     )
     channel("mail", "", "audit", "", mail, deferred=1, is_paused=True)
     channel("mail", "", "reds", reds, [m for m in mail if "red" in m["tags"]])

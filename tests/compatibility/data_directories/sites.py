@@ -93,7 +93,7 @@ def make(archive, root, ann, bob):
 def check(archive, root, ann, bob):
     """A new message ends each list, so a missing or repeated one shows."""
     unpack(archive, root)
-    ann.start(), bob.start()
+    ann.start_soon_after(archive), bob.start_soon_after(archive)
     meet(ann.ready(), bob.ready())
     with Device(ann) as device:
         device.subscribe("state/#")
@@ -104,5 +104,6 @@ def check(archive, root, ann, bob):
     for node, name, bodies in waiting:
         with Device(node, name) as device:
             assert device.take(len(bodies) + 1) == [*bodies, b"new"], name
-    assert bob.subscribe(len(READINGS), "sensors.>", "--durable", "archive") == [*READINGS[1:], "new"]
+    readings = bob.subscribe(len(READINGS), "sensors.>", "--durable", "archive")
+    assert readings == [*READINGS[1:], "new"], readings
     assert not list(root.glob("*/losses.json"))

@@ -178,8 +178,10 @@ def test_values_are_retained_read_and_removed(office):
 
 
 def test_a_node_is_watched(office: Office) -> None:
+    office.do("realm new team")
     page = HowtoReader("dashboard", office.cli)
     assert page.run("check", codes=(0, 1)).out.startswith("DEP2P ")
+    assert page.run("check --realm", codes=(0, 1)).out.startswith("DEP2P ")
     page.finish()
     HowtoReader("prometheus", office.cli).finish()
     HowtoReader("nsq-clients", office.cli).finish()
