@@ -207,6 +207,7 @@ def test_the_client_program_is_killed_and_goes_on_by_its_token(world: World) -> 
     assert not token.exists()
 
 
+@pytest.mark.long
 def test_the_clients_daemon_is_killed_and_the_session_goes_on_after_its_restart(world: World) -> None:
     token = world.root / "daemon"
     serving = Serving(world.ann, "daemon")

@@ -66,6 +66,7 @@ def _batch(seq: int) -> StoreBatch:
 
 
 @pytest.mark.parametrize("is_written", [True, False])
+@pytest.mark.long_except("postgres-True", "mariadb-False", "redis-True", "redis-False")
 def test_a_lost_answer_is_found_out_and_the_batch_written_once(proxy: CuttingProxy, is_written: bool) -> None:
     store = _store(proxy.url)
     store.open()

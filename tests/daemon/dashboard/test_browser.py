@@ -159,6 +159,7 @@ def test_a_page_is_accessible_in_light_in_dark_and_on_a_phone(page: Page, addres
     assert not findings_in_each_look(page, address.partition("?")[0])
 
 
+@pytest.mark.long
 def test_the_topics_of_a_thousand_devices_form_a_tree(scene: Scene, page: Page) -> None:
     show(page, "live-topics", "celsius")
     with page.expect_response(re.compile("pattern=fleet")):
@@ -250,6 +251,7 @@ def test_markup_of_a_member_stays_text(scene: Scene, page: Page) -> None:
         page.evaluate("text => { document.body.innerHTML = text }", MARKUP)
 
 
+@pytest.mark.long
 def test_a_dead_letter_is_replayed_and_deleting_the_others_asks_for_the_name(scene: Scene, page: Page) -> None:
     show(page, "dead-letters", "mail")
     page.get_by_role("link", name="mail").click()
@@ -289,6 +291,7 @@ def test_a_queue_is_made_paused_emptied_and_deleted(scene: Scene, page: Page) ->
     assert scene.ann.get("/v1/queues?realm=team")["queues"] == []
 
 
+@pytest.mark.long
 def test_the_keyboard_filters_and_sorts_and_the_address_keeps_both(page: Page) -> None:
     show(page, "settings", "1–50 of")
     click(page, "Next")
@@ -306,6 +309,7 @@ def test_the_keyboard_filters_and_sorts_and_the_address_keeps_both(page: Page) -
     expect(names).to_have_text(["dashboard.login_ttl_s", "dashboard.listen"])
 
 
+@pytest.mark.long
 def test_netcheck_shows_the_path_to_each_member(page: Page) -> None:
     show(page, "netcheck", "Listens at")
     click_until(page, "Run the check", page.get_by_role("row", name=re.compile(r"^carol .* relayed by bob")))
@@ -347,6 +351,7 @@ def test_another_site_of_the_same_browser_gets_nothing(scene: Scene, page: Page)
         assert rebound is not None and rebound.status == 403
 
 
+@pytest.mark.long
 def test_a_member_comes_back_and_dies_before_the_viewers_eyes(scene: Scene, page: Page) -> None:
     show(page, "members", "dave")
     state = page.get_by_role("row").filter(has=page.get_by_text("dave", exact=True)).locator(".state").first
@@ -359,6 +364,7 @@ def test_a_member_comes_back_and_dies_before_the_viewers_eyes(scene: Scene, page
     expect(state).to_have_text("down")
 
 
+@pytest.mark.long
 def test_an_admin_invites_rotates_sets_a_role_and_removes_a_member(scene: Scene, page: Page) -> None:
     dialog, main = page.get_by_role("dialog"), page.get_by_role("main")
     show(page, "realms", "governed")
@@ -388,6 +394,7 @@ def test_an_admin_invites_rotates_sets_a_role_and_removes_a_member(scene: Scene,
     assert scene.state_of("eve") != "up" and not findings_in_each_look(page, "removals")
 
 
+@pytest.mark.long
 def test_the_page_says_that_its_daemon_is_dead_and_goes_on_after_the_restart(scene: Scene, page: Page) -> None:
     show(page, "queues", "1,284")
     scene.ann.end(signal.SIGKILL)
