@@ -111,7 +111,7 @@ async def queue(queues, name, options=None):
 # Topics
 
 
-@limit("howto/pubsub.md", "may join N topics by name")
+@limit("howto/pubsub.md", "may join N topics by name", long=True)
 async def topics(pair, most):
     names = [f"room-{number}-".ljust(300, "x") for number in range(most)]
     await hears_all(pair, names, names)

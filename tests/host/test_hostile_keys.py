@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -116,6 +117,7 @@ async def test_the_dht_client_parses_no_key_of_an_answer(open_host: Any, caplog:
 @pytest.mark.real
 async def test_identify_and_its_pushes_parse_no_key(open_host: Any, eventually: Any) -> None:
     async with open_host() as host, open_host(listen=[]) as stranger:
+        stranger._identify.push = AsyncMock()  # or its own, valid record follows
 
         def message() -> bytes:
             body = Identify(
