@@ -9,6 +9,8 @@ from dep2p.errors import ProtocolError
 from dep2p.protocols.capture.reconcile import Ranges, RangeSummary
 from dep2p.protocols.capture.wire import Number
 
+SCOPE_BYTES_MAX: Final = 65_536
+
 ValueRow = tuple[Number, bytes, bytes]
 """A value's age in milliseconds, its envelope, and its data."""
 _Topic = Annotated[str, Meta(min_length=1, max_length=1_024)]
@@ -75,7 +77,7 @@ class ReadValues(Struct, frozen=True, tag_field="op", tag="read"):
 
 
 class ValuesPage(Struct, frozen=True):
-    """The reply to `ReadValues`."""
+    """The reply to `ReadValues` and `FetchValues`."""
 
     rows: list[ValueRow]
     after: Number
@@ -90,12 +92,20 @@ class CompareValues(Struct, frozen=True, tag_field="op", tag="compare"):
     """Whether a comparison begins with this request."""
     is_mutual: bool = False
     """Whether the keeper is to ask the caller in turn."""
+    scope: Annotated[list[_Topic], Meta(max_length=1_024)] | None = None
+    """From a leaf, in the first request: the names and patterns whose values it keeps."""
+
+    def __post_init__(self) -> None:
+        if sum(map(len, self.scope or ())) > SCOPE_BYTES_MAX:
+            raise ValueError(f"a scope may have at most {SCOPE_BYTES_MAX} bytes")
 
 
-class ValuesCompared(Struct, frozen=True):
+class ValuesCompared(Struct, frozen=True, omit_defaults=True):
     """The reply to `CompareValues`, and without ranges to `WantValues`."""
 
     ranges: list[RangeSummary] = []
+    now_us: Number | None = None
+    """The keeper's time, if it has taken a scope. One of release 0.5.0 takes none."""
 
 
 class WantValues(Struct, frozen=True, tag_field="op", tag="want"):
@@ -104,7 +114,17 @@ class WantValues(Struct, frozen=True, tag_field="op", tag="want"):
     keys: Annotated[list[bytes], Meta(max_length=4_096)]
 
 
-KeeperRequest = PrepareValue | PutValues | DescribeValues | ReadValues | CompareValues | WantValues | ValuesChanged
+class FetchValues(Struct, frozen=True, tag_field="op", tag="fetch"):
+    """Return the values with these keys. The page's ``after`` is the number of keys that it covers."""
+
+    keys: Annotated[list[bytes], Meta(max_length=4_096)]
+    skips_logged: bool = False
+    """Whether to leave out those that their authors' logs should bring to the caller."""
+
+
+KeeperRequest = (
+    PrepareValue | PutValues | DescribeValues | ReadValues | CompareValues | WantValues | FetchValues | ValuesChanged
+)
 _REQUESTS: Final = msgspec.msgpack.Decoder(KeeperRequest)
 
 

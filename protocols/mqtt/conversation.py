@@ -1,6 +1,7 @@
 """The protocol of one connection, from CONNECT to its end."""
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
 from typing import Final
 
 from msgspec import Struct
@@ -18,7 +19,7 @@ from dep2p.protocols.mqtt.reasons import FIRST_FAILURE, MqttError, ReasonCode, v
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import IN_FLIGHT_MAX, MqttSession, digest_of, message_bytes
 from dep2p.protocols.mqtt.site import MqttSite
-from dep2p.protocols.mqtt.topics import SHARE_PREFIX
+from dep2p.protocols.mqtt.topics import NAME_BYTES_MAX, SHARE_PREFIX, parse_filter
 from dep2p.protocols.rights.right_set import RightKind, RightSet, denial_text
 from dep2p.types import PeerId
 
@@ -52,6 +53,12 @@ class Publications(Struct):
     """The acknowledgements that follow, each with the index of its message or -1."""
     index_by_id: dict[int, int] = {}
     """The index of each QoS 2 message, by packet id. A repetition in the same read shares its outcome."""
+
+
+class WantedValues(Struct, frozen=True):
+    """The names and patterns whose retained values a leaf's shell should fetch, before a client subscribes to them."""
+
+    names: list[str]
 
 
 def _repeat(
@@ -119,11 +126,11 @@ class MqttConversation:
         self.refusal: MqttError | None = None
         """The last refusal that left the connection open, for the log."""
 
-    def receive(self, data: bytes, now: float) -> Iterator[Publications]:
-        """Process one read. Publish each yielded item before asking for the next: that acknowledges it."""
+    def receive(self, data: bytes, now: float) -> Iterator[Publications | WantedValues]:
+        """Process one read. Act on each yielded item before asking for the next: that acknowledges it."""
         pending, outlet = Publications(), self.outlet
         try:
-            for packet in self.decoder.feed(data):
+            for packet in self._packets(data):
                 session = self.session
                 if outlet.is_closed:
                     break
@@ -139,12 +146,42 @@ class MqttConversation:
                 else:
                     yield from self._settle(pending)
                     pending = Publications()
-                    self._control(session, packet, now)
+                    if isinstance(packet, WantedValues):
+                        yield packet
+                    else:
+                        self._control(session, packet, now)
             self.resume(now)
             yield from self._settle(pending)
         except MqttError as error:
             yield from self._settle(pending)
             self.close(error, now)
+
+    def _packets(self, data: bytes) -> Iterator[packets.ClientPacket | WantedValues]:
+        realm, decoded = self._dispatch.realm, self.decoder.feed(data)
+        return self._with_wanted_values(decoded) if realm.is_leaf(realm.own) else decoded
+
+    def _with_wanted_values(
+        self, decoded: Iterator[packets.ClientPacket]
+    ) -> Iterator[packets.ClientPacket | WantedValues]:
+        """Consecutive SUBSCRIBE packets share one fetch, since some clients send hundreds."""
+        for is_subscribe, run in groupby(decoded, key=lambda each: isinstance(each, packets.SubscribePacket)):
+            if is_subscribe:
+                subscribes = [each for each in run if isinstance(each, packets.SubscribePacket)]
+                texts = [text for each in subscribes for text, _options in each.filters]
+                yield WantedValues([name for text in texts for name in self._readable_names(text)])
+                yield from subscribes
+            else:
+                yield from run
+
+    def _readable_names(self, text: str) -> list[str]:
+        try:
+            parsed = parse_filter(self._prefix.filter(text))
+        except MqttError:  # SUBACK says so
+            return []
+        if parsed.is_shared or self.session is None or self.session.record.is_site_only:
+            return []
+        parts = (each for name in parsed.names for each in self.session.rights.within(RightKind.SUBSCRIBE, name))
+        return [each for each in parts if len(each.encode()) <= NAME_BYTES_MAX]
 
     def resume(self, now: float) -> None:
         """Send more of the backlog, after acknowledgements or a write."""

@@ -16,7 +16,7 @@ from dep2p.daemon.mqtt.transport import ClientBytes, acknowledge_segments
 from dep2p.daemon.shared_pool import SharedPool
 from dep2p.daemon.tokens import SECRET_PREFIX, IssuedToken, TokenTable
 from dep2p.protocols.mqtt.broker import ClientAccess
-from dep2p.protocols.mqtt.conversation import MqttConversation
+from dep2p.protocols.mqtt.conversation import MqttConversation, WantedValues
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import ConnectPacket
@@ -222,13 +222,16 @@ class MqttConnection:
         conversation, site = self._conversation, self._site
         site.broker.space.counts["bytes_received"] += len(data)
         self._window_bytes = 0
-        for publications in conversation.receive(data, site.clock()):
+        for work in conversation.receive(data, site.clock()):
+            if isinstance(work, WantedValues):
+                await site.fetch_values(work.names)
+                continue
             assert conversation.session is not None
-            if publications.acks and site.store.commit.is_under_load:
+            if work.acks and site.store.commit.is_under_load:
                 acknowledge_segments(self._stream)
             author = conversation.session.record.origin or conversation.session.client_id
-            await site.publisher.publish(publications, author)
-            if publications.logged >= _BUSY_MESSAGES and self._is_byte_stream:
+            await site.publisher.publish(work, author)
+            if work.logged >= _BUSY_MESSAGES and self._is_byte_stream:
                 self._window_bytes = min(len(data), READ_BYTES)
         if conversation.refusal is not None:
             self._parts.on_refusal(self.name, conversation.refusal)

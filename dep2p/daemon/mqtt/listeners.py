@@ -18,19 +18,29 @@ def confined_names(config: MqttConfig) -> list[str]:
 
     The other broker is the one route of those topics to and from other sites. Raises ConfigError.
     """
-    names, texts = list[str](), list(config.local_topics)
+    texts = list(config.local_topics)
     for bridge in [each for each in config.bridges if each.scope == "site"]:
         texts += [each.local_prefix + each.filter for each in bridge.topics if each.direction != "out"]
         if bridge.state_topic and not bridge.state_topic.startswith("$SYS/"):
             texts.append(bridge.state_topic)
+    return _native_names(texts, config.prefix, "local_topics")
+
+
+def retained_names(config: MqttConfig) -> list[str]:
+    """Return the native names and patterns of retained_topics. Raises ConfigError."""
+    return _native_names(list(config.retained_topics), config.prefix, "retained_topics")
+
+
+def _native_names(texts: list[str], prefix: str, setting: str) -> list[str]:
+    names: list[str] = []
     for text in texts:
         try:
             parsed = parse_filter(text)
         except MqttError as error:
-            raise ConfigError(f'[mqtt] local_topics: {text!r}: {error}. Write it like "camera/#".') from None
+            raise ConfigError(f'[mqtt] {setting}: {text!r}: {error}. Write it like "camera/#".') from None
         if parsed.is_shared:
-            raise ConfigError(f"[mqtt] local_topics: {text!r} is a shared subscription. Give only its filter.")
-        names += map(SitePrefix(config.prefix).name, parsed.names)
+            raise ConfigError(f"[mqtt] {setting}: {text!r} is a shared subscription. Give only its filter.")
+        names += map(SitePrefix(prefix).name, parsed.names)
     return names
 
 
@@ -76,6 +86,7 @@ def mqtt_certificates(config: MqttConfig, data_dir: Path) -> dict[str, ListenerC
         if each.tls_cert_file != "auto" and not each.tls:
             raise ConfigError(f"[mqtt] listeners.{each.name}: it has a certificate, but no TLS. Set tls = true.")
     confined_names(config)
+    retained_names(config)
     if config.failover_sites and not config.failover:
         raise ConfigError("[mqtt] failover_sites contradicts failover = false. Remove one of them.")
     listeners, found = listeners_of(config), dict[str, ListenerCertificate]()

@@ -248,8 +248,18 @@ class RealmPublisher:
         sites = [each for each in self._dispatch.table.route(message.topic).sites if self._is_reachable(each.peer)]
         if not sites or not all(self._dispatch.realm.has_lanes(each.peer) for each in sites):
             return False
-        is_short = all(all(map(lt, self.backlog_of(each.peer), _VALUES_BACKLOG_MAX)) for each in sites)
+        is_short = all(self._has_short_backlog(each.peer) for each in sites)
         return is_short and self._topics.touch.knows(name)  # the client must not wait for a hub
+
+    def _has_short_backlog(self, peer: PeerId) -> bool:
+        return all(map(lt, self.backlog_of(peer), _VALUES_BACKLOG_MAX))
+
+    def _keeping_hubs(self, message: MqttMessage) -> list[PeerId]:
+        """Return this leaf's hub, if it can take a value that its clients do not read from the upload for others."""
+        hub, route = self._sites.get(self._federation.directory.hub), self._dispatch.table.route(message.topic)
+        if hub is None or hub in route.sites or self._dispatch.realm.seals(route.name):
+            return []
+        return [hub.peer] if self._is_reachable(hub.peer) and self._has_short_backlog(hub.peer) else []
 
     def _note_gossip(self, client: str, messages: list[MqttMessage]) -> None:
         seqnos: dict[PeerId, int] = {}
@@ -272,6 +282,7 @@ class RealmPublisher:
             sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
             if not (message.qos or message.will_id):  # it waits for no site that is away
                 sites = [peer for peer in sites if peer in audience.readers]
+            sites += [hub for hub in self._keeping_hubs(message) if hub in audience.readers]
             tags = site_tags(self._own, sites, is_open=audience.is_provisional)
         served = self._federation.holders_of(message) if updated is None else updated
         headers = native_headers(message, client, self._clock(), tags, served)
@@ -338,6 +349,8 @@ class RealmPublisher:
             return lacks_lanes or peer in declining or not realm.allows(peer, RightKind.SUBSCRIBE, name)
 
         sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
+        if sites and message.retain:
+            sites += self._keeping_hubs(message)
         audience = self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)
         return replace(audience, present=[peer for peer in audience.present if peer not in declining])
 

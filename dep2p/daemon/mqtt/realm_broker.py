@@ -17,12 +17,13 @@ from dep2p.daemon.mqtt.headers import comes_by_link, mqtt_message
 from dep2p.daemon.mqtt.interest_wait import InterestWait
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.links import SiteLinks
-from dep2p.daemon.mqtt.listeners import confined_names
+from dep2p.daemon.mqtt.listeners import confined_names, retained_names
 from dep2p.daemon.mqtt.moved_clients import MovedClients
 from dep2p.daemon.mqtt.publisher import RealmPublisher
 from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
+from dep2p.daemon.mqtt.value_scope import ValueScope
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.node.joined_realm import Joined
@@ -97,6 +98,7 @@ class RealmBroker:
             joined.pubsub.router_trace, self.broker.dispatch.table, space, self._feed.subscriptions
         )
         self._values = SiteValues(joined.services.retained, self.broker, self.clock)
+        self._scope = ValueScope(joined.services.retained, retained_names(config), self._subscribed_in_realm)
         self._false_wills = FalseWills(joined.services.retained, self.broker, self.publisher)
         joined.services.retained.on_replacing = self._false_wills.note
         self._dropped = DroppedMessages(self.broker.space, store.location, on_loss)
@@ -139,7 +141,8 @@ class RealmBroker:
             await self.store.commit.abandon()
             raise
         self._values.start()
-        self._joined.services.retained.keep()
+        self._joined.services.retained.keep(())
+        self._review_scope()
         self._joined.services.retained.on_value = self._on_value
         self._review_cover()
         sessions = self.broker.sessions.values()
@@ -197,6 +200,7 @@ class RealmBroker:
                 self._feed.review_others()
                 self._links.review(self._config.site_timeout_s)
                 await self._dropped.record()
+            self._review_scope()
             self._moved.restore_statuses(self.clock())
             self.broker.drop_expired(self.clock())
             self.broker.dispatch.local_values.expire(self.clock())
@@ -208,6 +212,22 @@ class RealmBroker:
     def _is_confined(self, name: str) -> bool:
         """Whether mqtt.local_topics has a name, or all names of a pattern."""
         return any(includes(each, name) for each in self._local)
+
+    def _in_realm(self, names: Iterable[str]) -> list[str]:
+        return [each for each in names if not (is_local(each) or self._is_confined(each))]
+
+    def _subscribed_in_realm(self) -> list[str]:
+        return self._in_realm(self.broker.dispatch.table.local_names())
+
+    def _review_scope(self) -> None:
+        if self.is_leaf(self.own):
+            self._scope.review()
+
+    async def fetch_values(self, names: Sequence[str]) -> None:
+        """Have this leaf get the retained values that new subscriptions start with."""
+        if wanted := self._in_realm(names):
+            self._scope.add(wanted)
+            await self._joined.services.retained.until_current(wanted)
 
     def _on_cover(self) -> None:
         self._topics.receiver.expect_broker(self._feed.names())
@@ -229,7 +249,7 @@ class RealmBroker:
 
     def _review_cover(self) -> None:
         try:
-            self._feed.cover([each for each in self.broker.dispatch.table.local_names() if not self._is_confined(each)])
+            self._feed.cover(self._subscribed_in_realm())
             self.broker.needs_new_cover = False
         except MqttError:
             self.broker.space.counts["subscriptions_refused"] += 1

@@ -2,11 +2,13 @@
 
 Each keeper chooses the best two others as its partners. It compares copies with a partner whenever they connect. From
 then on both send each other every change. What waits for a partner is a set of topics, so it cannot outgrow the table.
+
+A leaf gets only its `LeafShare`, and what it must know to write: who has replaced its value, and future stamps.
 """
 
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -14,14 +16,27 @@ from typing import Final
 import trio
 
 from dep2p.base.concurrency.contained import run_contained
-from dep2p.errors import Dep2pError, HandlerError
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.base.topic_patterns import includes
+from dep2p.errors import Dep2pError, HandlerError, ProtocolError
 from dep2p.errors.outside_text import one_line
+from dep2p.gossipsub.headers import OwnHeader
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import Reconciliation, answer
-from dep2p.protocols.capture.retained_wire import CompareValues, PutValues, ValuesCompared, ValuesPut, WantValues
+from dep2p.protocols.capture.retained_wire import (
+    CompareValues,
+    FetchValues,
+    PutValues,
+    ValuesCompared,
+    ValuesPage,
+    ValuesPut,
+    WantValues,
+)
 from dep2p.protocols.rights.right_set import RightKind
-from dep2p.pubsub.capture.envelope import sender_of
+from dep2p.pubsub.capture.envelope import describe, headers_in, sender_of
+from dep2p.pubsub.retained.checks import stamp_max
 from dep2p.pubsub.retained.keepers import RETAINED, Keepers, ValueNews
+from dep2p.pubsub.retained.leaf_share import LeafShare
 from dep2p.pubsub.retained.site_tags import takes_value_from_record
 from dep2p.pubsub.retained.table import KEY_BYTES, KeptValue
 from dep2p.pubsub.retained.value_copy import PAGE_ITEMS, ValueCopy
@@ -37,6 +52,11 @@ _REVIEW_S: Final = 0.5
 _BATCHING_S: Final = 0.02
 _FILLING_S: Final = 2.0
 """Readers stop waiting for a copy that has just started when it makes no progress for this long."""
+_RECORDS_S: Final = 10.0
+"""A leaf gives the logs this long to bring its missing values, so that it seldom pays for one twice."""
+_SCOPE_WAIT_S: Final = 5.0
+_SKEW_US: Final = 1_000_000
+"""A stamp that is further ahead of the keeper's clock could beat the next write of a leaf that has not seen it."""
 
 
 class _Partner:
@@ -49,6 +69,15 @@ class _Partner:
         """Whether it has asked for a comparison."""
         self.keys: KeySet | None = None
         """The keys against which its questions are answered."""
+        self.share: LeafShare | None = None
+        """Set if either of the two is a leaf, and the other has taken its scope."""
+        self.scope: tuple[str, ...] | None = None
+        """If this node is a leaf: its scope in their last complete comparison."""
+        self.takes_scope = True
+        self.has_skipped = False
+        """Whether the last comparison has left values to the logs. The next one leaves none."""
+        self.is_slow = False
+        """Whether a subscriber has waited in vain for the comparison that is due."""
         self.woken = trio.Event()
         self.is_sending = False
         self.failures = 0
@@ -57,6 +86,10 @@ class _Partner:
         for value in values:
             self.unsent[value.topic] = None
         self.woken.set()
+
+
+def _is_leaf(peer: PeerId, partner: _Partner) -> bool:
+    return partner.share is not None and partner.share.leaf == peer
 
 
 class ValueExchange:
@@ -79,6 +112,8 @@ class ValueExchange:
         self._awaited: set[bytes] = set()
         """While the copy fills: the partners that it has been compared with, and the keys that have yet to come."""
         self._filling_until_s = trio.current_time() + _FILLING_S if keepers.announced() else -math.inf
+        self._progress = WaitQueue()
+        self._has_chosen = False
         copy.on_stored = self._pass_on
 
     def _is_filling(self) -> bool:
@@ -91,6 +126,33 @@ class ValueExchange:
         """Wait until a new or restarted copy has what its partners have, so that no reader takes a part for all."""
         while self._is_filling():  # noqa: ASYNC110  (once in a life)
             await trio.sleep(_BATCHING_S)
+
+    def follow_scope(self) -> None:
+        """Tell this leaf's keepers its new scope."""
+        for partner in self._partners.values():
+            partner.woken.set()
+
+    def _lacks_scope(self, peer: PeerId, partner: _Partner) -> bool:
+        is_told = self._topology.is_leaf and peer in self._chosen and partner.takes_scope
+        return is_told and partner.scope is not self._keepers.scope
+
+    async def until_current(self, names: Collection[str]) -> None:
+        """Wait briefly until this leaf has the values of some names of its scope, unless no keeper answers."""
+        with trio.move_on_after(_SCOPE_WAIT_S):
+            while not self._has_chosen or self._fetching(names):
+                await self._progress.wait()
+        for partner in self._fetching(names):
+            partner.is_slow = True
+
+    def _fetching(self, names: Collection[str]) -> list[_Partner]:
+        return [
+            partner
+            for peer, partner in self._partners.items()
+            if self._lacks_scope(peer, partner)
+            and self._topology.is_reachable(peer)
+            and not (partner.failures or partner.is_slow)
+            and not all(any(includes(each, name) for each in partner.scope or ()) for name in names)
+        ]
 
     @property
     def is_idle(self) -> bool:
@@ -116,8 +178,10 @@ class ValueExchange:
                 self._chosen[peer] = (connection and connection.id, rights.of(peer), rights.of(keepers.own))
                 if self._chosen[peer] != before.get(peer) or peer not in self._partners:
                     partner = self._partner(peer)
-                    partner.compare_at_s = -math.inf
+                    partner.compare_at_s, partner.takes_scope = -math.inf, True
                     partner.woken.set()
+            self._has_chosen = True
+            self._progress.wake_all()
             if await self._copy.drop_revoked():  # a partner may still have the values that those replaced
                 for partner in self._partners.values():
                     partner.must_ask = True
@@ -141,22 +205,31 @@ class ValueExchange:
                 takes_value_from_record(news.headers, peer) or (is_shortcut and peer in self._chosen)
             ):
                 continue
-            if peer != source and self._may_hold(peer, value):
+            is_wanted = not _is_leaf(peer, partner) or self._is_news_for_leaf(peer, partner, value, news)
+            if peer != source and is_wanted and self._may_hold(peer, value):
                 partner.send((value,))
+
+    def _is_news_for_leaf(self, leaf: PeerId, partner: _Partner, value: KeptValue, news: ValueNews) -> bool:
+        if news.headers.own.get(OwnHeader.MQTT_QOS) and takes_value_from_record(news.headers, leaf):
+            return False
+        return news.replaced_author == leaf or self._is_shared(partner, value, self._keepers.now_us())
+
+    def _is_shared(self, partner: _Partner, value: KeptValue, now_us: int) -> bool:
+        return partner.share is None or partner.share.has(value) or value.version[0] > now_us + _SKEW_US
 
     def _may_hold(self, peer: PeerId, value: KeptValue) -> bool:
         return self._rights.allows(peer, RightKind.SUBSCRIBE, value.topic) or sender_of(value.version[2]) == peer
 
-    async def _shared_keys(self, peer: PeerId) -> KeySet:
+    async def _shared_keys(self, peer: PeerId, partner: _Partner) -> KeySet:
         """Return the keys of the values that both this node and a peer may hold."""
         limited = [each for each in (peer, self._keepers.own) if not self._rights.allows(each, RightKind.SUBSCRIBE)]
-        if not limited:
+        if not limited and partner.share is None:
             return self._table.keys
-        keys = KeySet(KEY_BYTES)
+        keys, now_us = KeySet(KEY_BYTES), self._keepers.now_us()
         for at, value in enumerate(self._table.values()):
             if not at % PAGE_ITEMS:
                 await trio.lowlevel.checkpoint()
-            if all(self._may_hold(holder, value) for holder in limited):
+            if self._is_shared(partner, value, now_us) and all(self._may_hold(holder, value) for holder in limited):
                 keys.add(value.key)
         return keys
 
@@ -169,6 +242,7 @@ class ValueExchange:
                     await self._take_turn(peer, partner)
                 except Dep2pError as error:
                     partner.failures += 1
+                    self._progress.wake_all()
                     if peer in self._keepers.announced():
                         self._keepers.counts["repairs_failed"] += 1
                     elif isinstance(error, HandlerError) and peer in self._chosen:
@@ -190,10 +264,14 @@ class ValueExchange:
             was_asked, partner.must_ask = partner.must_ask, False
             try:
                 if was_asked or peer in self._chosen:
-                    await self._compare_with(peer, is_mutual=is_due and peer in self._chosen)
+                    await self._compare_with(peer, partner, is_mutual=is_due and peer in self._chosen)
             except Dep2pError:
                 partner.compare_at_s, partner.must_ask = -math.inf, True
                 raise
+        elif self._lacks_scope(peer, partner):
+            await self._compare_with(peer, partner, is_mutual=False)
+            if partner.unsent:  # a stream of new filters must not hold back this leaf's own values
+                await self._send_page(peer, partner)
         elif partner.unsent:
             await self._send_page(peer, partner)
         else:
@@ -219,31 +297,92 @@ class ValueExchange:
         finally:
             partner.is_sending = False
 
-    async def _compare_with(self, peer: PeerId, *, is_mutual: bool) -> None:
-        reconciliation, is_first = Reconciliation(await self._shared_keys(peer)), True
-        while question := reconciliation.question():
-            request, is_first = CompareValues(question, is_first, is_first and is_mutual), False
-            missing = reconciliation.take((await self._keepers.ask(peer, request, ValuesCompared)).ranges)
+    async def _compare_with(self, peer: PeerId, partner: _Partner, *, is_mutual: bool) -> None:
+        scope = None
+        if self._topology.is_leaf and peer in self._chosen and partner.takes_scope:
+            scope = self._keepers.scope
+            partner.share = LeafShare(self._keepers.own, scope)
+        elif not _is_leaf(peer, partner):
+            partner.share = None
+        reconciliation = Reconciliation(await self._shared_keys(peer, partner))
+        request = CompareValues(reconciliation.question(), True, is_mutual, None if scope is None else list(scope))
+        fetched: list[bytes] = []
+        while request.ranges:
+            reply = await self._keepers.ask(peer, request, ValuesCompared)
+            if request.scope is not None:
+                if reply.now_us is None:  # a keeper of release 0.5.0
+                    partner.takes_scope = False
+                    await self._compare_with(peer, partner, is_mutual=is_mutual)
+                    return
+                self._keepers.note_hub_time(min(reply.now_us, stamp_max()))
+            missing = [key for key in reconciliation.take(reply.ranges) if key not in self._table.keys]
             if self._is_filling():
-                self._awaited.update(key for key in missing if key not in self._table.keys)
-            for at in range(0, len(missing), PAGE_ITEMS):
-                await self._keepers.ask(peer, WantValues(missing[at : at + PAGE_ITEMS]), ValuesCompared)
+                self._awaited.update(missing)
+            if scope is None:
+                await self._want(peer, missing)
+            else:
+                await self._fetch(peer, missing, skips_logged=not partner.has_skipped)
+                fetched += missing
+            request = CompareValues(reconciliation.question())
         if self._is_filling():
             self._compared.add(peer)
+        partner.has_skipped = not partner.has_skipped and any(key not in self._table.keys for key in fetched)
+        if partner.has_skipped:
+            partner.compare_at_s = min(partner.compare_at_s, trio.current_time() + _RECORDS_S)
+        partner.scope, partner.is_slow = scope, False
+        self._progress.wake_all()
+
+    async def _want(self, peer: PeerId, keys: list[bytes]) -> None:
+        for at in range(0, len(keys), PAGE_ITEMS):
+            await self._keepers.ask(peer, WantValues(keys[at : at + PAGE_ITEMS]), ValuesCompared)
+
+    async def _fetch(self, peer: PeerId, keys: list[bytes], *, skips_logged: bool) -> None:
+        """Unlike `_want`, it returns when the values are here."""
+        while keys:
+            page = await self._keepers.ask(peer, FetchValues(keys[:PAGE_ITEMS], skips_logged), ValuesPage)
+            if not page.after:
+                raise ProtocolError("a keeper's page of retained values does not advance")
+            await self._copy.put(peer, PutValues(page.rows, is_repair=True))
+            keys = keys[page.after :]
 
     # Requests
 
     async def compare(self, peer: PeerId, request: CompareValues) -> ValuesCompared:
         """Take a keeper as a partner, and say where its copy differs."""
         partner = self._partner(peer)
+        if request.scope is not None:
+            partner.share = LeafShare(peer, request.scope)
+        elif request.is_first and _is_leaf(peer, partner):
+            partner.share = None
         if request.is_mutual:
             partner.must_ask = True
             partner.woken.set()
         if request.is_first or partner.keys is None:
-            partner.keys = await self._shared_keys(peer)
-        return ValuesCompared(answer(partner.keys, request.ranges))
+            partner.keys = await self._shared_keys(peer, partner)
+        now_us = None if request.scope is None else self._keepers.now_us()
+        return ValuesCompared(answer(partner.keys, request.ranges), now_us)
 
     def want(self, peer: PeerId, request: WantValues) -> ValuesCompared:
         """Queue what a partner lacks."""
         self._partner(peer).send(filter(None, map(self._table.by_key, request.keys)))
         return ValuesCompared()
+
+    def fetch(self, peer: PeerId, request: FetchValues) -> ValuesPage:
+        """Return a page of what a leaf lacks."""
+        values = enumerate(map(self._table.by_key, request.keys))
+        found = {at: value for at, value in values if value is not None and self._may_hold(peer, value)}
+        if request.skips_logged:
+            found = {
+                at: each for at, each in found.items() if not takes_value_from_record(headers_in(each.envelope), peer)
+            }
+        rows = self._copy.page_of(found.values())
+        is_end = len(rows) == len(found)
+        return ValuesPage(rows, len(request.keys) if is_end else list(found)[len(rows)], is_end)
+
+    def send_winners(self, peer: PeerId, request: PutValues) -> None:
+        """Answer a leaf's values that have lost, since the winners may be beyond its scope."""
+        if peer in self._partners and _is_leaf(peer, self._partners[peer]):
+            for topic, author, _seqno in (describe(row[1]) for row in request.rows):
+                winner = self._table.get(topic)
+                if winner is not None and winner.version[2] != author and sender_of(author) == peer:
+                    self._partners[peer].send((winner,))

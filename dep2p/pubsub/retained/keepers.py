@@ -8,6 +8,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.limits import Limits
+from dep2p.base.seams import time
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.headers import MessageHeaders
@@ -44,6 +45,7 @@ class ValueNews(Struct, frozen=True):
     """Whether a local MQTT client has published it, or the log has brought it. Otherwise it came by a request."""
     is_change: bool
     """False for the removal of a value that the copy did not have."""
+    replaced_author: PeerId | None = None
 
 
 class Keepers:
@@ -66,6 +68,9 @@ class Keepers:
         self.includes_own: bool = False
         self.changed: trio.Event = trio.Event()
         """Set, and replaced, when members, connections or rights change."""
+        self.scope: tuple[str, ...] = ()
+        """The names and patterns whose values this node keeps, if it is a leaf."""
+        self._hub_origin_us: int | None = None
         self.has_bootstrap: bool = False
         self.may_stand_alone: bool = False
         """Whether values that this node takes before it has met a member would outlive it."""
@@ -78,6 +83,15 @@ class Keepers:
         """Wake those that wait for `changed`."""
         self.changed.set()
         self.changed = trio.Event()
+
+    def note_hub_time(self, now_us: int) -> None:
+        """Note the clock of this leaf's keeper."""
+        self._hub_origin_us = now_us - int(trio.current_time() * 1e6)
+
+    def now_us(self) -> int:
+        """Return the time for a stamp. A leaf may lack the value to beat, so it is never behind its keeper."""
+        hub_us = 0 if self._hub_origin_us is None else self._hub_origin_us + int(trio.current_time() * 1e6)
+        return max(0, int(time.time() * 1e6), hub_us)
 
     def note_member(self, _connection: object) -> None:
         """Note a verified connection."""

@@ -178,11 +178,21 @@ class RetainedValues:
 
     # For this node
 
-    def keep(self) -> None:
-        """Keep the values that this node may read, even if no member can dial it."""
-        self._must_keep = True
-        self._membership.topology.watch(KEEPERS_QUERY)
-        self._keepers.note_change()
+    def keep(self, scope: Collection[str] = (">",)) -> None:
+        """Keep the values that this node may read, even if no member can dial it. A leaf keeps those of the scope."""
+        self._keepers.scope = tuple(scope)
+        if self._kept is not None:
+            self._kept[1].follow_scope()
+        if not self._must_keep:
+            self._must_keep = True
+            self._membership.topology.watch(KEEPERS_QUERY)
+            self._keepers.note_change()
+
+    async def until_current(self, names: Collection[str]) -> None:
+        """On a leaf, wait briefly for the values of names that are new in its scope."""
+        if self._kept is not None or self._should_join():
+            with suppress(Dep2pError):  # `run` reports it
+                await (self._kept or await self._open())[1].until_current(names)
 
     async def publish(
         self,
@@ -334,7 +344,9 @@ class RetainedValues:
             case wire.PrepareValue():
                 return copy.prepare(request)
             case wire.PutValues():
-                return await copy.put(peer, request)
+                reply = await copy.put(peer, request)
+                exchange.send_winners(peer, request)
+                return reply
             case wire.DescribeValues():
                 await exchange.until_filled()
                 return copy.describe()
@@ -344,3 +356,5 @@ class RetainedValues:
                 return await exchange.compare(peer, request)
             case wire.WantValues():
                 return exchange.want(peer, request)
+            case wire.FetchValues():
+                return exchange.fetch(peer, request)

@@ -13,6 +13,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.retained_wire import ValueRow
 from dep2p.pubsub.capture.last_values import NEVER_MS, LastValues, Version, life_ms, stamp_of
+from dep2p.pubsub.retained.site_tags import lost_site_tag
 
 KEY_BYTES: Final = 16
 _AGE_MAX_MS: Final = 1 << 48
@@ -40,6 +41,8 @@ class KeptValue(Struct, gc=False):
     ends_ms: int
     key: bytes
     """Its name when copies are compared."""
+    lost_site: bytes
+    """For a will that was published in a lost site's place: the tag of that site."""
     is_dead: bool = False
     """Whether it is counted as deleted or expired. It stays, so that an earlier value cannot come back."""
 
@@ -50,7 +53,7 @@ class KeptValue(Struct, gc=False):
         version = (stamp_of(headers), int.from_bytes(message.seqno), message.author)
         key = version[0].to_bytes(8) + hashlib.sha256(message.author + message.seqno + topic.encode()).digest()[:8]
         size, ends_ms = stored_size(topic, data, headers), published_ms + life_ms(data, headers)
-        return cls(topic, version, envelope, data, size, published_ms, ends_ms, key)
+        return cls(topic, version, envelope, data, size, published_ms, ends_ms, key, lost_site_tag(headers))
 
     def row(self, now_ms: int) -> ValueRow:
         """Return it as it is sent. An age, unlike a time, does not depend on the receiver's clock."""

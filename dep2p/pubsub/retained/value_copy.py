@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec import Struct
 
-from dep2p.base.seams import entropy, time
+from dep2p.base.seams import entropy
 from dep2p.errors import AccessDeniedError, ProtocolError, SealedContentError, StoreFullError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage
@@ -107,7 +107,8 @@ class ValueCopy:
         self.table.put(value, now_ms)
         self._watch.authors.setdefault(value.version[2], None)
         is_change = not (value.is_dead and (before is None or before.is_dead))
-        news = ValueNews(value.topic, sender_of(message.author), message.headers, is_live, is_change)
+        replaced = None if before is None else sender_of(before.version[2])
+        news = ValueNews(value.topic, sender_of(message.author), message.headers, is_live, is_change, replaced)
         if self.on_value(news):
             self.owed.add(value.topic)
         else:
@@ -204,7 +205,7 @@ class ValueCopy:
         if refusal := self.table.refusal(request.topic, request.size_bytes, wall_ms()):
             self._keepers.counts["values_refused_full"] += 1
         before = self.table.get(request.topic)
-        return ValuePrepared(0 if before is None else before.version[0], max(0, int(time.time() * 1e6)), refusal)
+        return ValuePrepared(0 if before is None else before.version[0], self._keepers.now_us(), refusal)
 
     async def put(self, peer: PeerId, request: PutValues, *, is_live: bool = False) -> ValuesPut:
         """Commit values. Raises ProtocolError, AccessDeniedError, StoreError."""
