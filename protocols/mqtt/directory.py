@@ -34,8 +34,7 @@ class SiteDirectory:
             interest = site.record.interest
             if not (site.number or interest.hub or interest.names):  # the leaves would take it for one to dial
                 return False
-            has_lanes = bool(interest.hub) or self._realm.has_lanes(peer)
-            entry = ListedSite(site.is_up, has_lanes, interest if site.is_leaf or interest.hub else None)
+            entry = ListedSite(site.is_up, has_lanes=True, interest=interest if site.is_leaf or interest.hub else None)
         if self.listed.get(peer) == entry:
             return False
         if entry is None:

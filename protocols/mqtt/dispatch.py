@@ -49,10 +49,6 @@ class BrokerRealm(Protocol):
         """
         ...
 
-    def has_lanes(self, peer: PeerId) -> bool:
-        """Whether a site is known to read this node's log."""
-        ...
-
     def is_leaf(self, peer: PeerId) -> bool:
         """Whether a member, which may be this node, keeps a connection only to its hub."""
         ...
@@ -95,8 +91,8 @@ class MqttDispatch:
         return self.may_publish(route) and (not message.is_sealed or self.realm.seals(route.name))
 
     def updated_sites(self, route: TopicRoute) -> list[MqttSite]:
-        """Return the sites that get a message in an update, because they cannot get it from the log."""
-        return [each for each in route.sites if each.has_unshared or not self.realm.has_lanes(each.peer)]
+        """Return the sites that get a message in an update, behind those that an earlier release has stored."""
+        return [each for each in route.sites if each.has_unshared]
 
     def publish(
         self, route: TopicRoute, message: MqttMessage, author: MqttSession | None, now: float
@@ -219,10 +215,10 @@ class MqttDispatch:
             if not is_new or (not group.sessions and (informed or not sites)):
                 continue
             peer = self._site_in_turn(group, sites if is_late or not group.sessions else informed, message_id, is_late)
-            copy, can_ask = JobCopy(peer, group.text, job, message_id), self.realm.has_lanes(peer)
-            if peer != self.realm.own and job.qos and can_ask and self.copies.has_room(message_bytes(job)):
+            copy = JobCopy(peer, group.text, job, message_id)
+            if peer != self.realm.own and job.qos and self.copies.has_room(message_bytes(job)):
                 self.copies.keep(copy, now)
-            elif peer == self.realm.own or not gets_it(peer) or (job.qos and (can_ask or is_late)):
+            elif peer == self.realm.own or not gets_it(peer) or job.qos:
                 self._take_or_refuse(copy, origin, now)
 
     def _take_or_refuse(self, copy: JobCopy, origin: JobOrigin | None, now: float) -> None:
@@ -267,7 +263,7 @@ class MqttDispatch:
         """Act on a job that its site will not do: ask the next site that may have it, or else take it."""
         group, waived = self.table.groups.get(copy.share), (*copy.waived, copy.peer)
         for site in group.sites if group is not None and copy.message_id else ():
-            if site.is_up and site.peer not in waived and self.realm.has_lanes(site.peer):
+            if site.is_up and site.peer not in waived:
                 self.copies.keep(JobCopy(site.peer, copy.share, copy.message, copy.message_id, waived=waived), now)
                 return
         self.copies.taken_over[copy.message.job_id] = True

@@ -151,7 +151,7 @@ class Federation:
             site.questions.pop(job_id, None)
             if (copy := copies.answered(site.peer, job_id, next(answers, JobState.WAIVED), now)) is not None:
                 self._dispatch.take_over(copy, now)
-        for seq, entry in update.entries if self._realm.has_lanes(site.peer) else ():
+        for seq, entry in update.entries:
             if entry.message.job_id and seq in site.backlog.entries and copies.has_room(entry.size_bytes):
                 copies.keep(JobCopy(site.peer, entry.share, entry.message, is_taken=True), now)
         site.confirmed(update)
@@ -189,15 +189,15 @@ class Federation:
         if not site.is_leaf or site in route.sites:
             return True
         deputies = (each.peer for each in self.sites.values() if each.is_up and not each.is_leaf and each.run)
-        return not any(self._realm.has_lanes(peer) and self._may_publish_will(peer, route.name) for peer in deputies)
+        return not any(self._may_publish_will(peer, route.name) for peer in deputies)
 
     def _may_publish_will(self, peer: PeerId, name: str) -> bool:
         return all(self._realm.allows(peer, kind, name) for kind in (RightKind.SUBSCRIBE, RightKind.PUBLISH))
 
     def _rank(self, peer: PeerId) -> tuple[bool, PeerId]:
-        """Order the sites for publishing a lost one's wills. Those without lanes know only the order of ids."""
+        """Order the sites for publishing a lost one's wills."""
         is_leaf = self.sites[peer].is_leaf if peer in self.sites else self._realm.is_leaf(peer)
-        return is_leaf or not self._realm.has_lanes(peer), peer
+        return is_leaf, peer
 
     def start_over(self, site: MqttSite) -> None:
         """Send a site everything that it keeps in memory, since it may have missed some."""
@@ -267,7 +267,7 @@ class Federation:
     def holders_of(self, will: MqttMessage) -> list[PeerId]:
         """Return the subscribed sites that deliver a lost site's will by themselves."""
         lost = self.lost_site_of(will.will_id)
-        is_of_leaf = lost is not None and self.sites[lost].is_leaf and self._realm.has_lanes(lost)
+        is_of_leaf = lost is not None and self.sites[lost].is_leaf
         sites = self._table.route(will.topic).sites
         return [each.peer for each in sites if each.peer == lost or not (is_of_leaf and each.record.interest.hub)]
 

@@ -49,6 +49,7 @@ class ListedSite(Struct, frozen=True, array_like=True):
 
     is_up: bool
     has_lanes: bool
+    """Always true. A leaf of release 0.5.0 reads it."""
     interest: SiteInterest | None
     """None unless it is a leaf."""
 

@@ -38,7 +38,7 @@ class _OpenRealm:
     def retained(self, *_):
         return ()
 
-    is_leaf = has_lanes = seals
+    is_leaf = seals
     follow = publish_soon = wake = retained
 
 

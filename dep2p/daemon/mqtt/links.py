@@ -250,7 +250,7 @@ class SiteLinks:
         if self._membership.rights.is_shut_out(peer):
             return True
         site = self._federation.sites.get(peer)
-        if site is not None and site.is_up and self._readers.has_lanes(peer):
+        if site is not None and site.is_up:
             with suppress(Dep2pError):
                 return await self._messaging.request(peer, LINK_NAME, b"", timeout_s=_TIMEOUT_S / 3) == encode_record(0)
         return False

@@ -246,7 +246,7 @@ class RealmPublisher:
     def _may_log_value(self, name: str, message: MqttMessage) -> bool:
         """Whether a retained message of QoS 0 can reach the sites that are up by the log, and be their value too."""
         sites = [each for each in self._dispatch.table.route(message.topic).sites if self._is_reachable(each.peer)]
-        if not sites or not all(self._dispatch.realm.has_lanes(each.peer) for each in sites):
+        if not sites:
             return False
         is_short = all(self._has_short_backlog(each.peer) for each in sites)
         return is_short and self._topics.touch.knows(name)  # the client must not wait for a hub
@@ -344,9 +344,7 @@ class RealmPublisher:
         realm, declining = self._dispatch.realm, self._declining(name, message)
 
         def is_left_out(peer: PeerId) -> bool:
-            """A site without lanes would take the message for a program's, and deliver it a second time."""
-            lacks_lanes = peer in self._sites and not realm.has_lanes(peer)
-            return lacks_lanes or peer in declining or not realm.allows(peer, RightKind.SUBSCRIBE, name)
+            return peer in declining or not realm.allows(peer, RightKind.SUBSCRIBE, name)
 
         sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
         if sites and message.retain:
@@ -356,11 +354,7 @@ class RealmPublisher:
 
     def _reachable_of(self, audience: Audience) -> Audience:
         """Return the readers of a message of QoS 0. A capture takes it as a plain publish."""
-        readers = [
-            peer
-            for peer in audience.readers
-            if (self._is_reachable(peer) or peer in audience.present) and self._dispatch.realm.has_lanes(peer)
-        ]
+        readers = [peer for peer in audience.readers if self._is_reachable(peer) or peer in audience.present]
         return replace(audience, readers=readers, capturing=[], is_provisional=False)
 
     def backlog_of(self, peer: PeerId) -> tuple[int, int]:

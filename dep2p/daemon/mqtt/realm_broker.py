@@ -330,9 +330,6 @@ class RealmBroker:
     def publish_soon(self, name: str, message: MqttMessage, updated: list[PeerId] | None) -> None:
         self.publisher.publish_soon(name, message, updated)
 
-    def has_lanes(self, peer: PeerId) -> bool:
-        return self._topics.inferred.has_lanes(peer)
-
     def is_leaf(self, peer: PeerId) -> bool:
         topology = self._joined.membership.topology
         return topology.is_leaf if peer == self.own else topology.is_leaf_peer(peer)
