@@ -62,6 +62,19 @@ async def test_the_values_of_an_outage_cross_once(autojump_clock):
             assert await reader.payloads(wait_s=60) == images
 
 
+async def test_a_reader_that_is_learnt_late_gets_every_retained_message_in_order(autojump_clock, tmp_path):
+    network = MemoryNetwork(latency_s=0.05)
+    async with hub_and_leaves(1, network, folder=tmp_path) as (hub, leaf):
+        isolate(network, leaf, [hub, leaf])
+        await trio.sleep(100)
+        reader, device = await hub.subscriber("meter"), await leaf.connect()
+        for each in (b"1", b"2", b"3"):
+            await device.publish("meter", each, 1, retain=True)
+            await trio.sleep(10)
+        network.heal()
+        assert await reader.payloads(wait_s=120) == [b"1", b"2", b"3"]
+
+
 async def test_without_its_uplink_a_leaf_serves_the_configured_and_the_recent_filters(autojump_clock):
     network = MemoryNetwork()
     async with hub_and_leaves(1, network, retained_topics=("configured/#",)) as (hub, leaf):
