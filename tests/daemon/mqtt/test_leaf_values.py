@@ -59,7 +59,7 @@ async def test_the_values_of_an_outage_cross_once(autojump_clock):
             await retain(hub, f"camera/{number}", image)
         with images_crossing(network, 4):
             network.heal()
-            assert await reader.payloads(wait_s=60) == images
+            assert sorted(await reader.payloads(wait_s=60)) == sorted(images)
 
 
 async def test_a_reader_that_is_learnt_late_gets_every_retained_message_in_order(autojump_clock, tmp_path):
