@@ -96,6 +96,7 @@ async def test_a_stopped_process_is_noticed_while_we_write_to_it(js_peer: Any, o
 
 
 @pytest.mark.parametrize("count", [1, 65_535, 3_000_000])
+@pytest.mark.long_except("65535")
 async def test_echo_through_js_and_through_us(js_peer: Any, our_host: Any, traffic: Any, count: int) -> None:
     with trio.fail_after(60):
         async with our_host() as host, js_peer() as js:
@@ -108,6 +109,7 @@ async def test_echo_through_js_and_through_us(js_peer: Any, our_host: Any, traff
                 assert await traffic.receive(stream) == (count, traffic.digest(count))
 
 
+@pytest.mark.long
 async def test_a_hundred_megabytes_arrive_intact_both_ways_when_js_dials(
     js_peer: Any, our_host: Any, traffic: Any
 ) -> None:

@@ -37,6 +37,7 @@ async def test_homes_find_a_direct_path(transport: str, kinds: tuple[Kind, ...])
         await all_answer(members)
 
 
+@pytest.mark.long
 async def test_two_homes_that_speak_both_find_a_direct_path_over_tcp() -> None:
     async with open_members(["none", "strict", "strict"], "tcp", "quic") as (_, members):
         for member in members:

@@ -119,6 +119,7 @@ def test_two_homes_punch_a_hole(lab: Lab, tmp_path: Path, transport: str, dialer
             assert status(ours).counters.get(counter) == 1
 
 
+@pytest.mark.long
 def test_nodes_behind_routers_use_the_dht_as_clients(lab: Lab, tmp_path: Path) -> None:
     internet = Internet(lab)
     sites = [internet.site("public"), internet.site("ann", "strict"), internet.site("bob", "strict")]

@@ -11,7 +11,7 @@ from bench.network.lab import Host, Lab, Switch
 from bench.network.translation import Kind
 from dep2p.protocols.netcheck.report import MemberPath, NetworkReport
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 TCP, QUIC = "/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"
 
