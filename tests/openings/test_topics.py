@@ -1,6 +1,7 @@
 """Topics, subscriptions, reliable publishes and gathers."""
 
 import time
+from contextlib import suppress
 
 import pytest
 import trio
@@ -209,8 +210,12 @@ async def test_the_readers_of_a_topic_are_followed(program, peer):
 @covers(Node="subscribe")
 async def test_history_has_its_authors_times_and_an_end(program, peer):
     await peer.queues.of().create("said", {"capture": "said"})
-    async with program.watch_topic_peers("said") as changes:  # joining would make it a critical peer
-        await until(lambda: anext(changes))
+
+    async def knows_the_capture():  # without joining, which would make it a critical peer
+        with suppress(TopicNotFoundError):
+            return (await program.topic_peers("said")).peers
+
+    await until(knows_the_capture)
     await (await peer.publish_reliably("said", b"old")).wait()
     async with program.subscribe("said", since_s=600, caught_up=True) as messages:
         assert (await anext(messages)).published_at_s == pytest.approx(time.time(), abs=600)
