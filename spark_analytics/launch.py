@@ -153,10 +153,13 @@ def _open_spark(
             from dep2p.spark_analytics.engines.spark import SparkEngine
 
             yield SparkEngine(session)
-        except BaseException:  # py4j may turn an interrupt into an error of its own
+        except BaseException as error:  # py4j may turn an interrupt into an error of its own
             if not (is_borrowed or request.remote or request.verbose):
                 with contextlib.suppress(Exception):  # the JVM has died
                     session.sparkContext.setLogLevel("OFF")  # each task that is stopped would log an error
+            # PySpark needs the JVM for the text of an error.
+            if is_of_spark(error) and (found := _in_words(error, request)):
+                raise found from None
             raise
         finally:
             if not is_borrowed:

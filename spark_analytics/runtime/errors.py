@@ -87,6 +87,11 @@ _KNOWN: Final[tuple[tuple[str, Callable[[re.Match[str]], str], str], ...]] = (
     (r"PACKAGE_NOT_INSTALLED\][^\n]*", lambda found: "a library is missing", "pip install 'pyspark[connect]'"),
     (r"No module named '([^']+)'", lambda found: f"the workers' Python has no {found[1]}", _PYTHON),
     (r"Cannot run program \"([^\"]+)\"", lambda found: f"workers have no {found[1]}", _PYTHON),
+    (
+        r"Python worker failed to connect back",
+        lambda found: "a Python worker did not start within Spark's ten seconds",
+        "start the job again when the machine is less busy",
+    ),
     (r"PYTHON_VERSION_MISMATCH", lambda found: "the workers' Python is a different version", _PYTHON),
     (
         r"All masters are unresponsive|Invalid master URL|Could not parse Master URL|"

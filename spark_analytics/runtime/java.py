@@ -42,6 +42,8 @@ appender.console.layout.type = PatternLayout
 appender.console.layout.pattern = %d{HH:mm:ss} %p %c{1}: %m%n
 logger.filter.name = org.apache.spark.util.ShutdownHookManager
 logger.filter.level = off
+logger.query.name = org.apache.spark.sql.execution.streaming.runtime.MicroBatchExecution
+logger.query.level = off
 logger.gateway.name = org.apache.spark.api.python.PythonGatewayServer
 logger.gateway.level = error
 """
@@ -180,6 +182,16 @@ class JvmOptions:
     quiet: bool = True
 
 
+def _has_compiled_pyspark(conf: Mapping[str, str]) -> bool:
+    """Whether the JVM's Python workers can import the installed PySpark, and nothing else needs SPARK_HOME.
+
+    With that variable, each worker compiles pyspark.zip anew, and Spark gives it only ten seconds to start.
+    """
+    is_own_python = os.environ.get("PYSPARK_PYTHON", sys.executable) == sys.executable
+    is_installed = spark_home().parent.name == "site-packages"
+    return is_own_python and is_installed and conf.get("spark.master", "").startswith(("local[", "spark://"))
+
+
 def start_jvm(
     java: Java, options: JvmOptions, conf: Mapping[str, str], meanwhile: Callable[[], None] = lambda: None
 ) -> "subprocess.Popen[bytes]":
@@ -214,6 +226,9 @@ def start_jvm(
         "JAVA_HOME": str(java.home),
         "_PYSPARK_DRIVER_CONN_INFO_PATH": str(info),
     }
+    if _has_compiled_pyspark(conf):
+        environ.setdefault("SPARK_CONF_DIR", str(spark_home() / "conf"))
+        del environ["SPARK_HOME"]
     process = subprocess.Popen(
         command,
         stdin=subprocess.PIPE,

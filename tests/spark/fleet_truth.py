@@ -192,7 +192,8 @@ def wrong_first_finding(history, report):
     for step in plan.steps:
         machines = {step.machine, *(each for one in plan.readers if one.name == step.actor for each in one.machines)}
         is_either_side = step.kind == "uplink" or (step.kind in NETWORK_FAULTS and plan.machines == 2)
-        is_named = is_either_side or first.subject in [peers[each] for each in machines]
+        is_skipped_time = (step.kind, first.kind) == ("absence", "silent")  # it suspends all machines
+        is_named = is_either_side or is_skipped_time or first.subject in [peers[each] for each in machines]
         if is_named and step.kind in _FAULTS_OF_FINDING.get(first.kind, ()):
             return ""
     return f"{first.kind}: {first.text}"

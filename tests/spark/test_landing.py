@@ -1,8 +1,12 @@
 """Readings keep their time, land in a Delta table once, and a job that stops is noticed."""
 
 import json
+import os
+import shutil
 import socket
 import struct
+import subprocess
+import sys
 import time
 from datetime import UTC, datetime, timedelta
 from importlib.util import find_spec
@@ -212,3 +216,15 @@ def test_the_command_resumes_from_its_table_and_keeps_malformed_rows(hub, spark,
     assert [(each.lag, each.is_overtaken) for each in hub.queues.info("landed").readers] == [(0, False)]
     assert "the column reading" in land(schema="double").err
     assert "no type of Spark" in land(schema="celsius dubble").err
+
+
+@needs_limits
+@pytest.mark.long
+@pytest.mark.timeout(1_800)
+@pytest.mark.skipif(not (shutil.which("faketime") and shutil.which("mosquitto_pub")), reason="needs both programs")
+def test_readings_land_once_through_an_outage_and_kills_on_a_cluster():
+    environ = {name: value for name, value in os.environ.items() if not name.startswith(("PYSPARK_", "DEP2P_"))}
+    done = subprocess.run(
+        [sys.executable, "-m", "bench.spark.landing", "0"], env=environ, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr

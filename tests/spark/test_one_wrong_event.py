@@ -25,9 +25,9 @@ _BEGIN = "node_start realm add_peer join reader graft mesh clock scores rtts dep
 _END = "dropped prune leave remove_peer node_stop".split()
 _MIDDLE = {
     "a": "publish deliver_local discard send_rpc drop_rpc request notify delivery:created delivery:acknowledged "
-    "session:sent",
+    "session:sent hold:held",
     "b": "recv_rpc deliver duplicate reject stream queue:published queue:handed_out queue:finished delivery:received "
-    "session:received",
+    "session:received hold:captured",
 }
 
 
