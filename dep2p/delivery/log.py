@@ -51,7 +51,6 @@ from dep2p.protocols.delivery.lanes import (
     lane_key,
     split_key,
 )
-from dep2p.protocols.delivery.late_readers import stored_plans
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, decode_topic_record
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
@@ -138,6 +137,8 @@ class MessageLog:
 
     async def restore(self) -> dict[str, InboxRow]:
         """Load the start of each lane, and return the receive windows. Raises StoreError."""
+        from dep2p.protocols.delivery.late_readers import stored_plans
+
         context = self.context
         stored = await self._journal.load(
             context.realm_id, window_items(context), context.limits.delivery_queue_bytes_max

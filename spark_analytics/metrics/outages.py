@@ -57,7 +57,8 @@ def outages_of(changes: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame
         while (deeper := _cause_of(root, of_node, neighbours)) is not None:
             root = deeper
         each.cause = root.outage
-    types = {field.name: {int: "int64", bool: "bool", str: "object"}[field.type] for field in fields(_Outage)}
+    dtypes: dict[object, str] = {int: "int64", bool: "bool", str: "object"}
+    types = {field.name: dtypes[field.type] for field in fields(_Outage)}
     return pd.DataFrame(found, columns=list(types)).astype(types)
 
 
