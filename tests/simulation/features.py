@@ -17,7 +17,7 @@ NOT_PASSED = {
     "laptop": "an absent subscriber fills the disk",
     "alarm": "it waits behind the whole backlog",
     "seldom-together": "only a leaf hands messages on",
-    "site-traffic": "a site pays for copies and for unwanted values",
+    "site-traffic": "a full site uploads a copy for each reader, and a leaf downloads what its client may not read",
     "mesh": "the author uploads a copy for each reader",
     "short-memories": "a node repeats a message whose id it has forgotten",
     "exact-gaps": "a gap counts 1 for any loss",
