@@ -147,11 +147,24 @@ class Position(Struct):
         holes = self.holes.get(author)
         return None if holes is None else next((each for each in holes.listed if each.low < seqno <= each.high), None)
 
-    def unread_before(self, author: bytes, seqno: int) -> list[tuple[int, int]]:
-        """Return the starts and ends of where an author's earlier messages may be: in its last gaps, and ahead."""
+    def unread_before(self, log: int, author: bytes, seqno: int, searched_until: int) -> list[tuple[int, int]]:
+        """Return the starts and ends of where an author's earlier messages may be: in its gaps, and ahead.
+
+        Reading out of turn makes a repeat of all below it that is in no listed hole. So the last range spans every gap
+        that was never searched, even a forgotten one. Of the other gaps, only the last are searched again.
+        """
         holes, mark = self.holes.get(author), self.marks.get(author)
-        gaps = [(each.low + 1, each.high + 1) for each in (holes.listed if holes else ()) if each.is_reported]
-        return [*(each for each in gaps[-_GAPS_MAX:] if each[1] <= seqno), (mark[0] + 1 if mark else 0, seqno)]
+        if holes is None or mark is None:
+            return [(mark[0] + 1 if mark else 0, seqno)]
+        gaps = [each for each in holes.listed if each.is_reported and each.high < seqno]
+        settled = max(mark[3], searched_until) if mark[1] == log else mark[0]
+        after = mark[0]
+        if unsearched := [each for each in gaps if each.high > settled]:
+            after = unsearched[0].low
+            if holes.forgotten_until > settled:
+                after = min(after, settled)
+        earlier = [(each.low + 1, each.high + 1) for each in gaps if each.high <= after]
+        return [*earlier[-_GAPS_MAX:], (after + 1, seqno)]
 
     def is_repeat(self, log: int, author: bytes, seqno: int, is_repaired: bool = False) -> bool:
         """Return whether a message was passed in another log, or out of turn."""

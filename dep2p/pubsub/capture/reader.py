@@ -151,6 +151,8 @@ class Reader:
         self._repairing: set[CaptureSource] = set()
         self._filled_at_s = -math.inf
         """When it last got a message that another had overtaken."""
+        self._searched_until: dict[tuple[int, bytes], int] = {}
+        """By log and author: the seqno up to which it has looked for such messages."""
         self._scope = trio.CancelScope()
 
     # Life
@@ -546,9 +548,13 @@ class Reader:
         return await self._deliver(source, opened, replace(page, rows=rows))
 
     async def _deliver_overtaken(self, source: CaptureSource, opened: Opened, by: Place, request: ReadLog) -> bool:
-        for start, end in self._position.unread_before(by[1], by[2]):
-            if not await self._deliver_range(source, opened, start, (by[0], by[1], end), request):
+        seq, author, seqno = by
+        searched_until = self._searched_until.get((opened.log, author), 0)
+        for start, end in self._position.unread_before(opened.log, author, seqno, searched_until):
+            if not await self._deliver_range(source, opened, start, (seq, author, end), request):
                 return False
+        if mark := self._position.marks.get(author):  # what lies above it may still be on its way
+            self._searched_until[opened.log, author] = min(mark[0], seqno - 1)
         return True
 
     async def _deliver_range(
