@@ -79,6 +79,8 @@ _TASKS: Final = {
 """The commands by heading, in the order of the help, each with the module below ``dep2p.cli`` that registers it."""
 _MODULES: Final = {name: module for commands in _TASKS.values() for name, module in commands.items()}
 _ALIASES: Final = {"pub": "publish", "sub": "subscribe", "stop": "shutdown", "version": "--version"}
+_SYNONYMS: Final = (("rm", "remove", "delete"), ("ls", "list"), ("create", "new", "add"))
+"""Verbs that differ between groups, and that no likeness of spelling finds."""
 _FORMS_FOR_MOSQUITTO: Final = {
     "dep2p publish": "dep2p publish TOPIC BODY   (without mosquitto_pub's -t and -m)",
     "dep2p subscribe": "dep2p subscribe TOPIC --count N --timeout TIME   (for mosquitto_sub's -t, -C and -W)",
@@ -141,6 +143,8 @@ def _without_alias(args: list[str]) -> list[str]:
     """Replace the command's name, also after ``help``, if it is one that other tools use."""
     words = enumerate(args)
     for index, word in words:
+        if word == "help" and args[index + 1 :] == ["version"]:  # an option, which the main page describes
+            return args[: index + 1]
         if word in _ALIASES:
             return [*args[:index], _ALIASES[word], *args[index + 1 :]]
         if word in _OPTIONS_WITH_VALUE:
@@ -229,6 +233,8 @@ def _nearest(error: Any, context: "Context | None") -> str | None:
         wrong = str(error).split("'")[1] if "'" in str(error) else ""
     else:
         return None
+    if synonyms := [name for verbs in _SYNONYMS if wrong in verbs for name in verbs if name in known]:
+        return synonyms[0]
     groups = {name: each for name, each in context.command.commands.items() if isinstance(each, PlainGroup)}
     below = [f"{name} {wrong}" for name in known if name in groups and wrong in groups[name].commands]
     found = (

@@ -60,6 +60,13 @@ def test_a_command_without_its_group_is_found(cli, typed, meant):
     assert f"dep2p {meant}   (did you mean this?)" in cli(typed).err
 
 
+@pytest.mark.parametrize(
+    ("group", "typed", "meant"), [("queue", "delete", "rm"), ("realm", "create", "new"), ("queue", "list", "ls")]
+)
+def test_another_word_for_a_command_is_found(cli, group, typed, meant):
+    assert f"dep2p {group} {meant}   (did you mean this?)" in cli(group, typed).err
+
+
 def test_an_empty_list_of_services_names_the_realm_that_has_some(cli, fake):
     async def offered_services(*, realm):
         return {} if realm == "lab" else {"greet": []}

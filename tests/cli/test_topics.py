@@ -116,6 +116,7 @@ def test_a_body_may_look_like_an_option_or_a_command(cli: Cli, fake: Any, body: 
 def test_the_names_of_other_tools_lead_to_ours(cli: Cli) -> None:
     assert cli("version").out == cli("--version").out
     assert cli("stop", "--help").out == cli("shutdown", "--help").out
+    assert cli("help", "version").out == cli("help").out and "--version" in cli("help").out
     assert cli("help", "sub").out == cli("help", "subscribe").out
 
 
