@@ -344,7 +344,7 @@ def test_queues_and_a_whole_node_are_backed_up_and_restored(cli: Cli, monkeypatc
         replay = HowtoReader("replay", cli)
         with closing(DaemonProcess(data)) as daemon:
             peer = daemon.wait_ready(WAIT_S).get("/v1/status")["peer_id"]
-            for line in ("create orders", "create orders-new", "create-channel orders billing"):
+            for line in ("create orders", "create-channel orders billing"):
                 assert cli("queue", *line.split()).code == 0
             put = cli("queue", "put", "orders", "a book", "--key", "customer-7", "--json")
             replay.meant["0000010000000007"] = put.lines[0]["id"]
