@@ -97,7 +97,9 @@ def _cause_of(outage: _Outage, of_node: dict[int, list[_Outage]], neighbours: di
     if outage.kind != CUT_OFF:
         return None
     for own in of_node[outage.node_id]:
-        if own.kind != CUT_OFF and own.begin <= outage.begin and outage.end <= own.end + SETUP_US:
+        # After a power cut, the neighbours dial again only when they notice that the old connection is dead.
+        is_aftermath = own.begin <= outage.begin <= own.end + SETUP_US and outage.end <= own.end + _NOTICE_US
+        if own.kind != CUT_OFF and is_aftermath:
             return own
     is_peer_central = neighbours.get(outage.peer_id, 0) > neighbours[outage.node_id]
     for other in of_node.get(outage.peer_id, ()):
