@@ -63,9 +63,9 @@ class MqttConfig:
     and cannot reach other topics."""
     local_topics: tuple[str, ...] = ()
     """MQTT filters, such as "camera/#", whose messages and retained values stay among this daemon's clients."""
-    retained_topics: tuple[str, ...] = ()
+    retained_topics: tuple[str, ...] = ("#",)
     """MQTT filters whose retained values a leaf keeps even if no client subscribes, so that it has them while its
-    uplink is down. Any other member keeps all."""
+    uplink is down. [] saves the most traffic. Any other member keeps all."""
     failover: bool = True
     """Take clients with the same user name and client id at two sites for one device, whose later connection ends its
     earlier session. Turn it off if each site has its own users."""

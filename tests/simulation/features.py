@@ -8,21 +8,22 @@ from tests.simulation import actions, bounds, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
+_FEW_SEEDS = "it is built, but has yet to pass 50 seeds"
 NOT_PASSED = {
-    "retire": "messages go on waiting for a forgotten member",
+    "retire": _FEW_SEEDS,
     "rights": "a subscriber gets no gap for what a publisher's lost right has denied",
     "retention": "the loss has no count",
-    "neighbours": "a stuck subscription holds up other topics",
-    "one-copy": "a stuck subscriber stops a publisher that does not wait for it",
-    "laptop": "an absent subscriber fills the disk",
-    "alarm": "it waits behind the whole backlog",
-    "seldom-together": "only a leaf hands messages on",
-    "site-traffic": "a full site uploads a copy for each reader, and a leaf downloads what its client may not read",
-    "mesh": "the author uploads a copy for each reader",
+    "neighbours": _FEW_SEEDS,
+    "one-copy": _FEW_SEEDS,
+    "laptop": _FEW_SEEDS,
+    "alarm": _FEW_SEEDS,
+    "seldom-together": _FEW_SEEDS,
+    "site-traffic": "a leaf downloads what its client may not read",
+    "mesh": _FEW_SEEDS,
     "short-memories": "a node repeats a message whose id it has forgotten",
     "exact-gaps": "a gap counts 1 for any loss",
-    "no-false-gap": "a message that has arrived unconfirmed counts as a gap",
-    "no-false-loss": "a message that has arrived unconfirmed stays listed",
+    "no-false-gap": "a durable name takes a backlog in its author's other lane for a gap",
+    "no-false-loss": "a message that expires in a stuck program's buffer may stay listed",
     "independent-readers": "the readers of one node share a bound",
     "prompt-acceptance": "see neighbours, one-copy, laptop and returning-uplink",
     "any-holder": "see seldom-together",

@@ -56,6 +56,8 @@ class Fleet:
         lines += ["node.mdns = false", 'node.port_mapping = "off"']
         if plan.is_site(number):
             lines.append(f'mqtt.listen = "127.0.0.1:{self._world.mqtt_port(number)}"')
+            if "site-traffic" in plan.options and not plan.old_machines:
+                lines.append("mqtt.retained_topics = []")
         for client in plan.actors.values():
             if client.is_mqtt and client.is_roaming and number in client.machines:
                 lines.append(f"mqtt.failover_sites = {json.dumps([self.peers[each] for each in client.machines])}")

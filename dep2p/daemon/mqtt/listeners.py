@@ -28,7 +28,8 @@ def confined_names(config: MqttConfig) -> list[str]:
 
 def retained_names(config: MqttConfig) -> list[str]:
     """Return the native names and patterns of retained_topics. Raises ConfigError."""
-    return _native_names(list(config.retained_topics), config.prefix, "retained_topics")
+    names = _native_names(list(config.retained_topics), config.prefix, "retained_topics")
+    return [">"] if "#" in config.retained_topics else names  # programs also read values outside the prefix
 
 
 def _native_names(texts: list[str], prefix: str, setting: str) -> list[str]:

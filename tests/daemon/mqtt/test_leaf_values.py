@@ -1,6 +1,7 @@
 """A leaf pays only for the retained values that it needs, and for each of them once."""
 
 import random
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -15,6 +16,8 @@ from tests.daemon.mqtt.test_leaves import hub_and_leaves
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.test_uplink import IMAGE, images_crossing
 
+frugal_leaves = partial(hub_and_leaves, retained_topics=())
+
 
 def kept(site):
     return {each.topic: each.body for each in site.node.services().retained.current(">")}
@@ -26,7 +29,7 @@ async def retain(site, topic, payload, qos=1):
 
 
 async def test_a_value_is_fetched_for_its_first_subscriber(autojump_clock):
-    async with hub_and_leaves(1, MemoryNetwork(latency_s=0.2)) as (hub, leaf):
+    async with frugal_leaves(1, MemoryNetwork(latency_s=0.2)) as (hub, leaf):
         for topic in ("a/1", "a/2", "b"):
             await retain(hub, topic, IMAGE)
         assert not kept(leaf)
@@ -39,7 +42,7 @@ async def test_a_value_is_fetched_for_its_first_subscriber(autojump_clock):
 @pytest.mark.parametrize("author", [0, 1])
 async def test_a_value_crosses_each_link_on_its_way_once(autojump_clock, tmp_path, qos, author):
     network = MemoryNetwork()
-    async with hub_and_leaves(3, network, folder=tmp_path) as sites:
+    async with frugal_leaves(3, network, folder=tmp_path) as sites:
         reader = await sites[2].subscriber("camera")
         await retain(sites[author], "camera", b"first")
         with images_crossing(network, 1 + author):
@@ -50,7 +53,7 @@ async def test_a_value_crosses_each_link_on_its_way_once(autojump_clock, tmp_pat
 
 async def test_the_values_of_an_outage_cross_once(autojump_clock):
     network = MemoryNetwork(latency_s=0.05, bytes_per_s=250_000)
-    async with hub_and_leaves(1, network) as (hub, leaf):
+    async with frugal_leaves(1, network) as (hub, leaf):
         reader = await leaf.subscriber("camera/#")
         isolate(network, leaf, [hub, leaf])
         await trio.sleep(100)
@@ -64,7 +67,7 @@ async def test_the_values_of_an_outage_cross_once(autojump_clock):
 
 async def test_a_reader_that_is_learnt_late_gets_every_retained_message_in_order(autojump_clock, tmp_path):
     network = MemoryNetwork(latency_s=0.05)
-    async with hub_and_leaves(1, network, folder=tmp_path) as (hub, leaf):
+    async with frugal_leaves(1, network, folder=tmp_path) as (hub, leaf):
         isolate(network, leaf, [hub, leaf])
         await trio.sleep(100)
         reader, device = await hub.subscriber("meter"), await leaf.connect()
@@ -77,7 +80,7 @@ async def test_a_reader_that_is_learnt_late_gets_every_retained_message_in_order
 
 async def test_without_its_uplink_a_leaf_serves_the_configured_and_the_recent_filters(autojump_clock):
     network = MemoryNetwork()
-    async with hub_and_leaves(1, network, retained_topics=("configured/#",)) as (hub, leaf):
+    async with frugal_leaves(1, network, retained_topics=("configured/#",)) as (hub, leaf):
         await (await leaf.subscriber("recent")).drop()
         await trio.sleep(60)
         for topic in ("configured", "recent", "other"):
@@ -93,7 +96,7 @@ async def test_without_its_uplink_a_leaf_serves_the_configured_and_the_recent_fi
 @pytest.mark.parametrize("later", [b"new", b""])
 async def test_a_filter_that_returns_gets_no_outdated_value(autojump_clock, monkeypatch, later):
     monkeypatch.setattr("dep2p.daemon.mqtt.value_scope._LINGER_S", 20)
-    async with hub_and_leaves(1, MemoryNetwork(latency_s=0.1)) as (hub, leaf):
+    async with frugal_leaves(1, MemoryNetwork(latency_s=0.1)) as (hub, leaf):
         await retain(hub, "a", b"old")
         await (await leaf.subscriber("a")).drop()
         await trio.sleep(60)
@@ -104,7 +107,7 @@ async def test_a_filter_that_returns_gets_no_outdated_value(autojump_clock, monk
 
 @pytest.mark.parametrize("wrong", ["slow leaf", "fast author"])
 async def test_a_write_replaces_an_unwanted_value_whatever_the_clocks_say(autojump_clock, monkeypatch, wrong):
-    async with hub_and_leaves(2, MemoryNetwork()) as (hub, one, other):
+    async with frugal_leaves(2, MemoryNetwork()) as (hub, one, other):
         await retain(hub, "first", b"x")
         for site, payload, error_s in ((one, b"old", 3_600 * (wrong == "fast author")), (other, b"new", -3_600)):
             keepers = site.node.services().retained._keepers
@@ -123,7 +126,7 @@ def with_wrong_clock(read, error_s):
 
 async def test_a_leaf_undoes_false_wills_that_it_does_not_subscribe_to(autojump_clock):
     network = MemoryNetwork()
-    async with hub_and_leaves(1, network) as (hub, leaf):
+    async with frugal_leaves(1, network) as (hub, leaf):
         _, lamp = [await leaf.connect(will=(name, b"offline"), will_flags=0x28) for name in ("pump", "lamp")]
         await lamp.publish("lamp", b"online", 1, retain=True)
         await trio.sleep(10)
@@ -139,3 +142,11 @@ async def test_a_leaf_undoes_false_wills_that_it_does_not_subscribe_to(autojump_
 def test_a_wrong_retained_topic_is_refused(tmp_path, text):
     with pytest.raises(ConfigError, match="retained_topics"):
         mqtt_certificates(MqttConfig(retained_topics=(text,)), tmp_path)
+
+
+@pytest.mark.parametrize("settings", [{}, {"prefix": "site"}])
+async def test_by_default_a_leaf_has_every_value_for_an_outage(autojump_clock, settings):
+    async with hub_and_leaves(1, MemoryNetwork(), **settings) as (hub, leaf):
+        await hub.node.publish("unread", b"1", retain=True)
+        await trio.sleep(30)
+        assert kept(leaf) == {"unread": b"1"}
