@@ -20,9 +20,9 @@ from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import LANE_SPAN
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.parcels import decoded, forwarding_frame
-from dep2p.protocols.delivery.readers.wire import READERS_FEATURE
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.unconfirmed import ASKED_MAX, PlacesAsked, PlacesHandled, SentPlace
+from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink

@@ -21,8 +21,7 @@ from dep2p.errors import (
     WireError,
 )
 from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
-from dep2p.protocols.delivery.readers.wire import READERS_FEATURE
-from dep2p.protocols.delivery.wire import IDLE_FEATURE, LANES_FEATURE
+from dep2p.protocols.delivery.wire import IDLE_FEATURE, LANES_FEATURE, READERS_FEATURE
 from dep2p.protocols.messaging.notify import NOTIFIES_FEATURE
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,

@@ -28,6 +28,8 @@ IDLE_FEATURE: Final = "idle-acks"
 """Offered in the realm handshake by a node that sends and reads `Ack.is_idle`."""
 LANES_FEATURE: Final = "lanes"
 """Offered by a node that reads `Hello.lane` and frames of records."""
+READERS_FEATURE: Final = "readers"
+"""Offered by a node that exchanges tables of readers, passes parcels through the mesh, and answers about losses."""
 
 BATCH_ITEMS_MAX: Final = 1_024
 """Messages in one ACK_REQUESTS."""

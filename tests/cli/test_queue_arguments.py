@@ -57,6 +57,8 @@ COMMANDS: Final[dict[str, list[str]]] = {
     "seek": ["jobs", "a", "--to", "start", "--yes"],
     "create-channel": ["jobs", "c", "--from", "start"],
     "relay": ["/nowhere/app.db", "--table", "mail", "--poll", "1"],
+    "land": ["jobs", "/nowhere/table", "--once", "--every", "1", "--name", "n"],
+    "forget-job": ["jobs", "n"],
     "backup": ["/nowhere/backup"],
     "restore": ["/nowhere/backup", "--check"],
     "dlq ls": ["jobs", "a", "--count", "1", "--after", "0"],

@@ -77,7 +77,7 @@ def test_what_is_shown_can_be_read_back(tmp_path: Path) -> None:
     again = load_config(config_file=file)
     assert again.as_dict() == config.as_dict()
     assert "# flag" in config.to_toml(origin=True)
-    assert "#" not in config.to_toml()
+    assert "#" not in config.to_toml().replace('["#"]', "")  # that is an MQTT filter
 
 
 @pytest.mark.parametrize("password", ["hush", "hu/sh", "hu@sh", "hu%23sh"])

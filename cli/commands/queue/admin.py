@@ -72,6 +72,7 @@ _TASKS: Final = {
     "Channels": ("create-channel", "limit-channel", "rm-channel"),
     "Partitions": ("route", "locks", "expand", "move", "replace"),
     "Copies": ("export", "import", "backup", "restore"),
+    "Spark": ("land", "forget-job"),
 }
 
 

@@ -14,7 +14,7 @@ from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.protocols.delivery.mesh import MESH_ADDRESS_BYTES, MESH_ADDRESSES_MAX, MeshMessage
 from dep2p.protocols.delivery.parcels import PARCEL_BYTES, decoded, forwarding_frame
-from dep2p.protocols.delivery.readers.wire import READERS_FEATURE
+from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.protocols.wire.payload import payload_bytes_max
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink

@@ -20,7 +20,7 @@ from dep2p.gossipsub.rpc import Extent
 from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import UNASKED_LANE
 from dep2p.protocols.delivery.readers.rows import ROWS_MAX, ReaderKind, ReaderRow
-from dep2p.protocols.delivery.readers.wire import READERS_FEATURE
+from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub

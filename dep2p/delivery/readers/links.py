@@ -18,13 +18,13 @@ from dep2p.protocols.delivery.readers.filter_index import FilterIndex
 from dep2p.protocols.delivery.readers.scope import is_in_scope, widened
 from dep2p.protocols.delivery.readers.wire import (
     FRAME_BYTES_MAX,
-    READERS_FEATURE,
     ReadersMessage,
     ScopeRequest,
     decode_readers_frame,
     encode_readers_frame,
     readers_protocol,
 )
+from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame
 from dep2p.pubsub.hubs import PubSubHubs

@@ -9,17 +9,22 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from msgspec import Struct
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import DataFrame, SparkSession
 
+from dep2p.base.files.bounded_files import read_text
 from dep2p.errors import ConfigError
 from dep2p.spark import register
 from dep2p.spark.landing.files import WRITTEN_SCHEMA, WrittenFile, write_files
 from dep2p.spark.landing.rows import table_rows
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.stream import marks_in
+
+_OFFSETS_BYTES_MAX: Final = 256 << 20
+"""An offset grows with the number of a capture's authors."""
 
 
 class LandedBatch(Struct, frozen=True):
@@ -55,7 +60,7 @@ def land(
     def save(batch: DataFrame, batch_id: int) -> None:
         started_s = time.monotonic()
         # Spark logs the end of a batch before it runs it. The last line is the offset of the only source.
-        position = Path(checkpoint, "offsets", str(batch_id)).read_text().splitlines()[-1]
+        position = read_text(Path(checkpoint, "offsets", str(batch_id)), _OFFSETS_BYTES_MAX).splitlines()[-1]
         marks = marks_in(position)
         try:
             files = write_batch(batch, table)

@@ -11,8 +11,6 @@ from dep2p.protocols.delivery.readers.scope import SCOPE_MAX
 from dep2p.protocols.wire.frame import Frame, FrameType, encode_frame
 from dep2p.types import PeerId, peer_id_from_bytes
 
-READERS_FEATURE: Final = "readers"
-"""Offered in the realm handshake by a node that speaks this protocol."""
 FRAME_BYTES_MAX: Final = 5 << 20
 """Room for a table of the most rows, with the longest names."""
 ASKED_MAX: Final = 256

@@ -1,6 +1,8 @@
 """The counters that `dep2p check` leaves out on purpose."""
 
 HARMLESS = (
+    # The author sends directly what the mesh has not delivered.
+    "delivery_mesh_lanes_stalled delivery_mesh_messages_dropped",
     # The leaf keeps these messages and serves their readers itself, or they have arrived after all.
     "delivery_uploads_failed delivery_cursors_malformed delivery_parcels_malformed delivery_messages_acknowledged_late",
     # Any stranger can cause these, and the limits behind them protect the members.

@@ -17,6 +17,7 @@ from dep2p.deprecated.routes import ROUTES as OLD_ROUTES
 from dep2p.errors.codes import ERRORS, error_info, find
 from dep2p.host.certificate_dates import CertificateDates
 from dep2p.protocols.queues.flow.schedule import Timing
+from dep2p.protocols.queues.operations.offsets import FindOffsets
 from dep2p.protocols.queues.options import QueueOptions
 from generators.metrics import reference_markdown as metrics_markdown
 from generators.routes import reference_markdown as routes_markdown
@@ -43,6 +44,7 @@ def test_every_metric_is_documented_and_every_documented_one_is_there(served: Se
         served.call(served.control.nursery.start, served.node.queues.engine.run)
         served.call(served.node.queues.select(None).create_channel, "jobs", "c")
         served.call(served.node.queues.select(None).set_schedule, "jobs", "s", Timing(every_s=3_600), b"")
+        served.call(served.node.queues.select(None).ask, FindOffsets(queue="jobs", reader="job"))
         text = served.http.get("/metrics").text
     there = {name: kind for name, kind in re.findall(r"^# TYPE (dep2p_\w+) (\w+)$", text, re.M)}
     assert set(re.findall(r"dep2p_\w+", (ROOT / "packaging/prometheus/queues.rules.yml").read_text())) <= set(there)
