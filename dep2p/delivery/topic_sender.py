@@ -15,8 +15,8 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.delivery.audience import Audience
 from dep2p.delivery.audience_finder import ProgramPublish
-from dep2p.delivery.forwarding.member import MemberRoutes
 from dep2p.delivery.job_feed import JobFeed
+from dep2p.delivery.member_routes import MemberRoutes
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.programs import ProgramFeed, ProgramFilters
 from dep2p.delivery.realm_readers import RealmReaders
