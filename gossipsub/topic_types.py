@@ -279,7 +279,7 @@ def check_retain(retain: bool, expiry_s: float | None, *, public: bool) -> None:
 def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> CatchUp | None:
     """Check the options of a subscription; return None without history. Raises ``ValueError``, ``TypeError``."""
     if unknown := options.keys() - (HistoryOptions.__annotations__.keys() - {"retry_delay_s"}):
-        raise TypeError(f"subscribe does not accept {', '.join(sorted(unknown))}")
+        raise WrongTypeError(f"subscribe does not accept {', '.join(sorted(unknown))}")
     last, since_s, durable = options.get("last", False), options.get("since_s"), options.get("durable")
     if options.get("retained"):
         if last or since_s is not None or durable is not None or group is not None:

@@ -102,6 +102,11 @@ def test_every_parameter_with_an_object_and_with_much_text(owner: str) -> None:
     trio.run(_call_all, given, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+def test_an_option_that_only_handlers_have() -> None:
+    given = [(("node", WrongCall("subscribe", "retry_delay_s")), Wrong(1.0))]
+    trio.run(_call_all, given, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
 async def _call_all(calls: list[_GivenCall]) -> None:
     async with nodes(2, Realm.generate("team")) as (a, b):
         await until_up(a, 1)
