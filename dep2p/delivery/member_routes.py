@@ -53,7 +53,11 @@ class MemberRoutes:
     def stored(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
         """See `LaneUploads`."""
         lanes = [each for each in dict(copies) if is_of_subscribers(each.lane) and each.peer != self._known.own]
-        equals = {each for each in lanes if self._is_equal(each.peer)} if len(lanes) > self._direct_max else set()
+        equals = (
+            {each for each in lanes if self._is_equal(each.peer)}
+            if len(lanes) > self._direct_max
+            else set[PeerSender]()
+        )
         if len(equals) > self._direct_max:
             self._mesh = self._mesh or self._make_mesh()
             self._mesh.take([(lane, message) for lane, message in copies if lane in equals])
