@@ -23,7 +23,6 @@ from dep2p.delivery.touch import RealmTouch
 from dep2p.delivery.unaddressed import UnaddressedMessages
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
-from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
@@ -74,7 +73,7 @@ class RealmReaders:
         # In the order of their messages: what waits for another capture is older.
         known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
         self.reboot_gaps: RebootGaps = RebootGaps(context.gaps)
-        known.subscribers += self.reboot_gaps.on_listing, self._on_listing
+        known.subscribers.append(self.reboot_gaps.on_listing)
         self.finder: AudienceFinder = AudienceFinder(
             known,
             self.touch,
@@ -136,10 +135,6 @@ class RealmReaders:
         is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
         if is_gone and not self._membership.topology.is_expected_back(event.peer):
             self._fail_readings(event.peer)
-
-    def _on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
-        if new.is_gone and not old.is_gone and self._pubsub.hubs.is_leaf:
-            self._fail_readings(member)
 
     def _fail_readings(self, member: PeerId) -> None:
         """What MQTT clients have published would wait for 30 days."""

@@ -134,7 +134,9 @@ class KnownReaders:
     def lineage(self, member: PeerId) -> Lineage:
         """See `TableHolder`."""
         if self._hubs.is_leaf:
-            return self.directory.get(member).lineage
+            # The removal can come before the hub's news of the table.
+            is_replaced_here = self._membership.is_replaced(member)
+            return Lineage(is_replaced=True) if is_replaced_here else self.directory.get(member).lineage
         is_replaced = self._membership.is_replaced
         replaced = [each for each in self._membership.predecessors(member) if is_replaced(each)]
         found = Lineage(is_replaced(member), tuple(replaced[-PREDECESSORS_MAX:]))
