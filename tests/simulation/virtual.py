@@ -65,7 +65,8 @@ def simulate(plan, echo=None, traces=None):
             if plan.seed % 2:
                 patches.enter_context(small_blocks())
             for package in packages:
-                patches.enter_context(patch(f"{package}.daemon.recent_counts.WINDOW_MINUTES", RECENT_MINUTES))
+                for module in ("api.monitor.drops", "recent_counts"):  # the first copies it when it is loaded
+                    patches.enter_context(patch(f"{package}.daemon.{module}.WINDOW_MINUTES", RECENT_MINUTES))
             run_in_folder(main, plan.seed, clocks)
     finally:
         gc.collect(0)
