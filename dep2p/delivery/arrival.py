@@ -59,13 +59,13 @@ class Arrival(Struct, eq=False):
     author: PeerId
     message: RpcMessage
     record: TopicRecord | None = None
-    """None for the single form of a member that has no lanes."""
+    """None for a message that its author stored under release 0.4.0 or earlier."""
     signed: SignedRecords | None = None
     index: int = 0
     """Its place in ``signed``."""
     age_s: int = 0
     is_question: bool = False
-    """Whether such a member only asks about a message that pub/sub brings."""
+    """Whether such a message only asks about one that pub/sub brings."""
     is_kept: bool = False
     """Whether a capture or the MQTT broker has it."""
     is_repeat: bool = False

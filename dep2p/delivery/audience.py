@@ -84,7 +84,7 @@ class ReaderLanes:
         self.clients: ClientLanes = ClientLanes(log, known.directory)
         self._log = log
         self._directory = known.directory
-        self._was_reached = inferred.has_lanes
+        self._was_reached = inferred.was_reached
         self._is_reachable = known.is_up
         self._lacks_way = membership.topology.unreached.lacks_way
         self._prefixes: dict[PeerId, LanePrefixes] = {}
@@ -163,11 +163,11 @@ class ReaderLanes:
 
     def ignoring_gossip(self, audience: Audience, lanes: Sequence[PeerSender]) -> list[PeerId]:
         """Return the readers that must wait for the log. One that is up and cannot be dialed has only gossip."""
-        present, has_lanes = set(audience.present), self._was_reached
+        present = set(audience.present)
         waiting = (
             each
             for each in lanes
-            if has_lanes(each.peer)
+            if self._was_reached(each.peer)
             or (each.backlog and not (each.is_unreachable and each.peer in present and self._lacks_way(each.peer)))
         )
         return list(dict.fromkeys([*audience.workers, *(each.peer for each in waiting)]))[:MARKS_MAX]

@@ -20,7 +20,7 @@ from dep2p.errors import SealedContentError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.messaging.handlers import NotifyEntry
 from dep2p.protocols.delivery.records import RECORD_OVERHEAD_BYTES
-from dep2p.protocols.delivery.wire import BATCH_BYTES_MAX, EPOCH_BYTES, IDLE_FEATURE, LANES_FEATURE, delivery_protocol
+from dep2p.protocols.delivery.wire import BATCH_BYTES_MAX, EPOCH_BYTES, delivery_protocol
 from dep2p.protocols.rights.sealing import SealedKind
 from dep2p.protocols.wire.compression import Zstd
 from dep2p.protocols.wire.payload import payload_bytes_max
@@ -171,14 +171,6 @@ class DeliveryContext:
     def end_run(self) -> None:
         """Note that a lane may count from 1 again."""
         self._run = b""
-
-    def has_idle_acks(self, connection: Connection) -> bool:
-        """Whether the peer sends and reads `Ack.is_idle`."""
-        return connection.peer == self.gate.rights.own or IDLE_FEATURE in self.gate.features(connection)
-
-    def has_lanes(self, connection: Connection) -> bool:
-        """Whether the peer reads lanes and frames of records."""
-        return connection.peer == self.gate.rights.own or LANES_FEATURE in self.gate.features(connection)
 
     def zstd_for(self, connection: Connection) -> Zstd | None:
         """The compressor, if the peer offered to take compressed bodies."""

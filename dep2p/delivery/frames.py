@@ -1,4 +1,4 @@
-"""Turns a lane's messages into frames: it signs records, and translates them for members that have no lanes."""
+"""Turns a lane's messages into frames, and signs its records."""
 
 from collections.abc import Iterator
 from itertools import groupby
@@ -6,7 +6,7 @@ from typing import Final
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.signatures import SignedRecords, sign_records
+from dep2p.delivery.signatures import sign_records
 from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.records import RECORDS_MAX, RecordBatch, decode_topic_record, encode_records
@@ -31,7 +31,6 @@ class FrameWriter:
         zstd, bytes_min = context.zstd_for(connection), context.limits.compress_bytes_min
         self._compression = None if zstd is None else Compression(zstd, bytes_min)
         self._small_bytes = _SMALL_BYTES if zstd is None else min(bytes_min, _SMALL_BYTES)
-        self._takes_records = context.has_lanes(connection)
         self._author = peer_id_bytes(context.gate.rights.own)
         self._sign = context.sign
         self._roomy_bytes = max(_RECORDS_BYTES, context.limits.message_bytes_max - _RECORDS_BYTES)
@@ -78,22 +77,12 @@ class FrameWriter:
 
     def _records(self, messages: list[Receipt], now: float) -> list[bytes]:
         records, numbers = [decode_topic_record(each.body) for each in messages], [each.number for each in messages]
-        if messages[0].lane in PARCEL_LANES:  # they have their authors' signatures
-            signed = SignedRecords(self._author, records, bytes(64))
-        else:
-            signed = sign_records(self._author, records, self._sign)
-        if self._takes_records:
-            ages_s = [int(now - each.created_s) for each in messages]
-            gaps = (
-                self._gaps.to_send_with(messages)
-                if len(messages[0].body) <= self._roomy_bytes and messages[0].lane not in PARCEL_LANES
-                else (dict[str, int](), 0)
-            )
-            return encode_records(numbers, RecordBatch(signed.signature, records, [], ages_s, *gaps), self._compression)
-        from dep2p.delivery.single_form import single_form
-
-        forms = (single_form(signed, at, messages[0].peer) for at in range(len(records)))
-        return [piece for number, form in zip(numbers, forms, strict=True) for piece in self._single(number, *form)]
+        is_parcel = messages[0].lane in PARCEL_LANES  # it has its author's signature
+        signature = bytes(64) if is_parcel else sign_records(self._author, records, self._sign).signature
+        ages_s = [int(now - each.created_s) for each in messages]
+        takes_gaps = not is_parcel and len(messages[0].body) <= self._roomy_bytes
+        gaps = self._gaps.to_send_with(messages) if takes_gaps else (dict[str, int](), 0)
+        return encode_records(numbers, RecordBatch(signature, records, [], ages_s, *gaps), self._compression)
 
 
 def _parts(messages: list[Receipt]) -> Iterator[list[Receipt]]:

@@ -703,12 +703,11 @@ class ReceiveLink:
                 self.send(frame)
 
     def _may_report_idle(self) -> bool:
-        """Whether every message without a reported result waits for an app, and the sender reads such a report."""
+        """Whether every message without a reported result waits for an app."""
         return (
             self._is_idle
             and not (self._inbox or self._handled or self._rejected or self._is_writing)
             and not (self.window is None or self.window.is_handling)
-            and self._context.has_idle_acks(self.link.connection)
         )
 
     # A sign of life while handlers run

@@ -586,16 +586,12 @@ class PeerSender:
         context = self._context
         limits = context.limits
         connection = await self._connect()
-        if self.lane and not context.has_lanes(connection):
-            if self.lane in PARCEL_LANES:
-                self._owner.parcels().on_failure(self.peer)
-            raise ProtocolError(f"{self.peer} runs a release before 0.5.0: its messages wait until it is upgraded")
         await self._owner.before_link(connection)
         await self._owner.until_turn(self)
         stream = await connection.open_stream(context.protocol, timeout_s=limits.stream_open_timeout_s)
         self._frames = FrameWriter(context, connection)
         link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))
-        self.core.link_up(trio.current_time(), reports_idle=context.has_idle_acks(connection))
+        self.core.link_up(trio.current_time())
         self.link, self._is_unreachable = link, False
         self._counters["links_opened"] += 1
         link.start()

@@ -1,33 +1,19 @@
-"""Published messages to and from members that have no lanes, which know one frame for each (docs/spec/delivery.md)."""
+"""Reads a publish that release 0.4.0 or earlier left in an outbox. It is sent as stored (docs/spec/delivery.md)."""
 
 from typing import Final
 
 from dep2p.delivery.arrival import Arrival, LaneSource, message_of_record
-from dep2p.delivery.signatures import SignedRecords
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import message_headers
 from dep2p.protocols.delivery.records import TopicRecord
-from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers, encode_headers
-from dep2p.pubsub.capture.chain import is_brought_to
-from dep2p.pubsub.capture.envelope import envelope_of, message_of
-from dep2p.pubsub.logged import mark_of
-from dep2p.types import PeerId, peer_id_bytes
+from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers
+from dep2p.pubsub.capture.envelope import message_of
+from dep2p.types import peer_id_bytes
 
 _ASK: Final = b"\x00"
 _DATA: Final = b"\x01"
 _SIGNED: Final = b"\x02"
 _SEQNO_BYTES: Final = 8
-
-
-def single_form(signed: SignedRecords, index: int, peer: PeerId) -> tuple[bytes, bytes]:
-    """Return the head and the body of one record for a member."""
-    message = message_of_record(signed.author, signed.records[index])
-    head = encode_headers({HeaderKey.TOPIC: message.topic, HeaderKey.SEQNO: message.seqno}, message.headers)
-    if not is_brought_to(message.headers, mark_of(peer)):
-        return head, _DATA + message.data
-    signed.prove(message, index)
-    envelope = envelope_of(message)
-    return head, b"".join((_SIGNED, len(envelope).to_bytes(2), envelope, message.data))
 
 
 def single_arrival(source: LaneSource, number: int, headers: HeaderMap, body: bytes) -> Arrival:

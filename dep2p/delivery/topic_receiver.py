@@ -286,7 +286,7 @@ class TopicReceiver:
             if self._pubsub.check_signature(message) is not None:
                 raise ProtocolError("a message for a capturing queue does not have its author's signature")
             return True
-        # The author has no lanes and has not heard of the queue, so only pub/sub brings its signature.
+        # It was stored before release 0.5.0, in ignorance of the queue, so only pub/sub brings its signature.
         arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
         if not (arrival.is_kept or arrival.is_question):
             arrival.refusal = "the capturing queue missed it, and its author did not know of that queue"

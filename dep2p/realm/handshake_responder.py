@@ -21,7 +21,7 @@ from dep2p.errors import (
     WireError,
 )
 from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
-from dep2p.protocols.delivery.wire import IDLE_FEATURE, LANES_FEATURE, READERS_FEATURE
+from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.messaging.notify import NOTIFIES_FEATURE
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
@@ -51,8 +51,8 @@ from dep2p.types import PeerId, RealmId, Rng
 FEATURES: Final = (
     "zstd",
     NOTIFIES_FEATURE,
-    IDLE_FEATURE,
-    LANES_FEATURE,
+    "idle-acks",
+    "lanes",
     READERS_FEATURE,
     EXTENSIONS_FEATURE,
     LEDGER_NOTICES_FEATURE,

@@ -21,8 +21,6 @@ from dep2p.protocols.delivery.wire import NUMBER_MAX, WINDOW_MAX, Ack, Hello
 
 SETTLED_STEP: Final = 1_024
 """Newly settled numbers after which HELLO is sent again."""
-PRESUMED_IDLE_S: Final = 30.0
-"""Seconds without a result after which a receiver that cannot report `Ack.is_idle` counts as idle."""
 SLOWEST_BYTES_PER_S: Final = 2_048
 """Bytes that have left the node may still be in the kernel or a relay. A receiver gets this long to receive those of
 published or long-lived messages."""
@@ -125,9 +123,6 @@ class SendWindow(Generic[M]):
         self._in_transit_bytes = 0
         self._last_written = 0
         self._is_receiver_idle = False
-        self._reports_idle = False
-        self._result_s = 0.0
-        """When the link began, or brought its latest result."""
         self._reserved: dict[int, None] = {}
         self._leaving: dict[int, None] = {}
         self.free_until: int = 0
@@ -294,14 +289,10 @@ class SendWindow(Generic[M]):
 
     # For the link
 
-    def link_up(self, now: float, *, reports_idle: bool = True) -> None:
-        """Begin a link: everything unsettled goes out again, in order, behind a HELLO.
-
-        ``reports_idle``: whether the receiver sends `Ack.is_idle`.
-        """
+    def link_up(self, now: float) -> None:
+        """Begin a link: everything unsettled goes out again, in order, behind a HELLO."""
         self._linked = True
-        self._heard_s = self._result_s = now
-        self._reports_idle = reports_idle
+        self._heard_s = now
         self._is_receiver_idle = False
         self._received = self._in_transit_bytes = self._last_written = 0
         self._queue_unsettled()
@@ -379,16 +370,13 @@ class SendWindow(Generic[M]):
             self._received = ack.received
             self._mark_delivered(ack.received)
         if self._held_from != _NONE_HELD:
-            self._note_idle(ack, now)
+            self._note_idle(ack)
 
-    def _note_idle(self, ack: Ack, now: float) -> None:
+    def _note_idle(self, ack: Ack) -> None:
         """Note whether held messages may stop waiting for those of the stored epoch."""
-        if ack.handled or ack.rejected:
-            self._result_s = now
-        is_idle = ack.is_idle if self._reports_idle else now - self._result_s >= PRESUMED_IDLE_S
         # Only an ACK that finds held messages counts: by the time one is added, a handler may run again.
         self._is_receiver_idle = (
-            is_idle
+            ack.is_idle
             and next(reversed(self.unsettled), 0) >= self._held_from
             and not any(ack.received < number < self._held_from for number in self.unsettled)
         )

@@ -24,10 +24,6 @@ WINDOW_MAX: Final = 65_536
 REASON_BYTES_MAX: Final = 256
 RANGES_MAX: Final = 4_096
 """Ranges in one ACK."""
-IDLE_FEATURE: Final = "idle-acks"
-"""Offered in the realm handshake by a node that sends and reads `Ack.is_idle`."""
-LANES_FEATURE: Final = "lanes"
-"""Offered by a node that reads `Hello.lane` and frames of records."""
 READERS_FEATURE: Final = "readers"
 """Offered by a node that exchanges tables of readers, passes parcels through the mesh, and answers about losses."""
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Annotated, Final
 
-from msgspec import UNSET, Meta, Struct
+from msgspec import UNSET, Meta, Struct, field
 
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, MqttBacklog
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
@@ -103,8 +103,7 @@ class SiteRecord(Struct):
     """The Unix time since which the site is unreachable."""
     later_epochs: dict[int, int] = {}
     """The epochs that follow, by the number of their first message, in rising order."""
-    has_lanes: bool = False
-    """Whether it read the log when it was last connected."""
+    was_connected: bool = field(default=False, name="has_lanes")
 
 
 def _size_of(will: Will | None) -> int:

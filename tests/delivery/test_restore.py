@@ -106,7 +106,6 @@ async def test_a_restored_receiver_takes_new_messages(pair):
 
 async def test_a_stored_message_without_a_handler_does_not_hold_up_new_ones(pair, monkeypatch):
     monkeypatch.setattr("dep2p.delivery.receive_link._SIGN_OF_LIFE_S", 0.01)
-    monkeypatch.setattr("dep2p.protocols.delivery.sender.PRESUMED_IDLE_S", float("inf"))
     ann, bob = pair
     async with ann.running() as a:
         await accept(a, bob, b"waits", name="later")

@@ -96,7 +96,7 @@ class SiteLinks:
             try:
                 self._discover()
                 for site in self._federation.sites.values():
-                    self._note_lanes(site)
+                    self._note_reached(site)
                     self.wake(site)
                     self._directory.review(site.peer)
                 task_status.started()
@@ -131,7 +131,7 @@ class SiteLinks:
             self._ask_at_s = now + _HUB_S
             return
         self._had_hub_at_s = now
-        if (hub in self._announced or hub in self._federation.sites) and self._readers.has_lanes(hub):
+        if hub in self._announced or hub in self._federation.sites:
             self._ask_at_s = now + _HUB_S
             self._federation.use_hub(hub)
         elif now >= self._ask_at_s:
@@ -153,14 +153,14 @@ class SiteLinks:
             self._federation.site(peer)
         self._broker.space.counts["site_lookups_full"] += len(self._announced) >= ANSWER_MAX - 1
 
-    def _note_lanes(self, site: MqttSite) -> None:
-        listed = self._directory.listed.get(site.peer) if self._directory.hub else None
-        is_connected = self._membership.verified_connection(site.peer) is not None
-        if is_connected and site.record.has_lanes != self._readers.has_lanes(site.peer):
-            site.record.has_lanes = not site.record.has_lanes
+    def _note_reached(self, site: MqttSite) -> None:
+        """Tell the log of a site that it can reach, directly or through a hub."""
+        if not site.record.was_connected and self._membership.verified_connection(site.peer) is not None:
+            site.record.was_connected = True
             site.save()
-        if site.record.has_lanes or site.record.interest.hub or (listed is not None and listed.has_lanes):
-            self._readers.note_lanes(site.peer)
+        is_listed = bool(self._directory.hub) and site.peer in self._directory.listed
+        if site.record.was_connected or site.record.interest.hub or is_listed:
+            self._readers.note_reached(site.peer)
 
     def review(self, site_timeout_s: float) -> None:
         """Act on sites that came, went down, or are gone for good."""
@@ -272,7 +272,7 @@ class SiteLinks:
             if self._membership.topology.is_leaf:
                 self._broker.renew_wills()
         for each in filter(None, map(self._federation.sites.get, (request.peer, *update.sites))):
-            self._note_lanes(each)
+            self._note_reached(each)
         self._retry_now(site := self._federation.site(request.peer))
         states = self._federation.job_states(site.peer, update)
         if self._directory.review(site.peer) and site.is_leaf:  # its SUBACK waits for the other leaves too

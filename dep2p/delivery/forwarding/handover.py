@@ -89,7 +89,7 @@ class Handover:
 
     def _connection_to(self, peer: PeerId) -> Connection | None:
         connection = None if peer == self._gate.rights.own else self._gate.verified_connection(peer)
-        is_direct = connection is not None and connection.circuit is None and self._context.has_lanes(connection)
+        is_direct = connection is not None and connection.circuit is None
         return connection if is_direct else None
 
     def _may_hold(self, peer: PeerId, topic: str) -> bool:

@@ -140,11 +140,9 @@ class ParcelKeeper:
         inlet.answer()
 
     def _serves(self, reader: PeerId) -> bool:
-        context, connection = self._context, self._membership.verified_connection(reader)
         return (
             self._log.bounds.has_spare_room
             and (reader == self._rights.own or self._membership.member(reader) is not None)
-            and (connection is None or context.has_lanes(connection))
             and reader not in self._failing
         )
 

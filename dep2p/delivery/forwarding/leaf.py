@@ -93,8 +93,7 @@ class LeafUploads:
     def holder(self) -> Connection | None:
         """See `HolderChoice`."""
         hubs = self._topology.hubs()
-        connection = self._membership.verified_connection(hubs[0]) if hubs else None
-        return connection if connection is not None and self._context.has_lanes(connection) else None
+        return self._membership.verified_connection(hubs[0]) if hubs else None
 
     def is_holder_expected(self) -> bool:
         """See `HolderChoice`."""

@@ -307,7 +307,7 @@ class ParcelUploads:
                 self._context.counts["cursors_malformed"] += 1
             else:
                 state.is_absent = False
-                self._known.note_lanes(lane.peer)
+                self._known.note_reached(lane.peer)
                 self._choice.confirmed(lane.peer)
 
     def _on_end(self, link: UploadLink) -> None:

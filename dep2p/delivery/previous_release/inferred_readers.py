@@ -43,7 +43,7 @@ _QUESTIONS_MAX: Final = 256
 
 class _StoredReader(Struct, array_like=True):
     names: list[str]
-    has_lanes: bool
+    was_reached: bool
     left_at_s: int = 0
     """The Unix time since which it is absent; 0 while it is present."""
 
@@ -74,7 +74,7 @@ class InferredReaders:
         self._links = links
         self._subscribers = subscribers
         self._captures = captures
-        self._with_lanes: set[PeerId] = {membership.rights.own}
+        self._reached: set[PeerId] = {membership.rights.own}
         self._noted: set[PeerId] = set()
         self._stored: dict[PeerId, _StoredReader] = {}
         self._old_neighbours: dict[PeerId, float] = {}
@@ -86,17 +86,15 @@ class InferredReaders:
         self._changed = trio.Event()
         self._has_question = trio.Event()
 
-    def has_lanes(self, peer: PeerId) -> bool:
-        """Whether a member offered lanes when it was last connected."""
-        if peer not in self._with_lanes and (connection := self._membership.verified_connection(peer)) is not None:
-            return self._context.has_lanes(connection)
-        return peer in self._with_lanes
+    def was_reached(self, peer: PeerId) -> bool:
+        """Whether the log has had a way to a member, which then needs no gossip."""
+        return peer in self._reached or self._membership.verified_connection(peer) is not None
 
-    def note_lanes(self, peer: PeerId) -> None:
-        """Note that a member has lanes, although this node may never have been connected to it."""
+    def note_reached(self, peer: PeerId) -> None:
+        """Note that the log has a way to a member, although this node may never have been connected to it."""
         self._noted.add(peer)
-        if peer not in self._with_lanes:
-            self._with_lanes.add(peer)
+        if peer not in self._reached:
+            self._reached.add(peer)
             self._note_change()
 
     # Being in touch through such a neighbour
@@ -214,8 +212,8 @@ class InferredReaders:
                 self._interest.restore(peer, reader.names, now - self._away_s(reader))
                 if self._membership.topology.is_reachable(peer):
                     self._interest.peer_up(peer, now)
-                if reader.has_lanes:
-                    self._with_lanes.add(peer)
+                if reader.was_reached:
+                    self._reached.add(peer)
         self._is_after_upgrade = not (self._links.scope or self._known.directory.members)
 
     def on_loaded(self) -> None:
@@ -226,7 +224,7 @@ class InferredReaders:
             self._is_after_upgrade = False
 
     def _on_verified(self, connection: Connection) -> None:
-        (self._with_lanes.add if self._context.has_lanes(connection) else self._with_lanes.discard)(connection.peer)
+        self._reached.add(connection.peer)
         self._note_change()
 
     def _on_member(self, event: MemberEvent) -> None:
@@ -261,16 +259,16 @@ class InferredReaders:
         self._stored = {}
         for peer, (names, since_s) in self._interest.everyone(now).items():
             stored = before.pop(peer, None)
-            reader = self._stored[peer] = _StoredReader(names, self.has_lanes(peer))
+            reader = self._stored[peer] = _StoredReader(names, self.was_reached(peer))
             if since_s is not None:
                 reader.left_at_s = (stored and stored.left_at_s) or round(self._unix_s(now) - now + since_s)
             if reader != stored:
                 self._context.note(_NOTE + peer, msgpack.encode(reader))
-            if reader.has_lanes:
-                self._with_lanes.add(peer)
+            if reader.was_reached:
+                self._reached.add(peer)
         for peer in before:
             self._context.note(_NOTE + peer, None)
-        self._with_lanes &= {self._known.own, *self._stored, *self._known.directory.members, *self._sites, *self._noted}
+        self._reached &= {self._known.own, *self._stored, *self._known.directory.members, *self._sites, *self._noted}
 
     @property
     def _sites(self) -> list[PeerId]:

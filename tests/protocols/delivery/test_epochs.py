@@ -1,14 +1,14 @@
 """When a restarted sender leaves its stored epoch."""
 
-from dep2p.protocols.delivery.sender import PRESUMED_IDLE_S, DeliveryPolicy, Outgoing, SendWindow
+from dep2p.protocols.delivery.sender import DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.wire import Ack, Hello
 
 
-def restarted(*, reports_idle=True):
+def restarted():
     """Messages 1 and 2 are stored and were just sent again; message 3 is held."""
     window = SendWindow(b"old", DeliveryPolicy(), lambda _message: None, next_number=4)
     window.restore([Outgoing(b"", 0, b"", 0.0, number=number) for number in (1, 2, 3)], epoch_end=3)
-    window.link_up(0.0, reports_idle=reports_idle)
+    window.link_up(0.0)
     assert sent(window) == (Hello(b"old", 0), [1, 2])
     return window
 
@@ -34,16 +34,7 @@ def test_only_an_idle_ack_that_covers_all_stored_messages_ends_the_epoch():
     window = restarted()
     window.on_ack(Ack(1, is_idle=True), 1.0)
     assert not window.is_epoch_over
-    window.on_ack(Ack(2), 10 * PRESUMED_IDLE_S)
+    window.on_ack(Ack(2), 300.0)
     assert not window.is_epoch_over
-    window.on_ack(Ack(2, is_idle=True), 10 * PRESUMED_IDLE_S)
-    assert window.is_epoch_over
-
-
-def test_a_receiver_without_idle_acks_counts_as_idle_after_a_time_without_results():
-    window = restarted(reports_idle=False)
-    window.on_ack(Ack(2, [(1, 1)]), 5.0)
-    window.on_ack(Ack(2), PRESUMED_IDLE_S)
-    assert not window.is_epoch_over
-    window.on_ack(Ack(2), 5.0 + PRESUMED_IDLE_S)
+    window.on_ack(Ack(2, is_idle=True), 300.0)
     assert window.is_epoch_over
