@@ -1,4 +1,4 @@
-"""The headers of an author's captured messages differ only in three numbers, so they are made and read by template.
+"""The headers of an author's captured messages differ only in four values, so they are made and read by template.
 
 The general codec makes and checks each template, and handles every message that fits none.
 """
@@ -18,34 +18,41 @@ _LONG: Final = range(1 << 32, 1 << 63)
 _BYTES_MAX: Final = 512
 _NUMBER: Final = rb"((?!\0{4})[\0-\x7f].{7})"
 _SHAPE: Final = re.compile(
-    rb"(.\x08[\x46\x4c\x52].{6,18}?\x09\x83\x1b)%b(\x1a.{4}\x1b)%b(.*?\x10\x1b)%b(.*)" % (_NUMBER, _NUMBER, _NUMBER),
+    rb"(?:(.\x07\x48)(.{8}))?(.?\x08[\x46\x4c\x52].{6,18}?\x09\x83\x1b)%b(\x1a.{4}\x1b)%b(.*?\x10\x1b)%b(.*)"
+    % (_NUMBER, _NUMBER, _NUMBER),
     re.DOTALL,
 )
+"""Release 0.5.0 has stored messages without indexes."""
+_INDEXES: Final = int(OwnHeader.CHAIN_INDEXES)
 _MARKS, _PREVIOUS, _TIME = int(OwnHeader.CAPTURED_BY), int(OwnHeader.PREVIOUS), int(OwnHeader.PUBLISHED_US)
 _ONLY_TIME: Final = message_headers(None, {_TIME: _HOLE_NUMBER}).encoded.removesuffix(_HOLE)
 
 
-def _general(given: MessageHeaders, marks: bytes, previous: Sequence[int], at_us: int) -> MessageHeaders:
-    return message_headers(given, {**given.own, _MARKS: marks, _PREVIOUS: previous, _TIME: at_us})
+def _general(
+    given: MessageHeaders, marks: bytes, previous: Sequence[int], indexes: bytes, at_us: int
+) -> MessageHeaders:
+    return message_headers(given, {**given.own, _INDEXES: indexes, _MARKS: marks, _PREVIOUS: previous, _TIME: at_us})
 
 
 @lru_cache(maxsize=1_024)
 def _template_for(given: MessageHeaders, marks: bytes, pattern: int) -> tuple[MessageHeaders, list[bytes]]:
-    made = _general(given, marks, [_HOLE_NUMBER, pattern, _HOLE_NUMBER], _HOLE_NUMBER)
+    made = _general(given, marks, [_HOLE_NUMBER, pattern, _HOLE_NUMBER], _HOLE, _HOLE_NUMBER)
     return made, made.encoded.split(_HOLE)
 
 
-def chained_headers(given: MessageHeaders, marks: bytes, previous: list[int], at_us: int) -> MessageHeaders:
-    """Add CAPTURED_BY, PREVIOUS and PUBLISHED_US. Raises ``ValueError`` when the headers become too large."""
+def chained_headers(
+    given: MessageHeaders, marks: bytes, previous: list[int], indexes: bytes, at_us: int
+) -> MessageHeaders:
+    """Add CAPTURED_BY, PREVIOUS, CHAIN_INDEXES and PUBLISHED_US. Raises ``ValueError`` if they become too large."""
     if len(previous) == 3 and given.size_bytes <= _BYTES_MAX:
         on_topic, pattern, in_pattern = previous
         if on_topic in _LONG and in_pattern in _LONG and at_us in _LONG:
             template, parts = _template_for(given, marks, pattern)
-            if len(parts) == 4:
-                front = parts[0] + on_topic.to_bytes(8) + parts[1] + in_pattern.to_bytes(8) + parts[2]
-                own = {**template.own, _PREVIOUS: previous, _TIME: at_us}
-                return MessageHeaders(template, own, front + at_us.to_bytes(8) + parts[3])
-    return _general(given, marks, previous, at_us)
+            if len(parts) == 5:
+                front = parts[0] + indexes + parts[1] + on_topic.to_bytes(8) + parts[2] + in_pattern.to_bytes(8)
+                own = {**template.own, _INDEXES: indexes, _PREVIOUS: previous, _TIME: at_us}
+                return MessageHeaders(template, own, front + parts[3] + at_us.to_bytes(8) + parts[4])
+    return _general(given, marks, previous, indexes, at_us)
 
 
 def dated_headers(given: MessageHeaders, at_us: int) -> MessageHeaders:
@@ -56,11 +63,14 @@ def dated_headers(given: MessageHeaders, at_us: int) -> MessageHeaders:
 
 
 @lru_cache(maxsize=1_024)
-def _template_of(parts: tuple[bytes, ...]) -> MessageHeaders | None:
-    """Return None if the shape has matched other bytes than those of the three numbers."""
+def _template_of(before_indexes: bytes | None, parts: tuple[bytes, ...]) -> MessageHeaders | None:
+    """Return None if the shape has matched other bytes than those of the values."""
+    encoded = _HOLE.join(parts)
     try:
-        made = decoded_headers(encoded := _HOLE.join(parts))
+        made = decoded_headers(before_indexes + _HOLE + encoded if before_indexes else encoded)
     except ProtocolError:
+        return None
+    if before_indexes and made.own.get(_INDEXES) != _HOLE:
         return None
     expected = [_HOLE_NUMBER, int.from_bytes(parts[1][1:5]), _HOLE_NUMBER], _HOLE_NUMBER
     return made if encoded.count(_HOLE) == 3 and (made.own.get(_PREVIOUS), made.own.get(_TIME)) == expected else None
@@ -71,7 +81,10 @@ def decoded_chained_headers(encoded: bytes) -> MessageHeaders:
     if encoded[:-8] == _ONLY_TIME and (at_us := int.from_bytes(encoded[-8:])) in _LONG:
         return MessageHeaders({}, {_TIME: at_us}, encoded)
     found = _SHAPE.fullmatch(encoded) if len(encoded) <= _BYTES_MAX else None
-    if found is None or (template := _template_of(found.group(1, 3, 5, 7))) is None:
+    if found is None or (template := _template_of(found[1], found.group(3, 5, 7, 9))) is None:
         return decoded_headers(encoded)
-    previous = [int.from_bytes(found[2]), cast("list[int]", template.own[_PREVIOUS])[1], int.from_bytes(found[4])]
-    return MessageHeaders(template, {**template.own, _PREVIOUS: previous, _TIME: int.from_bytes(found[6])}, encoded)
+    previous = [int.from_bytes(found[4]), cast("list[int]", template.own[_PREVIOUS])[1], int.from_bytes(found[6])]
+    own = {**template.own, _PREVIOUS: previous, _TIME: int.from_bytes(found[8])}
+    if indexes := found[2]:
+        own[_INDEXES] = indexes
+    return MessageHeaders(template, own, encoded)

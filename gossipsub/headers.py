@@ -46,6 +46,8 @@ class OwnHeader(IntEnum):
     """16 bytes: the author waits for answers to this message; an answer gives the token back."""
     TIMEOUT_MS = 2
     """Unsigned, with REPLY_TOKEN: how long the author waits, from its publish on."""
+    CHAIN_INDEXES = 7
+    """Bytes, with PREVIOUS: how many such messages the author's programs, or its MQTT clients, have published."""
     CAPTURED_BY = 8
     """Bytes, in a reliable publish: the capturing members to which the author brings it."""
     PREVIOUS = 9

@@ -4,7 +4,9 @@ The messages have the form of lone reliable publishes. Those of the rare topic a
 random bytes for a signature, which compress no better.
 """
 
+import struct
 import zlib
+from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -44,6 +46,7 @@ def past_rows(past: FleetPast, hub: Identity, partition: int) -> Iterator[Messag
     authors = [AUTHOR_PREFIX + rng.randbytes(32) for _ in range(_LEAVES)]
     seqnos = [int(began_s * 1e9) - rng.getrandbits(50) for _ in range(_LEAVES)]
     on_topic: dict[str, int] = {}
+    counts: Counter[str | int] = Counter()
     for seq in range(1, past.readings + 1):
         at_s, leaf = began_s + (seq - rng.random()) / past.per_s, rng.randrange(_LEAVES)
         body = reading(rng, at_s)
@@ -51,7 +54,12 @@ def past_rows(past: FleetPast, hub: Identity, partition: int) -> Iterator[Messag
             topic, before = f"sensors.d{leaf}.{rng.choice(SENSORS)}", seqnos[leaf]
             message = RpcMessage(b"", authors[leaf], (before + 1).to_bytes(8), topic, body, rng.randbytes(64))
             sent_us = int((at_s - rng.random() / 20) * 1e6)
-            message.headers = chained_headers(NO_HEADERS, bytes(6), [on_topic.get(topic, 0), pattern, before], sent_us)
+            counts.update((topic, leaf))
+            previous, indexes = (
+                [on_topic.get(topic, 0), pattern, before],
+                struct.pack(">II", counts[topic], counts[leaf]),
+            )
+            message.headers = chained_headers(NO_HEADERS, bytes(6), previous, indexes, sent_us)
             seqnos[leaf] = on_topic[topic] = before + 1
         else:
             seqno = int(began_s * 1e9) + seq

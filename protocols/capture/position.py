@@ -12,8 +12,10 @@ confirms it.
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
+
+from dep2p.protocols.capture.chains import ChainPlace, ReadChains
 
 MARKS_MAX: Final = 16_384
 """Marks of a position, so that it fits into a message. An author has one for reliable messages and one for others."""
@@ -82,6 +84,10 @@ class Step(Struct, frozen=True, gc=False):
     """At the end of a log: how far it includes other logs; see `Position.covered`."""
     is_upgrading: bool | None = None
     """The new value of `Position.is_upgrading`."""
+    place: ChainPlace | None = None
+    """None for a plain message, and for one of release 0.5.0 or earlier."""
+    is_removed: bool = False
+    """Whether a gap has counted a message that retention has removed."""
 
 
 def _hash_of(step: Step) -> bytes:
@@ -117,6 +123,7 @@ class Position(Struct):
     nothing to confirm a repeat with, so the marks are trusted."""
     holder: str = ""
     """The member that last read under the durable name; empty if that is not known."""
+    chains: ReadChains = field(default_factory=ReadChains)
 
     def __post_init__(self) -> None:
         if self.marks and not (self.runs or self.fingerprint):
@@ -156,7 +163,8 @@ class Position(Struct):
         holes, mark = self.holes.get(author), self.marks.get(author)
         if holes is None or mark is None:
             return [(mark[0] + 1 if mark else 0, seqno)]
-        gaps = [each for each in holes.listed if each.is_reported and each.high < seqno]
+        may_be_on_way = self.chains.is_mixed(author)
+        gaps = [each for each in holes.listed if (each.is_reported or may_be_on_way) and each.high < seqno]
         settled = max(mark[3], searched_until) if mark[1] == log else mark[0]
         after = mark[0]
         if unsearched := [each for each in gaps if each.high > settled]:
@@ -198,6 +206,19 @@ class Position(Struct):
         hole = self.hole_at(author, seqno)
         return seqno > mark[0] or (hole is not None and hole.low > 0 and not hole.is_reported)
 
+    def missing_before(self, step: Step, previous: int, *, is_log_whole: bool) -> int:
+        """Return how many messages are known to be missing before a reliable one, which follows ``previous``."""
+        starts_late = previous > 0 and is_log_whole and self.never_read(step.author)
+        lacks_previous = starts_late or self.lacks(step.author, previous)
+        if step.place is None:
+            return int(lacks_previous)
+        return self.chains.missing_before(step.place, lacks_previous=lacks_previous, is_log_whole=is_log_whole)
+
+    def is_late_unreported(self, step: Step) -> bool:
+        """Return whether a message is out of its sender's order, and no gap has stood for it."""
+        hole = self.hole_at(step.author, step.seqno)
+        return hole is not None and not hole.is_reported and (step.place is None or self.chains.is_late(step.place))
+
     def take(self, step: Step) -> None:
         """Move on."""
         log = step.log
@@ -210,6 +231,10 @@ class Position(Struct):
                 if len(self.cursors) >= _CURSORS_MAX:
                     del self.cursors[next(iter(self.cursors))]
             self.cursors[log] = step.seq
+        if step.is_removed:
+            self.chains.cut(step.author)
+        elif step.place is not None and not (step.is_repeat or self.wants_last):
+            self.chains.read(step.place)
         if step.author:
             self._pass(step)
             if not self.wants_last:

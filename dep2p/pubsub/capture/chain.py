@@ -2,19 +2,24 @@
 
 One lists the members to which the author brings it. They ignore the copy that pub/sub brings, which could overtake
 earlier messages in the author's outbox. Another names the author's previous such messages, so that a subscriber
-notices when one member's log lacks a message, and asks another.
+notices when one member's log lacks a message, and asks another. A third counts them; see `ReadChains`.
 """
 
+import struct
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, lru_cache
 from itertools import islice
 from typing import Final, Protocol
 
+from msgspec import Struct
+
 from dep2p.base.encoding.shapes import is_list
 from dep2p.base.topic_patterns import has_wildcard
 from dep2p.gossipsub.chained_headers import chained_headers
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.capture.chains import ChainPlace
 from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
 
@@ -23,6 +28,11 @@ _TOPICS_MAX: Final = 16_384
 _NOTE: Final = "chain "
 _STORED_MAX: Final = 256
 """Further topics are remembered only for this run, because each stored one costs a row in its commits."""
+_INDEX: Final = struct.Struct(">I")
+_SWITCHED: Final = 1 << 31
+"""In an index: the previous message of its name is in the other chain."""
+_STORED: Final = struct.Struct(">Q?II")
+_MQTT_QOS: Final = int(OwnHeader.MQTT_QOS)
 
 
 class ChainStore(Protocol):
@@ -60,6 +70,56 @@ def exact_previous(headers: MessageHeaders, name: str) -> int:
     return _previous(headers, name)[has_wildcard(name)]
 
 
+def chain_place(headers: MessageHeaders, stream: bytes, seqno: int, subscribed: str) -> ChainPlace | None:
+    """Return the place of a message for a subscription, or None if its author states none."""
+    packed, listed = headers.own.get(OwnHeader.CHAIN_INDEXES), headers.own.get(OwnHeader.PREVIOUS)
+    if not (isinstance(packed, bytes) and is_list(listed)):
+        return None
+    patterns = listed[1::2]
+    if len(packed) != _INDEX.size * (1 + len(patterns)):
+        return None
+    indexes: list[int] = [each for (each,) in _INDEX.iter_unpack(packed)]
+    if (checksum := zlib.crc32(subscribed.encode())) in patterns:
+        value, is_counted = indexes[1 + patterns.index(checksum)], True
+    else:
+        value, is_counted = indexes[0], not has_wildcard(subscribed)
+    return ChainPlace(
+        stream,
+        seqno,
+        is_from_client=_MQTT_QOS in headers.own,
+        index=value % _SWITCHED if is_counted else 0,
+        previous=previous_seqno(headers, subscribed),
+        may_pass_previous=value >= _SWITCHED,
+        is_mixed=max(indexes) >= _SWITCHED,
+    )
+
+
+class _Published(Struct, gc=False):
+    """The last publish on a topic or under a pattern, and the length of each chain."""
+
+    seqno: int = 0
+    is_from_client: bool = False
+    by_programs: int = 0
+    by_clients: int = 0
+
+    def next_index(self, is_from_client: bool) -> bytes:
+        index = ((self.by_clients if is_from_client else self.by_programs) + 1) % _SWITCHED
+        is_counted = self.by_clients or self.by_programs
+        return _INDEX.pack(index + _SWITCHED if is_counted and is_from_client != self.is_from_client else index)
+
+    def advance(self, seqno: int, is_from_client: bool) -> bytes:
+        """Count a publish, and return the stored form."""
+        self.seqno, self.is_from_client = seqno, is_from_client
+        if is_from_client:
+            self.by_clients = (self.by_clients + 1) % _SWITCHED
+        else:
+            self.by_programs = (self.by_programs + 1) % _SWITCHED
+        return _STORED.pack(seqno, is_from_client, self.by_programs, self.by_clients)
+
+
+_NONE_YET: Final = _Published()
+
+
 class Chain:
     """The last captured reliable publishes, by topic and by captured pattern. They are stored, so that a subscriber
     also notices the loss of the last messages before a restart."""
@@ -70,34 +130,41 @@ class Chain:
         self._stored_count = 0
 
     @cached_property
-    def _seqnos(self) -> dict[str, int]:
-        """It is read at the first publish, when the outbox is loaded."""
-        notes = self._store.notes.items()
-        seqnos = {key.removeprefix(_NOTE): int.from_bytes(raw) for key, raw in notes if key.startswith(_NOTE)}
-        self._stored_count = len(seqnos)
-        return seqnos
+    def _last(self) -> dict[str, _Published]:
+        """It is read at the first publish, when the outbox is loaded. Release 0.5.0 has stored only seqnos."""
+        found = {
+            key.removeprefix(_NOTE): _Published(*_STORED.unpack(raw.ljust(_STORED.size, b"\0")))
+            for key, raw in self._store.notes.items()
+            if key.startswith(_NOTE)
+        }
+        self._stored_count = len(found)
+        return found
 
     def headers(
         self, given: MessageHeaders, topic: str, patterns: Sequence[str], members: Iterable[PeerId]
     ) -> MessageHeaders:
         """Return the headers of the next publish. Raises ``ValueError`` when they are too large."""
-        previous = [self._seqnos.get(topic, 0)]
+        is_from_client, last = _MQTT_QOS in given.own, self._last.get(topic, _NONE_YET)
+        previous, indexes = [last.seqno], last.next_index(is_from_client)
         for pattern in patterns[:_PATTERNS_MAX]:
-            previous += (zlib.crc32(pattern.encode()), self._seqnos.get(pattern, 0))
-        return chained_headers(given, b"".join(map(mark_of, members)), previous, self._now_us())
+            last = self._last.get(pattern, _NONE_YET)
+            previous += (zlib.crc32(pattern.encode()), last.seqno)
+            indexes += last.next_index(is_from_client)
+        return chained_headers(given, b"".join(map(mark_of, members)), previous, indexes, self._now_us())
 
-    def published(self, topic: str, patterns: Sequence[str], seqno: int) -> None:
+    def published(self, message: RpcMessage, patterns: Sequence[str]) -> None:
         """Note a publish."""
-        seqnos, store = self._seqnos, self._store
-        for name in (topic, *patterns):
-            seqnos.pop(name, None)
-            seqnos[name] = seqno
+        by_name, store = self._last, self._store
+        seqno, is_from_client = int.from_bytes(message.seqno), _MQTT_QOS in message.headers.own
+        for name in patterns if message.topic in patterns else (message.topic, *patterns):
+            last = by_name[name] = by_name.pop(name, None) or _Published()
+            stored = last.advance(seqno, is_from_client)
             is_new = (key := _NOTE + name) not in store.notes
             if not is_new or self._stored_count < _STORED_MAX or name in patterns:
                 self._stored_count += is_new
-                store.note(key, seqno.to_bytes(8))
-        if len(seqnos) > _TOPICS_MAX:
-            for name in list(islice(seqnos, _TOPICS_MAX // 16)):
-                del seqnos[name]
+                store.note(key, stored)
+        if len(by_name) > _TOPICS_MAX:
+            for name in list(islice(by_name, _TOPICS_MAX // 16)):
+                del by_name[name]
                 self._stored_count -= _NOTE + name in store.notes
                 store.note(_NOTE + name, None)

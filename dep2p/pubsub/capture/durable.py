@@ -3,10 +3,10 @@
 import logging
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
+from enum import Enum
 from typing import Final
 
 import trio
-from msgspec.structs import replace
 
 from dep2p.api.control.losses import ACCEPTED_MESSAGES, DataLoss
 from dep2p.base.seams import threads, time
@@ -26,21 +26,31 @@ _SAVE_INTERVAL_S: Final = 0.2
 _SAVE_BYTES_PER_S: Final = 262_144
 """A large position is saved less often."""
 _RETRY_S: Final = 2.0
-_REMOVAL: Final = DataLoss(
-    place="captured history",
-    what=ACCEPTED_MESSAGES,
-    cause="retention removed them before a durable subscription read them (this node's log has its name)",
-)
-_SKIP: Final = replace(
-    _REMOVAL,
-    cause="a durable handler raised an error and skipped them (this node's log has its name). `dep2p queue durable "
-    "reset` goes back to them, and retry_delay_s retries such messages",
-)
-_MISS: Final = replace(
-    _REMOVAL,
-    cause="no capturing member had them for a durable subscription (this node's log has its name). Unless their author "
-    "reports them as failed, they ended with their only copy: capture the topic on a second member",
-)
+
+
+class ReaderLoss(Enum):
+    """Why a durable subscription lacks messages, as `DataLoss.cause`."""
+
+    REMOVED = (
+        "retention removed them before a durable subscription read them, and perhaps more (this node's log has its "
+        "name)"
+    )
+    SKIPPED = (
+        "a durable handler raised an error and skipped them (this node's log has its name). `dep2p queue durable "
+        "reset` goes back to them, and retry_delay_s retries such messages"
+    )
+    MISSING = (
+        "no capturing member had them for a durable subscription (this node's log has its name). "
+        "Unless their author reports them as failed, they ended with their only copy: capture the topic on a second "
+        "member"
+    )
+
+
+_WARNINGS: Final = {
+    ReaderLoss.REMOVED: "retention has overtaken the durable subscription %r of %r by at least %d messages",
+    ReaderLoss.SKIPPED: "the durable handler %r of %r has skipped messages: %d",
+    ReaderLoss.MISSING: "the durable subscription %r of %r misses messages that no copy has: at least %d",
+}
 
 
 class Durable:
@@ -63,8 +73,7 @@ class Durable:
         self._topic = topic
         self._counts = counts
         self._on_loss = on_loss
-        self._unrecorded_skips = 0
-        self._has_unrecorded_miss = False
+        self._unrecorded: Counter[ReaderLoss] = Counter()
         latest = max(found, key=lambda each: each.version, default=SavedPosition(0, 0, encode(first)))
         self.is_new: bool = latest.is_deleted
         """Whether no position was found."""
@@ -79,7 +88,8 @@ class Durable:
         self._waits_since_s = 0.0
         self._changed = trio.Event()
         self._has_failed = False
-        self._removal_records = TokenBucket(1 / 60, burst=1)
+        self._removal_records = TokenBucket(1 / 60, burst=4)
+        """Retention may overtake a slow reader all the time."""
 
     def claim(self, own: PeerId) -> None:
         """Note this member as the name's holder. The one before may be offline, and then gets no error."""
@@ -127,24 +137,29 @@ class Durable:
 
     def skipped(self, message_id: bytes) -> None:
         """Move past a message on which the program's handler has failed. The next `save` records the loss."""
-        self._unrecorded_skips += 1
+        self.lose(ReaderLoss.SKIPPED, 1)
         self.handled(message_id)
 
-    async def _record_skips(self) -> None:
-        count, self._unrecorded_skips = self._unrecorded_skips, 0
-        _logger.warning("the durable handler %r of %r has skipped messages: %d", self._name, self._topic, count)
-        with trio.CancelScope(shield=True):
-            await threads.run_sync(self._on_loss, replace(_SKIP, count=count))
+    def lose(self, cause: ReaderLoss, count: int) -> None:
+        """Count messages that the program will not handle. The next `save` records the loss."""
+        self._unrecorded[cause] += count
+        self._count += 1
+        self._changed.set()
 
-    def missed(self) -> None:
-        """Note that reliable messages are in no copy. The next `save` records the loss."""
-        self._has_unrecorded_miss = True
+    async def record_due_losses(self) -> None:
+        """Do `record_losses`, unless that would only add to removals that were recorded just now."""
+        has_only_removals = self._unrecorded.keys() == {ReaderLoss.REMOVED}
+        if not (has_only_removals and self._removal_records.take(trio.current_time())):
+            await self.record_losses()
 
-    async def _record_miss(self) -> None:
-        self._has_unrecorded_miss = False
-        _logger.warning("the durable subscription %r of %r misses messages that no copy has", self._name, self._topic)
+    async def record_losses(self) -> None:
+        """Add the counted losses to the node's."""
         with trio.CancelScope(shield=True):
-            await threads.run_sync(self._on_loss, _MISS)
+            while self._unrecorded:
+                cause, count = self._unrecorded.popitem()
+                _logger.warning(_WARNINGS[cause], self._name, self._topic, count)
+                loss = DataLoss(place="captured history", what=ACCEPTED_MESSAGES, cause=cause.value, count=count)
+                await threads.run_sync(self._on_loss, loss)
 
     def _move_on(self) -> None:
         steps = self._steps
@@ -155,15 +170,6 @@ class Durable:
             self._count += 1
             self._waits_since_s = trio.current_time()
             self._changed.set()
-
-    async def record_removal(self) -> bool:
-        """Record the loss of unread messages to retention, at most once a minute. Returns whether it did."""
-        if self._removal_records.take(trio.current_time()):
-            return False
-        _logger.warning("retention has overtaken the durable subscription %r of %r", self._name, self._topic)
-        with trio.CancelScope(shield=True):
-            await threads.run_sync(self._on_loss, _REMOVAL)
-        return True
 
     async def keep_saving(self, sources: Sequence[CaptureSource]) -> None:
         """Save each change until cancelled; ``sources`` may change meanwhile. Raises SubscriptionTakenError."""
@@ -180,10 +186,7 @@ class Durable:
             await trio.lowlevel.checkpoint()
             return 0
         saved = self.saved()
-        if self._unrecorded_skips:  # first, so that no crash leaves a saved position behind an unreported loss
-            await self._record_skips()
-        if self._has_unrecorded_miss:
-            await self._record_miss()
+        await self.record_due_losses()  # first, so that no crash leaves a saved position behind an unreported loss
 
         async def save_at(source: CaptureSource) -> Saved:
             request = Save(

@@ -33,6 +33,7 @@ from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CatchUp, TopicMessage
 from dep2p.protocols.capture.bookmark import Bookmark
+from dep2p.protocols.capture.chains import ReadChains
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
 from dep2p.protocols.capture.wire import (
     WAIT_MAX_S,
@@ -49,8 +50,8 @@ from dep2p.protocols.capture.wire import (
 )
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
-from dep2p.pubsub.capture.chain import exact_previous, previous_seqno
-from dep2p.pubsub.capture.durable import Durable
+from dep2p.pubsub.capture.chain import chain_place, exact_previous, previous_seqno
+from dep2p.pubsub.capture.durable import Durable, ReaderLoss
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_listed, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
@@ -76,7 +77,7 @@ _STEPS_MAX: Final = 131_072
 _CROSSED_S: Final = 15.0
 """How long a reader waits for logs to repair each other when each lacks another message."""
 _OTHER_LANE_S: Final = 1.0
-"""How long it waits for the next of the missing messages that another lane of their author may be bringing."""
+"""How long it waits for the next missing message of an author of 0.5.0, whose other lane may be bringing it."""
 
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
 _REPLACED: Final = (
@@ -129,7 +130,8 @@ class Reader:
         self._durable_key = (catch_up.token, catch_up.durable, topic)
         self._prefers_last_only = catch_up.last and not catch_up.durable
         since_s = 0.0 if catch_up.since_s is None else max(1.0, time.time() - catch_up.since_s)
-        self._position = Position(since_s=since_s, wants_last=catch_up.last)
+        chains = ReadChains(is_whole=not (since_s or catch_up.last or catch_up.resume))
+        self._position = Position(since_s=since_s, wants_last=catch_up.last, chains=chains)
         """The position after the last message that entered the subscription's buffer."""
         self._durable: Durable | None = None
         self._sources: list[CaptureSource] = []
@@ -170,6 +172,7 @@ class Reader:
         if not opened:
             kind = QueueAccessError if isinstance(errors[0], HandlerError) else PeerNotFoundError
             raise kind(f"no member that captures {self._topic!r} served its history: {errors[0]}")
+        self._position.chains.is_whole &= all(each.is_whole for each in opened.values())
         self._first_ends = {each.log: each.end for each in opened.values()}
         if not self._position.wants_last:  # from now on, a removal from any of these logs is a gap
             self._position.cursors = {each.log: each.start for each in opened.values()}
@@ -289,6 +292,8 @@ class Reader:
     async def stop(self) -> None:
         """End the reading, and save the position."""
         self._scope.cancel()
+        if self._durable is not None:
+            await self._durable.record_losses()
         await self.save()
         self._context.readers.pop(self, None)
 
@@ -419,7 +424,8 @@ class Reader:
             if page.removed:
                 await self._pass_removed(log, page.removed)
             elif page.is_cut and is_own_cursor:
-                await self._report_removed()
+                await self._report_removed(1)
+                self._take(Step(log, OUT_OF_TURN, is_removed=True))
             if page.lacks_replaced and not self._is_caught_up:
                 self._gap(_REPLACED)
             is_live = page.is_end and bool(page.rows)
@@ -482,17 +488,23 @@ class Reader:
         if self._position.is_upgrading and len(page.covered) >= max(1, len(self._sources) - 1):
             self._take(Step(log, OUT_OF_TURN, is_upgrading=False))
 
-    async def _report_removed(self) -> None:
-        if self._durable is not None and await self._durable.record_removal():
-            self._context.counts["removals_recorded"] += 1
-        self._gap(_REMOVED)
+    async def _report_removed(self, count: int) -> None:
+        if self._durable is not None:
+            self._durable.lose(ReaderLoss.REMOVED, count)
+            await self._durable.record_due_losses()
+        self._removal_gap(count)
+
+    def _removal_gap(self, count: int) -> None:
+        self._context.counts["removals_recorded"] += self._durable is not None
+        self._gap(_REMOVED, count)
 
     async def _pass_removed(self, log: int, removed: Sequence[Place]) -> None:
+        """Report the last removed message of each topic. The others are counted when their chains go on."""
         unread = [each for each in removed if not self._position.is_repeat(log, *each[1:], True)]
         if unread:
-            await self._report_removed()
+            await self._report_removed(len(unread))
         for _, stream, seqno in sorted(unread):
-            self._take(Step(log, OUT_OF_TURN, stream, seqno, is_repaired=True, follows_gap=True))
+            self._take(Step(log, OUT_OF_TURN, stream, seqno, is_repaired=True, follows_gap=True, is_removed=True))
 
     def _prefer_other(self, source: CaptureSource) -> bool:
         """Move an idle durable subscription to another connected member, unless the logs repair each other."""
@@ -604,9 +616,11 @@ class Reader:
                     if not page.lacks_replaced and self._position.lacks(step.author, previous):
                         self._gap(_REPLACED)
                 elif OwnHeader.CAPTURED_BY in message.headers.own and not self._position.wants_last:
-                    if self._must_ask_others(source, opened, step, message):
+                    previous = previous_seqno(message.headers, self._topic)
+                    missing = self._position.missing_before(step, previous, is_log_whole=opened.is_whole)
+                    if missing and self._must_ask_others(source, opened, step, message):
                         return False
-                    step = self._after_gap(opened, step, message)
+                    step = self._after_gap(step, missing)
                 if message.topic in validated and not await self._is_valid(message):
                     self._take(step)
                     continue
@@ -674,8 +688,11 @@ class Reader:
             if signed.headers.own
             else 0
         )
-        step = Step(log, seq, stream_of(signed), int.from_bytes(signed.seqno), previous, is_repaired)
-        if self._position.is_repeat(log, step.author, step.seqno, is_repaired):
+        stream, seqno = stream_of(signed), int.from_bytes(signed.seqno)
+        place = chain_place(signed.headers, stream, seqno, self._topic) if signed.headers.own else None
+        step = Step(log, seq, stream, seqno, previous, is_repaired, place=place)
+        looks_repeated = self._position.is_repeat(log, stream, seqno, is_repaired)
+        if looks_repeated and not (place is not None and self._position.chains.is_ahead(place)):
             is_doubtful = not source.capture.is_last_only and self._position.may_have_forgotten(step)
             self._take(replace(step, is_repeat=True, is_doubtful=is_doubtful))
             return None
@@ -687,13 +704,13 @@ class Reader:
     def _opened(self, step: Step, signed: RpcMessage, peer: PeerId, at_us: int) -> tuple[Step, TopicMessage] | None:
         gate, sender, topic, body = self._context.gate, sender_of(signed.author), signed.topic, signed.data
         if not self._context.sources.may_have_published(signed, self._clock.local_us(at_us) / 1e6):
-            self._refuse(Step(step.log, step.seq), _DENIED)
+            self._refuse(self._after_counted_gap(Step(step.log, step.seq, place=step.place)), _DENIED)
             return None
         if is_sealed(body):
             try:
                 body = gate.sealer.open("topic", topic, body)
             except SealedContentError:
-                self._refuse(step, _SEALED)
+                self._refuse(self._after_counted_gap(step), _SEALED)
                 return None
         return step, TopicMessage(topic, body, sender, step.seqno, signed.id, peer, signed.headers, at_us / 1e6)
 
@@ -707,15 +724,11 @@ class Reader:
         return True
 
     def _must_ask_others(self, source: CaptureSource, opened: Opened, step: Step, message: TopicMessage) -> bool:
-        """Return whether an earlier message of the author is missing, and another member or lane may bring it."""
-        position, previous = self._position, previous_seqno(message.headers, self._topic)
-        if not previous:
-            return False
-        is_missing = position.lacks(step.author, previous)
-        # A log that was never trimmed, and begins in the middle of an author's messages, is younger than another.
-        is_late_start = step.author not in position.marks and opened.is_whole and not position.since_s
-        if not (is_missing or is_late_start):
-            return False
+        """Return whether another member or lane may bring what is missing before a message."""
+        position = self._position
+        if step.place is not None and position.chains.is_cut(step.place):
+            if not position.lacks(step.author, step.place.previous):  # their removal has been reported
+                return False
         now = trio.current_time()
         behind, unasked, since_s = self._holes.get(source, (b"", set[CaptureSource](), now))
         if behind != message.id:
@@ -724,25 +737,35 @@ class Reader:
         if any(each in self._sources and now - self._failing_since.get(each, now) < PATIENCE_S for each in unasked):
             return True
         is_fresh = opened.now_us / 1e6 - message.received_at_s < _OTHER_LANE_S
-        if now - max(self._filled_at_s, since_s if is_fresh else -math.inf) < _OTHER_LANE_S:
+        if step.place is None and now - max(self._filled_at_s, since_s if is_fresh else -math.inf) < _OTHER_LANE_S:
             return True
-        return is_missing and now - since_s < _CROSSED_S and any(each[0] != message.id for each in self._holes.values())
+        is_crossed = any(each[0] != message.id for each in self._holes.values())
+        return is_crossed and step.author in position.marks and now - since_s < _CROSSED_S
 
-    def _after_gap(self, opened: Opened, step: Step, message: TopicMessage) -> Step:
-        """Report a gap if a reliable message does not follow its author's previous one."""
-        position = self._position
-        previous, hole = previous_seqno(message.headers, self._topic), position.hole_at(step.author, step.seqno)
-        if position.lacks(step.author, previous):
-            self._gap(_MISSING)
-            has_asked_all = self._failing_since.keys().isdisjoint(self._sources)
-            if self._durable is not None and has_asked_all:
-                self._durable.missed()
-        elif previous and opened.is_whole and position.never_read(step.author):
-            self._gap(_MISSING)
-        elif hole is not None and not hole.is_reported:
-            self._gap(_LATE)
-        else:
+    def _after_counted_gap(self, step: Step) -> Step:
+        """Do `_after_gap` for a message that the program will not get."""
+        if step.place is None:
             return step
+        missing = self._position.chains.missing_before(step.place, lacks_previous=False, is_log_whole=False)
+        return self._after_gap(step, missing)
+
+    def _after_gap(self, step: Step, missing: int) -> Step:
+        """Report the messages that are missing before a reliable one, or that it is out of order."""
+        position = self._position
+        if not missing:
+            if not position.is_late_unreported(step):
+                return step
+            self._gap(_LATE)
+        elif step.place is not None and position.chains.is_cut(step.place):
+            if (untold := missing - position.chains.told_removed) > 0:
+                self._removal_gap(untold)
+                if self._durable is not None:
+                    self._durable.lose(ReaderLoss.REMOVED, untold)
+        else:
+            self._gap(_MISSING, missing)
+            has_asked_all = self._failing_since.keys().isdisjoint(self._sources)
+            if self._durable is not None and has_asked_all and step.author in position.marks:
+                self._durable.lose(ReaderLoss.MISSING, missing)
         return replace(step, follows_gap=True)
 
     def _take(self, step: Step, message_id: bytes = b"") -> None:
@@ -755,6 +778,6 @@ class Reader:
         self.subscription.put_gap(reason)
         self._take(step)
 
-    def _gap(self, reason: str) -> None:
+    def _gap(self, reason: str, count: int = 1) -> None:
         self._context.counts["gaps"] += 1
-        self.subscription.put_gap(reason)
+        self.subscription.put_gap(reason, count)

@@ -388,7 +388,7 @@ class Captures:
 
     def published(self, message: RpcMessage, patterns: Sequence[str]) -> None:
         """Note a publish of this node."""
-        self._chain.published(message.topic, patterns, int.from_bytes(message.seqno))
+        self._chain.published(message, patterns)
 
     def _capturing(self, topic: str) -> list[_Running]:
         return [each for queue, each in self._running.items() if matches(queue.options.capture, topic)]

@@ -102,14 +102,13 @@ class HistorySubscription(Subscription):
         self._items.append(CaughtUp(0))
         self._lot.unpark()
 
-    def put_gap(self, reason: str) -> None:
-        """Tell the program that messages are missing here."""
+    def put_gap(self, reason: str, count: int = 1) -> None:
+        """Tell the program that at least so many messages are missing here."""
+        self.lagged_total += count
         last = self._items[-1] if self._items else None
-        count = 1
         if isinstance(last, HistoryGap) and last.reason == reason:
             count += last.count
             self._items.pop()
         self._items.append(HistoryGap(count, reason))
-        self.lagged_total += 1
         self._router_trace.reader_changed(self, "gap", reason)
         self._lot.unpark()

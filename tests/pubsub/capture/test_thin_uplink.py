@@ -13,20 +13,20 @@ from tests.pubsub.capture.test_capture import fleet
 _BACKLOG = 600
 
 
-@pytest.mark.parametrize("passing", [10, 80])
-async def test_a_reader_gets_each_senders_messages_in_order(autojump_clock, passing):
+@pytest.mark.parametrize(("passing", "name"), [(10, "sensors.>"), (80, "sensors.>"), (80, "sensors.*")])
+async def test_a_reader_gets_each_senders_messages_in_order_and_no_gap(autojump_clock, passing, name):
     """The larger number is more than a position has holes for."""
     network, random = MemoryNetwork(), Random(1)
     got = {"sensors.bulk": [], "sensors.temp": [], "sensors.program": []}
 
     async def read(messages):
         async for message in messages:
-            if isinstance(message, TopicMessage):
-                got[message.topic].append(int.from_bytes(message.body[:2]))
+            assert isinstance(message, TopicMessage)
+            got[message.topic].append(int.from_bytes(message.body[:2]))
 
     async with (
         fleet(2, network=network) as (hub, site),
-        hub.subscribe("sensors.>", durable="database") as messages,
+        hub.subscribe(name, durable="database") as messages,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(read, messages)
