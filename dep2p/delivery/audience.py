@@ -105,6 +105,10 @@ class ReaderLanes:
             )
         return self._log.lane_of_topic(peer, topic, TOPIC_LANES, self._prefixes[peer])
 
+    def follow(self, peer: PeerId, first: str, topics: Sequence[str]) -> bool:
+        """Whether `lane` would send messages of all these topics after a waiting one of the topic ``first``."""
+        return self._log.takes_topics(self.lane(peer, first), topics, TOPIC_LANES)
+
     def of_rows(self, peer: PeerId, rows: tuple[ReaderRow, ...]) -> Iterator[tuple[PeerSender, RowSelection]]:
         """Yield each lane that some of a member's rows use. The caller must fill it before it asks for the next."""
         if rows:

@@ -68,15 +68,20 @@ class LogBounds:
         """Whether the log is so near its limit, or the end of its disk, that dispensable messages must go."""
         return self._used_bytes > self._capacity_bytes * _EVICTED_FROM
 
-    def is_far_from_bounds(self, lanes: Sequence[PeerSender], size_bytes: int) -> bool:
-        """Whether long-lived messages of this size together need no admission."""
+    def has_ample_room(self, entry: LogEntry, lanes: Sequence[PeerSender]) -> bool:
+        """Whether all messages of an entry are so far from every bound that they need no `admit`."""
         context = self._context
-        is_open = self._is_durable and context.nursery is not None and not context.is_draining
-        is_limited = self._limits_all_items or self._limits_all_bytes or bool(context.admission.lines)
-        has_room = self._journal.store.used_bytes + size_bytes < self._capacity_bytes * _SPARE_UNTIL
-        return (
-            is_open and has_room and not is_limited and all(each.core.next_number < NUMBER_MAX // 2 for each in lanes)
-        )
+        if not self._is_durable or context.nursery is None or context.is_draining:
+            return False
+        if entry.size_bytes > min(self.message_bytes_max, self._capacity_bytes * _SPARE_UNTIL - self._used_bytes):
+            return False
+        ttl_s = math.inf if entry.is_long_lived else entry.ttl_s
+        for lane in lanes:
+            if lane in context.admission.lines or lane.core.next_number + entry.items > NUMBER_MAX:
+                return False
+            if self._exceeds_limits(lane, entry.items, entry.size_bytes, ttl_s):
+                return False
+        return True
 
     def admit(self, entry: LogEntry, lane: PeerSender, *, is_in_line: bool) -> Literal["take", "skip", "wait"]:
         """Decide what a new message does about one of its lanes."""
@@ -126,15 +131,18 @@ class LogBounds:
 
     def is_full(self, lane: PeerSender, name: str, size_bytes: int, ttl_s: float) -> bool:
         """Whether a lane is at its own limits for such a message."""
-        limits = self._context.limits
         if self._is_out_of_numbers(lane):
             return True
         if not is_of_author(lane.lane) and self._is_durable:  # these limits are for what this node sends
             return False
-        is_brief = ttl_s <= limits.delivery_age_max_s
         # Messages for a missing program leave as much room again for the member's other programs.
         times = 2 if lane.waiting_for_programs and not lane.is_waiting_for_program(name) else 1
-        if (is_brief or self._limits_all_items) and lane.backlog >= times * limits.delivery_queue_items_max:
+        return self._exceeds_limits(lane, 1, size_bytes, ttl_s, times)
+
+    def _exceeds_limits(self, lane: PeerSender, items: int, size_bytes: int, ttl_s: float, times: int = 1) -> bool:
+        limits = self._context.limits
+        is_brief = ttl_s <= limits.delivery_age_max_s
+        if (is_brief or self._limits_all_items) and lane.backlog + items > times * limits.delivery_queue_items_max:
             return True
         size_bytes += lane.size_bytes + lane.tail.size_bytes
         return (is_brief or self._limits_all_bytes) and size_bytes > times * limits.delivery_queue_bytes_max

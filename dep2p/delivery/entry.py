@@ -7,8 +7,9 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from dep2p.base.concurrency.wait_queue import Sleeper
-from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.sender import LaneUploads, PeerSender
+from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
 
 
@@ -16,6 +17,8 @@ class LogEntry(ABC):
     """A subclass says who reads the message. The log fills in the rest, and the journal sees it as an `Addition`."""
 
     name: str
+    items: int = 1
+    """Its messages, which all go to the same lanes. `MessageLog.append` admits only an entry of one."""
     size_bytes: int
     ttl_s: float
     is_long_lived: bool = False
@@ -29,7 +32,7 @@ class LogEntry(ABC):
     refusals: list[Exception] | None = None
     """See `Addition`."""
     receipts: Sequence[Receipt] = ()
-    """One for each lane, also for those that were skipped."""
+    """For each message in turn, one for each lane, also for those that were skipped."""
     kept: Sequence[tuple[PeerSender, Receipt]] = ()
     rows: Sequence[OutboxRow] = ()
     """Set until the commit has an outcome."""
@@ -76,8 +79,9 @@ class LogEntry(ABC):
         """See `Addition`."""
         if self.uploads is not None:
             self.uploads.stored(self.kept)
-        for lane, receipt in self.kept:
-            lane.add(receipt)
+        in_window = [lane for lane, receipt in self.kept if lane.put(receipt)]
+        for lane in dict.fromkeys(in_window):
+            lane.added()
         self.rows = ()
         self._wake()
 
@@ -100,6 +104,23 @@ class LogEntry(ABC):
         if (on_stored := self.on_stored) is not None:
             self.on_stored = None
             on_stored()
+
+
+class TopicDraft(Struct, gc=False):
+    """A message that has no number yet."""
+
+    topic: str
+    body: bytes
+    headers: MessageHeaders
+    data: bytes = b""
+    """The body as it travels: sealed if its topic is. It is set before the message joins an entry."""
+
+
+class AppendedPublishes(Struct):
+    """A program's messages that share an entry. They are accepted once it is `LogEntry.stored`."""
+
+    entry: LogEntry
+    published: list[TopicPublish]
 
 
 class SingleEntry(Struct):

@@ -5,7 +5,7 @@ Design: docs/design/log.md.
 """
 
 import logging
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -47,6 +47,7 @@ from dep2p.protocols.delivery.lanes import (
     UNCAPTURED_LANE,
     LanePrefixes,
     choose_lane,
+    follow_lane,
     has_link,
     lane_key,
     split_key,
@@ -243,6 +244,11 @@ class MessageLog:
             self.context.note(_PREFIX_NOTE + lane.key, _PREFIX_SEPARATOR.join(each.encode() for each in taken_on))
         return lane
 
+    def takes_topics(self, lane: PeerSender, topics: Sequence[str], lanes: range) -> bool:
+        """Whether `lane_of_topic` returns a lane for all these topics once it has a message."""
+        busy = dict.fromkeys(self.prefixes_in(lane), lane.lane) | self._busy(lane.peer, lanes)
+        return follow_lane(topics, lane.lane, busy)
+
     def _add_lane(self, peer: PeerId, lane: int, numbering: SendWindowRow) -> PeerSender:
         made = PeerSender(self.context, self, peer, lane, numbering)
         made.core.reports_all = bool(self.watchers)
@@ -354,15 +360,19 @@ class MessageLog:
                 return lane
             if verdict == "skip":
                 skipped.add(lane)
+        self.append_admitted(entry, lanes, skipped)
+        return None
+
+    def append_admitted(self, entry: LogEntry, lanes: list[PeerSender], skipped: Collection[PeerSender] = ()) -> None:
+        """Do `append` for an entry that its lanes have room for. A failure becomes its ``error``."""
         try:
             entry.receipts = entry.write(lanes)
         except (Dep2pError, ValueError) as error:
             entry.error = error
         else:
-            self.store(entry, lanes, skipped)
-        return None
+            self.store(entry, lanes * entry.items, skipped)
 
-    def store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: set[PeerSender]) -> None:
+    def store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: Collection[PeerSender]) -> None:
         """Number and write the receipts of an admitted entry, each in its lane."""
         entry.kept = kept = list[tuple[PeerSender, Receipt]]()
         for lane, receipt in zip(lanes, entry.receipts, strict=True):
@@ -380,7 +390,7 @@ class MessageLog:
         if entry.is_expendable:
             for lane, receipt in kept:
                 receipt.flags = EXPENDABLE if lane.tail.items or lane.items > PAGE_ITEMS else EXPENDABLE | UNSTORED
-        if len(kept) > 1:
+        if len(kept) > entry.items:
             entry.uploads = self.uploads
         if not (kept and self._is_durable):
             entry.accept()

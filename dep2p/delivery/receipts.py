@@ -1,14 +1,15 @@
 """The sender's handle of a reliable message: its state, and a way to wait for its end."""
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, Self
 
 import trio
 
 from dep2p.api.receipts import BaseTopicPublish
 from dep2p.base.aliases.hooks import has_old_names
-from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.base.concurrency.wait_queue import Sleeper, WaitQueue
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.protocols.delivery.lanes import LANE_SPAN
 from dep2p.protocols.delivery.sender import Outgoing
@@ -25,6 +26,22 @@ DISPENSABLE: Final = 1 << 10
 _STATUSES_MAX: Final = 65_536
 _LEFT: Final = WaitQueue()
 """Replaces the waiting tasks once the node has stopped and keeps the message for its next run."""
+
+
+class _Waiters(WaitQueue):
+    """The tasks that wait for one message, and the callbacks of those that wait for several."""
+
+    __slots__ = ("callbacks",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.callbacks: list[Callable[[], None]] = []
+
+    def wake_all(self) -> None:
+        for each in self.callbacks:
+            each()
+        if self.tasks:
+            super().wake_all()
 
 
 @has_old_names
@@ -51,7 +68,7 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         """Have a function called at the end. Called by the service."""
         self._on_end = on_end
         if self.waiting is None:  # the log reports an acknowledgement only to receipts that are waited for
-            self.waiting = WaitQueue()
+            self.waiting = _Waiters()
 
     @property
     def id(self) -> str:
@@ -87,7 +104,7 @@ class Receipt(Outgoing, eq=False, kw_only=True):
             await trio.lowlevel.checkpoint()
             return self.state
         if self.waiting is None:
-            self.waiting = WaitQueue()
+            self.waiting = _Waiters()
         await self.waiting.wait()
         return self.state
 
@@ -99,6 +116,34 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         """
         state = await self.until_ended()
         raise_unless_acknowledged(state, self.peer, self.reason, may_have_been_taken=self.may_have_been_taken)
+
+
+async def report_ends(receipts: Mapping[int, Receipt], on_end: Callable[[int], None]) -> None:
+    """Do `Receipt.until_ended` for several messages in one task, and report the key of each as soon as it is done."""
+    ended, sleeper = deque[int](), Sleeper()
+    watched: dict[Callable[[], None], _Waiters] = {}
+
+    def note_end(key: int) -> None:
+        ended.append(key)
+        sleeper.wake()
+
+    for key, receipt in receipts.items():
+        if receipt.state in ENDS or receipt.waiting is _LEFT:
+            ended.append(key)
+            continue
+        if receipt.waiting is None:
+            receipt.waiting = _Waiters()
+        assert isinstance(receipt.waiting, _Waiters)
+        receipt.waiting.callbacks.append(callback := partial(note_end, key))
+        watched[callback] = receipt.waiting
+    try:
+        for _ in receipts:
+            if not ended:
+                await sleeper.wait()
+            on_end(ended.popleft())
+    finally:
+        for each, waiters in watched.items():
+            waiters.callbacks.remove(each)
 
 
 def copy_of_receipt(original: Receipt, peer: PeerId, lane: int, body: bytes) -> Receipt:

@@ -213,6 +213,11 @@ class PeerSender:
 
     def add(self, receipt: Receipt) -> None:
         """Accept a message: it goes out with other waiting ones."""
+        if self.put(receipt):
+            self.added()
+
+    def put(self, receipt: Receipt) -> bool:
+        """Do `add` for one of several messages. Returns whether it is in the core, so that `added` must follow."""
         self._owner.created(receipt)
         if self.came.tasks:
             self.came.wake_all()
@@ -220,8 +225,8 @@ class PeerSender:
             receipt.left()
         if not self._is_durable or (not self.tail.items and self._has_room(1, receipt.number)):
             self.core.add(receipt)
-            self.added()
-        elif receipt.flags & UNSTORED:
+            return True
+        if receipt.flags & UNSTORED:
             self._counters["messages_dropped_lagging"] += 1
             self.withdraw(receipt)
         else:
@@ -232,6 +237,7 @@ class PeerSender:
             self._page_if_needed()
             if self.tail.expiry_s < self.armed_at:
                 self._context.due.schedule(self)
+        return False
 
     def drop(self, number: int, reason: str) -> bool:
         """Fail one message that is in memory, or whose receipt is; return whether it was there."""

@@ -16,7 +16,7 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.limits import Limits
 from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.context import DeliveryContext, DeliveryGate
-from dep2p.delivery.entry import LogEntry, SingleEntry
+from dep2p.delivery.entry import AppendedPublishes, LogEntry, SingleEntry, TopicDraft
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.log import DROPPED, MessageLog
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
@@ -97,6 +97,12 @@ class DeliveryOfTopics(Protocol):
         headers: Mapping[str, object] | None = None,
     ) -> TopicPublish:
         """Publish, and have each critical peer acknowledge. ``origin``: the handle that publishes."""
+        ...
+
+    def append_ready(
+        self, drafts: Sequence[TopicDraft], by: Acknowledgement, origin: object | None
+    ) -> list[AppendedPublishes]:
+        """Begin `publish` for the first of some messages: as many as wait only for the disk, and pass every check."""
         ...
 
 

@@ -1,20 +1,20 @@
-"""A new published message on its way into the log."""
+"""New published messages on their way into the log."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+import trio
 from msgspec import Struct, structs
 
 from dep2p.delivery.audience import Audience, ReaderLanes
 from dep2p.delivery.audience_finder import AudienceFinder
 from dep2p.delivery.client_lanes import sender_keys
-from dep2p.delivery.entry import LogEntry
+from dep2p.delivery.entry import LogEntry, TopicDraft
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
 from dep2p.delivery.reboot_gaps import RebootGaps
 from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.delivery.record_entry import record_receipts
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.chained_headers import dated_headers
@@ -22,7 +22,6 @@ from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.topic_types import PublishResult
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES, PRECAUTION_LANE, is_of_subscribers
 from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord, encode_topic_record
-from dep2p.protocols.delivery.sender_keys import SenderKeys
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import GroupChoice, with_marks
 from dep2p.pubsub.service import PubSub
@@ -31,6 +30,8 @@ from dep2p.types import PeerId
 
 _SIGNED_OVERHEAD_BYTES: Final = 512
 """Bytes that the signature, its proof and a seal add to a message in a capture."""
+_NO_CAPTURES: Final = {"purpose": CopyPurpose.NO_CAPTURES}
+_ONLY_CAPTURES: Final = {"purpose": CopyPurpose.ONLY_CAPTURES}
 
 
 class PublisherParts(Struct, frozen=True):
@@ -46,30 +47,38 @@ class PublisherParts(Struct, frozen=True):
     reboot_gaps: RebootGaps
 
 
-class TopicEntry(LogEntry):
-    """A new message. It gets its number only when the log has room, so numbers and lanes have the same order."""
+class _Copy(Struct):
+    """What one lane gets of each message."""
 
-    result: PublishResult
-    body: bytes
-    """The payload without a seal."""
+    peer: PeerId
+    changes: Mapping[str, object]
+    """The fields in which its record differs from that of the readers."""
+
+
+class TopicEntry(LogEntry):
+    """New messages of one publisher, with the audience and the lanes of the first.
+
+    They get their numbers only when the log has room, so numbers and lanes have the same order.
+    """
+
     is_gossiped: bool = False
     origin: object | None = None
     readdress: Callable[[], Audience] | None = None
     """Finds the audience again. A reader that is learnt while the message waits gets it by no backfill."""
 
-    def __init__(
-        self, parts: PublisherParts, audience: Audience, topic: str, data: bytes, headers: MessageHeaders, ttl_s: float
-    ) -> None:
-        self.name = topic
-        self.size_bytes: int = len(data) + headers.size_bytes + OVERHEAD_BYTES
+    def __init__(self, parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft], ttl_s: float) -> None:
+        self.drafts = drafts
+        self.results: list[PublishResult] = []
+        """One for each message, once they are written."""
+        self.name: str = drafts[0].topic
+        self.items: int = len(drafts)
+        self.size_bytes: int = sum([len(each.data) + each.headers.size_bytes + OVERHEAD_BYTES for each in drafts])
         self.ttl_s = ttl_s
         self._parts = parts
         self.audience = audience
         self.is_from_client: bool = audience.is_from_client
         self.is_long_lived: bool = audience.is_from_client
-        self._data = data
-        self._headers = headers
-        self._keys = sender_keys(topic, headers) if audience.is_from_client else None
+        self._keys = sender_keys(self.name, drafts[0].headers) if audience.is_from_client else None
 
     def lanes(self) -> list[PeerSender]:
         """Return the lanes of the readers, of each group's worker, of passed captures, and of unknown readers."""
@@ -113,82 +122,100 @@ class TopicEntry(LogEntry):
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         if self.refusals:
             raise StoreError(str(self.refusals[0]))
-        parts, audience, topic, logged = self._parts, self.audience, self.name, self._parts.pubsub.logged
-        headers, is_own_reader = self._signed_headers(lanes), parts.own in audience.readers
-        message, self.result = logged.publish(
-            topic, self._data, headers, self.origin, is_own_reader=is_own_reader or parts.own in audience.workers
-        )
-        if audience.capturing:
-            parts.captures.published(message, audience.patterns)
-        sent_to = audience.sent_to
-        # A group that is learnt later gets its jobs by a backfill, so it must not take this copy.
+        parts, audience = self._parts, self.audience
+        run = b"" if parts.log.uploads is None else parts.log.uploads.run_for(lanes)
+        copies, now, ttl_s = self._copies(lanes), trio.current_time(), self.ttl_s
+        # A group that is learnt later gets its jobs by a backfill, so it must not take the readers' copy.
         has_jobs = not (audience.has_undeclared or audience.named) and bool(
             audience.groups or audience.lapsed or audience.is_provisional
         )
+        receipts: list[Receipt] = []
+        for draft in self.drafts:
+            record = self._publish(draft, lanes, has_jobs)
+            record.run = run
+            topic, shared_body = draft.topic, encode_topic_record(record)
+            for copy in copies:
+                body = encode_topic_record(structs.replace(record, **copy.changes)) if copy.changes else shared_body
+                receipts.append(Receipt(b"", 0, body, now, False, ttl_s, peer=copy.peer, name=topic, topic=topic))
+        if self.is_from_client:
+            topics = dict.fromkeys([each.topic for each in self.drafts])
+            keys = [sender_keys(topic, self.drafts[0].headers) for topic in topics]
+            for lane in lanes[: len(audience.readers)]:
+                parts.lanes.clients.note(lane, keys, self.items)
+        return receipts
+
+    def _copies(self, lanes: Sequence[PeerSender]) -> list[_Copy]:
+        """Return what each of the `lanes` gets. A capture gets its own copy of a message that passes others."""
+        audience = self.audience
+        of_readers, others = lanes[: len(audience.readers)], lanes[len(audience.readers) :]
+        copies = [_Copy(each.peer, _NO_CAPTURES if each.lane in PASSING_LANES else {}) for each in of_readers]
+        for key, lane in zip(audience.groups, others, strict=False):
+            copies.append(_Copy(lane.peer, {"group": key}))
+        for lane in self._passed_captures(of_readers):
+            copies.append(_Copy(lane.peer, _ONLY_CAPTURES))
+        if audience.is_provisional:
+            copies.append(_Copy(lanes[-1].peer, {}))
+        return copies
+
+    def _publish(self, draft: TopicDraft, lanes: Sequence[PeerSender], has_jobs: bool) -> TopicRecord:
+        """Number a message, and tell those that do not wait for its commit."""
+        parts, audience, topic = self._parts, self.audience, draft.topic
+        headers, is_own_reader = self._signed_headers(draft, lanes), parts.own in audience.readers
+        message, result = parts.pubsub.logged.publish(
+            topic, draft.data, headers, self.origin, is_own_reader=is_own_reader or parts.own in audience.workers
+        )
+        self.results.append(result)
+        if audience.capturing:
+            parts.captures.published(message, audience.patterns)
         if is_own_reader and self.notes:  # QoS 2: if the commit fails, its client sends it again
             parts.programs.leave_to_lane()
         elif is_own_reader:
             parts.programs.offer_early(
                 message,
                 parts.own,
-                self.body,
+                draft.body,
                 self.origin,
-                GroupChoice(not has_jobs, sent_to),
+                GroupChoice(not has_jobs, audience.sent_to),
                 is_caught_up=parts.log.is_caught_up(parts.own),
             )
-        record = TopicRecord(
-            topic,
-            message.seqno,
-            headers.encoded,
-            self._data,
-            audience.is_from_client,
-            sent_to=sent_to,
-            group=NO_GROUP if has_jobs else None,
-        )
-        if parts.log.uploads is not None:
-            record.run = parts.log.uploads.run_for(lanes)
-        receipts = record_receipts(record, self.ttl_s, lanes[: len(audience.readers)])
-        for key, lane in zip(audience.groups, lanes[len(audience.readers) :], strict=False):
-            receipts += record_receipts(structs.replace(record, group=key), self.ttl_s, [lane])
-        if self._keys is not None:
-            self._write_for_client(self._keys, record, lanes, receipts)
-        if audience.is_provisional:
-            receipts += record_receipts(record, self.ttl_s, lanes[-1:])
         for peer in audience.lapsed:
             parts.log.context.gaps.add(peer, topic)
         for peer in audience.closing:
             parts.reboot_gaps.add(peer, topic)
-        return receipts
+        return TopicRecord(
+            topic,
+            message.seqno,
+            headers.encoded,
+            draft.data,
+            audience.is_from_client,
+            sent_to=audience.sent_to,
+            group=NO_GROUP if has_jobs else None,
+        )
 
-    def _write_for_client(
-        self, keys: SenderKeys, record: TopicRecord, lanes: Sequence[PeerSender], receipts: list[Receipt]
-    ) -> None:
-        """Note the client in its lanes, and give a capture its own copy of a message that passes others."""
-        for index, lane in enumerate(lanes[: len(self.audience.readers)]):
-            self._parts.lanes.clients.note(lane, [keys])
-            if lane.lane in PASSING_LANES:
-                receipts[index].body = encode_topic_record(structs.replace(record, purpose=CopyPurpose.NO_CAPTURES))
-                for_captures = structs.replace(record, purpose=CopyPurpose.ONLY_CAPTURES)
-                receipts += record_receipts(for_captures, self.ttl_s, self._passed_captures([lane]))
-
-    def published(self, receipts: list[Receipt]) -> TopicPublish:
-        """Return what the publisher gets."""
-        result, audience = self.result, self.audience
+    def published(self, awaited: Callable[[Audience, Sequence[Receipt]], list[Receipt]]) -> list[TopicPublish]:
+        """Return what the publisher gets for each message. ``awaited`` chooses among the receipts of one."""
+        results, audience = self.results, self.audience
         if not self.is_gossiped:
             workers = [each for each in audience.workers if each != self._parts.own and each not in audience.present]
-            result = structs.replace(result, sent_to=(*audience.present, *workers))
-        return TopicPublish(result, receipts, self.audience.wait_for)
+            sent_to = (*audience.present, *workers)
+            results = [structs.replace(each, sent_to=sent_to) for each in results]
+        copies = len(self.receipts) // self.items
+        return [
+            TopicPublish(result, awaited(audience, self.receipts[at * copies : (at + 1) * copies]), audience.wait_for)
+            for at, result in enumerate(results)
+        ]
 
     def refuse(self, error: Exception) -> None:
-        self._parts.pubsub.router_trace.not_accepted(self.result.id, self.name)
+        for draft, result in zip(self.drafts, self.results, strict=True):
+            self._parts.pubsub.router_trace.not_accepted(result.id, draft.topic)
         super().refuse(error)
 
-    def _signed_headers(self, lanes: Sequence[PeerSender]) -> MessageHeaders:
-        parts, audience, headers = self._parts, self.audience, self._headers
+    def _signed_headers(self, draft: TopicDraft, lanes: Sequence[PeerSender]) -> MessageHeaders:
+        parts, audience, topic, headers = self._parts, self.audience, draft.topic, draft.headers
         most = parts.pubsub.params.message_bytes_max
         if audience.capturing:
-            headers = parts.captures.headers(headers, self.name, audience.patterns, audience.capturing)
-            if (size := len(self._data) + headers.size_bytes + len(self.name.encode())) > most - _SIGNED_OVERHEAD_BYTES:
+            headers = parts.captures.headers(headers, topic, audience.patterns, audience.capturing)
+            if (size := len(draft.data) + headers.size_bytes + len(topic.encode())) > most - _SIGNED_OVERHEAD_BYTES:
                 raise MessageTooLargeError(
                     f"a reliable publish to a captured topic has {size} bytes with its topic and headers: at most "
                     f"{most - _SIGNED_OVERHEAD_BYTES} are allowed"
@@ -196,12 +223,12 @@ class TopicEntry(LogEntry):
         elif not audience.is_from_client:  # a client's message has the time among MQTT's fields
             with suppress(ValueError):
                 dated = dated_headers(headers, parts.captures.clock.now_us())
-                if len(self._data) + dated.size_bytes <= most - _SIGNED_OVERHEAD_BYTES:
+                if len(draft.data) + dated.size_bytes <= most - _SIGNED_OVERHEAD_BYTES:
                     headers = dated
         if self.is_gossiped:
             with suppress(ValueError):
                 marked = with_marks(headers, parts.lanes.ignoring_gossip(audience, lanes))
-                if len(self._data) + marked.size_bytes <= most:
+                if len(draft.data) + marked.size_bytes <= most:
                     return marked
             parts.log.context.counts["messages_dropped_no_room_for_readers"] += 1
         return headers

@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from functools import cached_property, partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -15,6 +16,7 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.delivery.audience import Audience
 from dep2p.delivery.audience_finder import ProgramPublish
+from dep2p.delivery.entry import AppendedPublishes, TopicDraft
 from dep2p.delivery.job_feed import JobFeed
 from dep2p.delivery.member_routes import MemberRoutes
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
@@ -36,7 +38,7 @@ from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
-from dep2p.pubsub.topic_readers import TopicReaders
+from dep2p.pubsub.topic_readers import VIEWER_NAME, TopicReaders
 from dep2p.realm.membership import Membership
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.types import PeerId
@@ -56,6 +58,14 @@ _CLIENT_ASK_S: Final = 1.0
 _RECENT_S: Final = 0.25
 _IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
 """A validator's own publish must not wait behind the one that it judges."""
+
+
+def _checked_options(by: Acknowledgement) -> float:
+    """Return the time to live; 0: the default. Raises ``ValueError``."""
+    wait_for = by.wait_for
+    if wait_for not in ("all", "any") and (type(wait_for) is not int or wait_for < 1):
+        raise ValueError(f'wait_for is {wait_for!r}: it must be "all" or "any", or a number of copies from 1 on')
+    return 0.0 if by.ttl_s is None else checked_ttl_s(by.ttl_s)
 
 
 class DeliveryTopics:
@@ -212,10 +222,7 @@ class DeliveryTopics:
         headers: Mapping[str, object] | None = None,
     ) -> TopicPublish:
         """See :meth:`dep2p.pubsub.topic.Topic.publish`."""
-        wait_for = by.wait_for
-        if wait_for not in ("all", "any") and (type(wait_for) is not int or wait_for < 1):
-            raise ValueError(f'wait_for is {wait_for!r}: it must be "all" or "any", or a number of copies from 1 on')
-        ttl_s = 0.0 if by.ttl_s is None else checked_ttl_s(by.ttl_s)
+        ttl_s = _checked_options(by)
         body = as_bytes(body, "the message")
         check_topic_length(topic, self._pubsub.params.topic_bytes_max)
         self._calls.append(turn := Sleeper())
@@ -231,17 +238,60 @@ class DeliveryTopics:
             if self._calls:
                 self._calls[0].wake()
         entry.origin, entry.readdress = origin, partial(self._readdressed, publish, audience)
-        self._make_room(audience, entry)
+        self._make_room(audience, entry.size_bytes)
         await self._log.append(entry, wait=wait)
-        receipts = self._receipts(entry.audience, entry)
+        (published,) = entry.published(self._awaited)
         if not entry.rows:
             await trio.lowlevel.checkpoint()
         await entry.stored()
-        return entry.published(receipts)
+        return published
 
-    def _make_room(self, audience: Audience, entry: TopicEntry) -> None:
+    def append_ready(
+        self, drafts: Sequence[TopicDraft], by: Acknowledgement, origin: object | None
+    ) -> list[AppendedPublishes]:
+        """See `DeliveryOfTopics`."""
+        from dep2p.delivery.topic_batches import append_batch
+
+        ttl_s, appended = _checked_options(by), list[AppendedPublishes]()
+        if self._calls or by.critical_peers is not None or not self.touch.is_complete:
+            return appended
+        self._review_recent()
+
+        def audience_of(draft: TopicDraft) -> Audience | None:
+            publish = ProgramPublish(draft.topic, ttl_s, by.wait_for, self._is_read_here(draft.topic, origin))
+            return self._ready_audience(publish, draft.headers)
+
+        for audience, alike in groupby(drafts, audience_of):
+            if audience is None:
+                break
+            self._make_room(audience, 0)
+            entries = append_batch(self.parts, audience, run := list(alike), ttl_s, origin)
+            appended += [AppendedPublishes(each, each.published(self._awaited)) for each in entries]
+            if sum(each.items for each in entries) < len(run):
+                break
+        return appended
+
+    def _ready_audience(self, publish: ProgramPublish, headers: MessageHeaders) -> Audience | None:
+        """Return the audience of a message, unless `publish` would wait for it or raise."""
+        topic = publish.topic
+        try:
+            if (audience := self._recent.get(publish)) is None:
+                self._pubsub.logged.check(topic, 0)
+                check_topic_length(topic, self._pubsub.params.topic_bytes_max)
+                may_have_viewers = self._finder.viewing(topic) or self._membership.announced(VIEWER_NAME)
+                if may_have_viewers or self._must_look_up_captures(publish) or not self.touch.knows(topic):
+                    return None
+                audience = self._recent_audience(publish)
+            self._check(audience, publish)
+            if headers is not NO_HEADERS:
+                self._checked_headers(topic, headers)
+        except (Dep2pError, ValueError):
+            return None
+        return audience
+
+    def _make_room(self, audience: Audience, size_bytes: int) -> None:
         for peer in audience.capturing if len(audience.capturing) > 1 else ():
-            self._spare.make_room(peer, entry.size_bytes)
+            self._spare.make_room(peer, size_bytes)
 
     def _checked_headers(self, topic: str, headers: Mapping[str, object] | None) -> MessageHeaders:
         checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
@@ -268,10 +318,13 @@ class DeliveryTopics:
         publish = ProgramPublish(topic, ttl_s, by.wait_for, self._is_read_here(topic, origin), named)
         if self._is_recent(publish):
             return publish
-        if hubs.is_leaf and by.wait_for != "all" and len(self._known.directory.capturing) > 1:
+        if self._must_look_up_captures(publish):
             with trio.move_on_after(_CLIENT_ASK_S):  # their records say which of them repair each other
                 await self._captures.look_up()
         return structs.replace(publish, viewers=await self._subscribers.viewers(topic, self._finder.viewing(topic)))
+
+    def _must_look_up_captures(self, publish: ProgramPublish) -> bool:
+        return self._pubsub.hubs.is_leaf and publish.wait_for != "all" and len(self._known.directory.capturing) > 1
 
     def _is_read_here(self, topic: str, origin: object | None) -> bool:
         """Whether a subscription without a group reads the topic, or is expected back."""
@@ -286,11 +339,14 @@ class DeliveryTopics:
         return any(each.kind is ReaderKind.PROGRAM and matches(each.filter, topic) for each in rows)
 
     def _is_recent(self, publish: ProgramPublish) -> bool:
+        self._review_recent()
+        return publish in self._recent
+
+    def _review_recent(self) -> None:
         versions = self._finder.version, self.inferred.version, self._rights.version, self._membership.offers.version
         state = versions, self._pubsub.joined.readers_version, trio.current_time() // _RECENT_S
         if state != self._recent_state:
             self._recent, self._recent_state = {}, state
-        return publish in self._recent
 
     def _recent_audience(self, publish: ProgramPublish) -> Audience:
         """Reuse an audience of this moment, unless something has changed since."""
@@ -339,27 +395,28 @@ class DeliveryTopics:
                 _IN_VALIDATOR.reset(outside)
         data = pubsub.outgoing(topic, body)
         pubsub.logged.check(topic, len(data) + headers.size_bytes)
-        entry = TopicEntry(self.parts, audience, topic, data, headers, ttl_s)
+        entry = TopicEntry(self.parts, audience, [TopicDraft(topic, body, headers, data)], ttl_s)
         # A leaf that names its readers has not asked about the others.
         has_unknown = bool(audience.named) and pubsub.hubs.watch(topic)
-        entry.body, entry.is_gossiped = body, has_unknown or self._lanes.needs_gossip(audience)
+        entry.is_gossiped = has_unknown or self._lanes.needs_gossip(audience)
         # Only subscribers that the publisher has left out depend on gossip alone.
         if (needs_room := entry.is_gossiped and bool(audience.named)) or not pubsub.logged.try_pace():
             await pubsub.logged.pace(topic, entry.size_bytes - OVERHEAD_BYTES, wait=wait, is_gossiped=needs_room)
         return entry
 
-    def _receipts(self, audience: Audience, entry: TopicEntry) -> list[Receipt]:
-        by_peer = dict(zip(audience.readers, entry.receipts, strict=False))
+    def _awaited(self, audience: Audience, of_lanes: Sequence[Receipt]) -> list[Receipt]:
+        """Return the receipts that the publisher of a message gets."""
+        by_peer = dict(zip(audience.readers, of_lanes, strict=False))
         if len(audience.capturing) > 1 and (audience.wait_for != "all" or audience.named):
             copies = [by_peer[peer] for peer in audience.capturing]
             for each in copies:
                 each.watch(partial(self._spare.review, copies, needed_of(audience.wait_for, 1), audience.named))
         receipts = [by_peer[peer] for peer in audience.counted]
         if audience.groups and not isinstance(audience.wait_for, int):
-            jobs = entry.receipts[len(audience.readers) :][: len(audience.groups)]
+            jobs = of_lanes[len(audience.readers) :][: len(audience.groups)]
             receipts += map(self._log.stand_ins.make, jobs)
         if audience.is_provisional and (audience.wait_for == "all" or not receipts):
-            unaddressed, needs_all = entry.receipts[-1], audience.wait_for == "all"
+            unaddressed, needs_all = of_lanes[-1], audience.wait_for == "all"
             if unaddressed.lane == UNASKED_LANE:
                 receipts.append(
                     self._log.stand_ins.make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))

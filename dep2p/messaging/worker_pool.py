@@ -6,7 +6,7 @@ A handler without an ``await`` needs no task at all: docs/design/messaging.md.
 import contextvars
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 import trio
@@ -83,6 +83,12 @@ class Workers:
             self.spawned += 1
             self._context.run(self._nursery.start_soon, self._serve)
             self._due.append(work)
+
+    def start_first(self, works: Sequence[Work]) -> None:
+        """Do `start` for jobs that begin before all those that have yet to begin."""
+        for each in works:
+            self.start(each)
+        self._due.rotate(len(works))
 
     async def _serve(self) -> None:
         box = [self._due.popleft()]  # emptied when the work begins: an idle worker keeps no request in memory

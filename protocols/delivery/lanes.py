@@ -100,6 +100,19 @@ def free_lane(lanes: range, busy: Mapping[str, int]) -> int:
     return next((lane for lane in lanes[1:] if lane not in busy.values()), lanes[0])
 
 
+def follow_lane(topics: Iterable[str], lane: int, busy: Mapping[str, int]) -> bool:
+    """Return True only if `choose_lane` has all these topics follow their earlier messages in one lane.
+
+    >>> busy = {"sensors.": 4, "sensors.hall.": 5}
+    >>> follow_lane(["sensors", "sensors.barn"], 4, busy), follow_lane(["sensors.barn", "sensors.hall"], 4, busy)
+    (True, False)
+    """
+    own = tuple(prefix for prefix, number in busy.items() if number == lane)
+    longer = tuple(prefix for prefix, number in busy.items() if number != lane and prefix.startswith(own))
+    names = [f"{topic}." for topic in topics]
+    return all(name.startswith(own) and not name.startswith(longer) for name in names)
+
+
 def choose_lane(topic: str, lanes: range, busy: Mapping[str, int], prefixes: LanePrefixes) -> tuple[list[str], int]:
     """Return the prefixes that a topic's lane takes on, and that lane.
 

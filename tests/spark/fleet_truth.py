@@ -132,7 +132,7 @@ def traced(plan, folder):
     def accept(entry):
         LogEntry.accept(entry)
         if not entry.is_from_client:
-            sent.append((trio.current_time(), message_in(bytes(entry.body))))
+            sent.extend((trio.current_time(), message_in(bytes(each.body))) for each in entry.drafts)
 
     def begin(reader, nursery, has_session, begin=MqttReader._begin):
         sites = reader.actor.machines

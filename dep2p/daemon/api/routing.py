@@ -1,9 +1,9 @@
 """Turns functions into routes: errors become problems, and each route is known by its template."""
 
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import unquote
 
 from dep2p.api.control.link import Op
@@ -32,14 +32,29 @@ class WithShortcut(NamedTuple):
     attempt: Attempt | None = None
 
 
+class JoinedAnswers(Protocol):
+    """Ends the calls that are carried out as one. It knows each by its index."""
+
+    def answer(self, index: int, reply: object) -> None:
+        """End a call with its reply, unless it has ended."""
+
+    def fail(self, index: int, error: Exception) -> None:
+        """End a call with an error, unless it has ended."""
+
+    def run_alone(self, start: int) -> None:
+        """Give each call from this index on its own task. Unless the caller has waited, no later call passes them."""
+
+
 class CallJoining(NamedTuple):
     """How the calls of an operation that arrive together on a link are carried out as one."""
 
     perform_alone: Callable[[Control, Any], Awaitable[object]]
     key: Callable[[Any], object]
-    """Calls with equal keys may join, unless the key is None. It includes all that the route's rule depends on."""
-    perform: Callable[[Control, Any], Awaitable[Sequence[object]]]
-    """Returns a reply for each call, or none if it did nothing and each must run alone. An error fails all calls."""
+    """Calls with equal keys may join, unless the key is None."""
+    perform: Callable[[Control, Any, JoinedAnswers], Awaitable[None]]
+    """Gets the list of the calls. An error fails those that are still open."""
+    subject: Callable[[Any], object] = lambda _op: None
+    """What the route's rule depends on, besides the key."""
 
 
 class ApiRoute:

@@ -1,12 +1,13 @@
 """Publishes the messages of MQTT clients in the realm, and sets their retained values."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from operator import lt
 from typing import Final
 from weakref import WeakValueDictionary
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.base.topic_patterns import matches
@@ -22,7 +23,8 @@ from dep2p.daemon.mqtt.headers import (
 from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
 from dep2p.delivery.audience import Audience
-from dep2p.delivery.client_window import ClientWindow
+from dep2p.delivery.entry import TopicDraft
+from dep2p.delivery.topic_batches import append_batch
 from dep2p.delivery.topic_entry import TopicEntry
 from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
 from dep2p.gossipsub.headers import MessageHeaders
@@ -43,6 +45,35 @@ _VALUES_BACKLOG_MAX: Final = 256, 262_144
 _ONLY_HERE: Final = Audience(readers=[], capturing=[], patterns=[], present=[])
 """For a message that leaves this node neither by the log nor by gossip."""
 _NOT_KEPT: Final = (StoreError, DeliveryQueueFullError, StreamClosedError)
+
+
+class _Progress(Struct):
+    """How far a batch has got. Messages are known by their index in it."""
+
+    batch: Publications
+    client: str
+    headers: list[MessageHeaders]
+    unwanted: set[str]
+    """See `RealmPublisher._unwanted`."""
+    sent: int = 0
+    """The messages before this one have gone to the log or to gossip, or have failed."""
+    audiences: dict[str, Audience] = {}
+    follows_log: bool = False
+    """Whether QoS 0 goes through the log, because in gossip it could overtake the client's earlier messages."""
+    is_order_checked: bool = False
+    """Whether that was asked since the last message entered the log."""
+    may_join: bool = True
+    """False once the log has not taken a whole run at once."""
+    appended: dict[int, TopicEntry] = {}
+    """The messages whose acknowledgement waits for the log's commit."""
+    unflushed: list[int] = []
+    """Those whose acknowledgement waits for the commit of their retained value."""
+
+    def is_ordinary(self, index: int) -> bool:
+        """Whether a message is of QoS 1, and needs nothing but a place in the log."""
+        message = self.batch.messages[index]
+        is_special = message.retain or message.will_id or message.expires_at_s or index in self.batch.updated
+        return message.qos == 1 and not is_special
 
 
 class RealmPublisher:
@@ -133,7 +164,7 @@ class RealmPublisher:
             self._writing |= dict.fromkeys(retained, written)
             if batch.packets or batch.released:
                 await self._publish_once(batch, client)
-            elif retained or not await self._publish_window(batch, client):
+            else:
                 await self._publish(batch, client)
         finally:
             written.set()
@@ -152,87 +183,125 @@ class RealmPublisher:
             except StoreError as error:
                 batch.store_error = MqttError(ReasonCode.UNSPECIFIED_ERROR, str(error))
 
-    async def _publish_window(self, batch: Publications, client: str) -> bool:
-        """Publish plain messages of QoS 1 together if they have the same readers, and return whether it did."""
-        names, messages = batch.names, batch.messages
-        if len(names) < 2 or batch.updated or batch.store_error is not None or client in self._order.gossiped:
-            return False
-        if any(each.qos != 1 or each.properties or each.expires_at_s or each.will_id for each in messages):
-            return False
-        (name, message), *others = dict(zip(names, messages, strict=True)).items()
-        audience = await self._audience(name, message)
-        for each in others:
-            if not audience.readers or audience.is_provisional or await self._audience(*each) != audience:
-                return False
-        headers = native_headers(MqttMessage(b"", b"", 1), client, self._clock())
-        window = ClientWindow(self._topics.parts, audience, headers, self._ttl_s, self)
-        if self.plain.is_busy or not window.try_append(names, [each.payload for each in messages]):
-            return False
-        self._order.note(client, window)
-        batch.logged = len(names)
-        try:
-            await window.stored()
-        except Dep2pError as error:
-            self._failed(batch, list(range(len(names))), error)
-        return True
-
     async def _publish(self, batch: Publications, client: str) -> None:
-        names, messages, now = batch.names, batch.messages, self._clock()
-        plain = {
-            qos: native_headers(MqttMessage(b"", b"", qos), client, now) for qos in {each.qos for each in messages}
-        }
-        headers = [
+        """Send messages in order, by the log or by gossip, and return when those that must be are on disk."""
+        progress = _Progress(batch, client, self._headers_of(batch, client), await self._unwanted(batch))
+        for index in self._beyond_gossip(progress):
+            audience = await self._route(progress, index)
+            if audience is None and not batch.messages[index].retain:
+                continue  # gossip takes it with its neighbours
+            if progress.sent < index or self.plain.is_busy:
+                await self._gossip_until(progress, index)
+                await self.plain.flush()
+            if not await self._append_run(progress, audience):
+                await self._publish_next(progress, audience)
+        await self._gossip_until(progress, len(batch.messages))
+        await self._wait_for_disk(batch, progress.appended, progress.unflushed)
+        await self._publish_refused_values(batch, progress.appended, client)
+
+    def _headers_of(self, batch: Publications, client: str) -> list[MessageHeaders]:
+        now, levels = self._clock(), {each.qos for each in batch.messages}
+        plain = {qos: native_headers(MqttMessage(b"", b"", qos), client, now) for qos in levels}
+        return [
             native_headers(each, client, now)
             if each.properties or each.expires_at_s or each.will_id
             else plain[each.qos]
-            for each in messages
+            for each in batch.messages
         ]
-        start, audiences, unflushed = 0, dict[str, Audience](), list[int]()
-        appended: dict[int, TopicEntry] = {}
-        follows: bool | None = None
-        unwanted = await self._unwanted(batch)
-        for index, message in enumerate(messages):
-            is_kept = message.qos or message.will_id
-            if follows is None and not is_kept:
-                follows = self._order.must_follow(client, partial(self._pubsub.peers, names[index]))
-            if not (is_kept or follows or message.retain or names[index] in unwanted):
+
+    def _beyond_gossip(self, progress: _Progress) -> Iterator[int]:
+        """Yield each unsent message that may need more than gossip."""
+        names = progress.batch.names
+        for index, message in enumerate(progress.batch.messages):
+            if index < progress.sent:
                 continue
-            name, audience = names[index], None
-            is_value = message.retain and not is_kept and self._may_log_value(name, message)
-            if is_kept or follows or is_value:
-                audience = audiences[name] = audiences.get(name) or await self._audience(name, message)
-                if not is_kept:
-                    audience = self._reachable_of(audience)
-                if is_value or (is_kept and message.retain) or index in batch.updated:
-                    headers[index] = self._headers_with_sites(message, client, audience, batch.updated.get(index, []))
-            if audience is None or audience.is_empty:
-                audience = _ONLY_HERE if name in unwanted else None
-            if audience is None and not message.retain:
+            if message.qos or message.will_id:
+                yield index
                 continue
-            if start < index or self.plain.is_busy:
-                await self._publish_plainly(batch, headers, slice(start, index), client)
-                await self.plain.flush()
-            if client in self._order.gossiped and audience is not None:
-                headers[index] = self._after_gossip(headers[index], client, audience)
-            start, send = index + 1, partial(self._send, batch, index, audience, appended)
-            try:
-                await (self._retain(name, message, headers[index], send) if message.retain else send(headers[index]))
-                unflushed += [index] if message.qos and message.retain else []
-            except (Dep2pError, ValueError) as error:
-                self._failed(batch, [index], error)
-            if index in appended:
-                self._order.note(client, appended[index] if is_kept else appended.pop(index))
-                follows = follows or None
+            if not (progress.is_order_checked or progress.follows_log):
+                subscribers = partial(self._pubsub.peers, names[index])
+                progress.follows_log = self._order.must_follow(progress.client, subscribers)
+                progress.is_order_checked = True
+            if progress.follows_log or message.retain or names[index] in progress.unwanted:
+                yield index
+
+    async def _route(self, progress: _Progress, index: int) -> Audience | None:
+        """Return a message's readers in the log, or None if gossip carries it. Its headers then name the sites."""
+        batch = progress.batch
+        name, message = batch.names[index], batch.messages[index]
+        is_kept = bool(message.qos or message.will_id)
+        is_logged_value = message.retain and (is_kept or self._may_log_value(name, message))
+        if is_kept or is_logged_value or progress.follows_log:
+            audience = await self._audience_in(progress, index)
+            if not is_kept:
+                audience = self._reachable_of(audience)
+            if is_logged_value or index in batch.updated:
+                updated = batch.updated.get(index, [])
+                progress.headers[index] = self._headers_with_sites(message, progress.client, audience, updated)
+            if not audience.is_empty:
+                return audience
+        return _ONLY_HERE if name in progress.unwanted else None
+
+    async def _audience_in(self, progress: _Progress, index: int) -> Audience:
+        """Find the audience of a topic once for each batch."""
+        name = progress.batch.names[index]
+        if name not in progress.audiences:
+            progress.audiences[name] = await self._audience(name, progress.batch.messages[index])
+        return progress.audiences[name]
+
+    async def _append_run(self, progress: _Progress, audience: Audience | None) -> bool:
+        """Append the next ordinary messages that have this audience, and return whether the log took any."""
+        batch, drafts = progress.batch, list[TopicDraft]()
+        if audience is None or not progress.may_join or progress.client in self._order.gossiped:
+            return False
+        for index in range(progress.sent, len(batch.messages)):
+            if not progress.is_ordinary(index) or await self._audience_in(progress, index) != audience:
+                break
+            drafts.append(TopicDraft(batch.names[index], batch.messages[index].payload, progress.headers[index]))
+        if not drafts or batch.store_error is not None or batch.log_refusals:
+            return False
+        entries = append_batch(self._topics.parts, audience, drafts, self._ttl_s, self)
+        progress.may_join = sum(each.items for each in entries) == len(drafts)
+        for entry in entries:
+            entry.refusals = batch.log_refusals
+            progress.appended |= dict.fromkeys(range(progress.sent, progress.sent + entry.items), entry)
+            progress.sent += entry.items
+            self._note_logged(progress, entry)
+        return bool(entries)
+
+    async def _publish_next(self, progress: _Progress, audience: Audience | None) -> None:
+        """Publish one message of any kind. It may wait for room, or fail."""
+        batch, client, index = progress.batch, progress.client, progress.sent
+        message, headers = batch.messages[index], progress.headers[index]
+        progress.sent += 1
+        if client in self._order.gossiped and audience is not None:
+            headers = self._after_gossip(headers, client, audience)
+        send = partial(self._send, batch, index, audience, progress.appended)
+        try:
+            if message.retain:
+                await self._retain(batch.names[index], message, headers, send)
+                if message.qos:
+                    progress.unflushed.append(index)
             else:
-                self._note_gossip(client, [message])
-        await self._publish_plainly(batch, headers, slice(start, len(names)), client)
-        await self._wait_for_disk(batch, appended, unflushed)
-        await self._publish_refused_values(batch, appended, client)
+                await send(headers)
+        except (Dep2pError, ValueError) as error:
+            self._failed(batch, [index], error)
+        if (entry := progress.appended.get(index)) is None:
+            self._note_gossip(client, [message])
+            return
+        self._note_logged(progress, entry)
+        if entry.is_expendable:  # nobody waits for its commit
+            del progress.appended[index]
+
+    def _note_logged(self, progress: _Progress, entry: TopicEntry) -> None:
+        self._order.note(progress.client, entry)
+        progress.is_order_checked = False
 
     async def _publish_refused_values(self, batch: Publications, appended: dict[int, TopicEntry], client: str) -> None:
         """A message that the log failed to commit may be its topic's value already. Subscribers must agree with it."""
         if batch.store_error is not None and batch.can_refuse and batch.acks:
-            refused = {each.result.id: index for index, each in appended.items() if each.error is not None}
+            values = {index: each for index, each in appended.items() if batch.messages[index].retain}
+            refused = {each.results[0].id: index for index, each in values.items() if each.error is not None}
             names = {batch.names[index] for index in refused.values()}
             ids = {each.id for name in names for each in self._values.current(name, with_removals=True)}
             await self._publish_without_disk(batch, [index for each, index in refused.items() if each in ids], client)
@@ -362,15 +431,16 @@ class RealmPublisher:
         lanes = [each for each in self._log.lanes_of(peer) if each.lane in CLIENT_LANES]
         return sum(each.backlog for each in lanes), sum(each.size_bytes + each.tail.size_bytes for each in lanes)
 
-    async def _publish_plainly(
-        self, batch: Publications, headers: list[MessageHeaders], part: slice, client: str
-    ) -> None:
+    async def _gossip_until(self, progress: _Progress, end: int) -> None:
+        """Publish the unsent messages before an index by gossip."""
+        batch, headers, part = progress.batch, progress.headers, slice(progress.sent, end)
+        progress.sent = end
         if bodies := [each.payload for each in batch.messages[part]]:
             may_linger = all(each.qos for each in batch.messages[part])
             failed = await self.plain.publish((batch.names[part], bodies, headers[part]), may_linger=may_linger)
             for index, error in failed.items():
                 self._failed(batch, [part.start + index], error)
-            self._note_gossip(client, batch.messages[part])
+            self._note_gossip(progress.client, batch.messages[part])
 
     async def _send(
         self,

@@ -228,6 +228,19 @@ def test_each_operation_needs_its_right_for_its_name(served):
     assert served.control.counts["token_denied"] == len(OPERATIONS) and not served.node.pubsub().published
 
 
+def test_each_of_the_publishes_that_arrive_together_needs_the_right_for_its_topic(served):
+    with linked(served, issue(served, "publish:open")) as link:
+        topics = {1: "open", 2: "closed", 3: "open"}
+        link.send(*(call(number, ReliablePublishOp(topic, b"", ttl_s=-1)) for number, topic in topics.items()))
+        frames = [link.next() for _ in topics]
+    assert {each.req_id: msgpack.decode(each.payload)["status"] == 403 for each in frames} == {
+        1: False,
+        2: True,
+        3: False,
+    }
+    assert served.control.counts["token_denied"] == 1
+
+
 def test_a_token_that_cannot_send_reads_no_receipt(served):
     with linked(served, issue(served, "subscribe")) as link:
         assert link.ask(ReceiptOp(f"{ANN}:1"))["status"] == 403

@@ -145,20 +145,22 @@ class _Call:
 
 
 class _JoinedCalls:
-    """Calls that arrived together, as the work of one worker. It is cancelled with the last of them."""
+    """Calls that arrived together, as the work of one worker. It is cancelled when the last of them has left."""
 
     def __init__(self, link: "ControlLink", operation: LinkOperation, key: object) -> None:
         self._link = link
         self.operation = operation
         self.key: object = key
         self.calls: dict[_Call, None] = {}
+        """Those that it has yet to end."""
+        self._begun: list[_Call] = []
         self.size = 0
         self.scope: trio.CancelScope | None = None
         self.is_cancelled: bool = False
 
-    def takes(self, call: _Call, operation: LinkOperation, key: object) -> bool:
+    def takes(self, call: _Call, key: object) -> bool:
         has_room = len(self.calls) < _JOINED_CALLS_MAX and self.size + call.size <= _JOINED_BYTES_MAX
-        return has_room and operation is self.operation and key == self.key
+        return has_room and key == self.key
 
     def leave(self, call: _Call) -> None:
         self.calls.pop(call, None)
@@ -169,10 +171,29 @@ class _JoinedCalls:
     async def run(self) -> None:
         self.key = None  # no further call joins
         try:
-            if calls := list(self.calls):
-                await (calls[0].run() if len(calls) == 1 else self._link.run_joined(self.operation, calls))
+            self._begun = list(self.calls)
+            if len(self._begun) > 1:
+                await self._link.run_joined(self, [call.op for call in self._begun])
+            elif self._begun:
+                await self._begun[0].run()
         finally:
             self.calls.clear()
+            self._begun.clear()
+
+    def answer(self, index: int, reply: object) -> None:
+        if (call := self._begun[index]) in self.calls:
+            self._link.finish(call, self.operation, _ENCODE(reply))
+            self.leave(call)
+
+    def fail(self, index: int, error: Exception) -> None:
+        if (call := self._begun[index]) in self.calls:
+            self._link.finish(call, self.operation, error)
+            self.leave(call)
+
+    def run_alone(self, start: int) -> None:
+        self._link.workers.start_first(self._begun[start:])
+        for call in self._begun[start:]:
+            self.leave(call)
 
 
 class ControlLink:
@@ -192,9 +213,10 @@ class ControlLink:
         self._frame_bytes_max = bounds.json_bytes_max + _OP_BYTES
         self._calls_bytes_max = max(bounds.link_calls_bytes_max, 2 * self._frame_bytes_max)
         self._decoder = FrameDecoder(self._frame_bytes_max)
-        self._workers = Workers()
+        self.workers: Workers = Workers()
         self._loading = trio.Lock()
-        self._joined: _JoinedCalls | None = None
+        self._joined: dict[type[Op], _JoinedCalls] = {}
+        """The latest of each operation."""
         self._calls: dict[int, _Call] = {}
         self._unanswered: dict[int, int] = {}
         """The sizes of the open calls whose answer has not begun, by number."""
@@ -293,7 +315,7 @@ class ControlLink:
         token = self._token
         with contextlib.nullcontext() if token is None else self._control.tokens.in_use(token) as use, self._reading:
             async with trio.open_nursery() as calls:
-                self._workers.serve_in(calls)
+                self.workers.serve_in(calls)
                 calls.start_soon(self._end_if_unused)
                 try:
                     await read()
@@ -384,7 +406,7 @@ class ControlLink:
             return
         joining = None if operation is None or self._loading.locked() else operation.joining
         if operation is None or joining is None or (key := joining.key(call.op)) is None:
-            self._workers.start(call)
+            self.workers.start(call)
         else:
             self._join(call, operation, key)
 
@@ -393,22 +415,23 @@ class ControlLink:
         if operation.shortcut is None or self._token is not None:
             return False
         try:
-            call.withdraw = operation.shortcut(self._control, call.op, partial(self._finish, call, operation))
+            call.withdraw = operation.shortcut(self._control, call.op, partial(self.finish, call, operation))
         except Exception as error:
-            self._finish(call, operation, error)
+            self.finish(call, operation, error)
             return True
         return call.withdraw is not None
 
     def _join(self, call: _Call, operation: LinkOperation, key: object) -> None:
-        joined = self._joined
-        if joined is None or not joined.takes(call, operation, key):
-            joined = self._joined = _JoinedCalls(self, operation, key)
-            self._workers.start(joined)
+        joined = self._joined.get(type(call.op))
+        if joined is None or not joined.takes(call, key):
+            joined = self._joined[type(call.op)] = _JoinedCalls(self, operation, key)
+            self.workers.start(joined)
         joined.calls[call] = None
         joined.size += call.size
         call.joined = joined
 
-    def _finish(self, call: _Call, operation: LinkOperation, result: bytes | Exception) -> None:
+    def finish(self, call: _Call, operation: LinkOperation, result: bytes | Exception) -> None:
+        """End a call with its encoded reply or its error."""
         call.withdraw = None
         if isinstance(result, Exception):
             self.end(call, FrameType.ERROR, self._failure(operation, result), 0)
@@ -479,30 +502,28 @@ class ControlLink:
             self._count(operation, 200)
             self.end(call, _RESPONSE, reply, FINAL)
 
-    async def run_joined(self, operation: LinkOperation, calls: list[_Call]) -> None:
-        """Carry out calls as one and answer them, or else start each alone."""
-        assert operation.joining is not None
+    async def run_joined(self, joined: _JoinedCalls, ops: list[Op]) -> None:
+        """Carry out calls as one, and answer them."""
+        operation, joining = joined.operation, joined.operation.joining
+        assert joining is not None
+        if self._token is not None:
+            try:
+                for op in {joining.subject(op): op for op in ops}.values():
+                    await operation.rule(self._token, self._control, op)
+            except Exception:  # each call meets the rule again, which then fails only those that it is about
+                joined.run_alone(0)
+                return
         try:
-            if self._token is not None:
-                await self._authorize(self._token, operation, calls[0].op, len(calls))
-            replies = await operation.joining.perform(self._control, [call.op for call in calls])
+            await joining.perform(self._control, ops, joined)
         except Exception as error:
-            for call in calls:
-                self.end(call, FrameType.ERROR, self._failure(operation, error), 0)
-            return
-        if not replies:
-            for call in calls:
-                self._workers.start(call)
-            return
-        self._control.requests[(*operation.route, 200)] += len(calls)
-        for call, reply in zip(calls, replies, strict=True):
-            self.end(call, _RESPONSE, _ENCODE(reply), FINAL)
+            for index in range(len(ops)):
+                joined.fail(index, error)
 
-    async def _authorize(self, token: IssuedToken, operation: LinkOperation, op: Op, calls: int = 1) -> None:
+    async def _authorize(self, token: IssuedToken, operation: LinkOperation, op: Op) -> None:
         try:
             await operation.rule(token, self._control, op)
         except AccessDeniedError:
-            self._control.counts["token_denied"] += calls
+            self._control.counts["token_denied"] += 1
             raise
 
     def _failure(self, operation: LinkOperation | ImmediateOperation, error: Exception) -> bytes:

@@ -1,5 +1,8 @@
 """Reliable messages: send one, look at the outbox, wait for it, drop from it, follow it."""
 
+from collections.abc import Sequence
+from operator import attrgetter
+
 import trio
 
 from dep2p.api.control.calls import DropFromOutbox, FlushOutbox, PublishCall, ReplayLost, SendReliably
@@ -29,12 +32,14 @@ from dep2p.daemon.api.resources.receipts import receipt_reply
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.route_rights import OBSERVE, AnyName, InBody, owner_only
 from dep2p.daemon.api.route_types import REALM_QUERY, Flag, feed_of, returns, takes
-from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.api.routing import ApiRoute, CallJoining, JoinedAnswers, path_text
 from dep2p.daemon.api.whole_outbox import bridge_outbox, outbox_listing
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
-from dep2p.delivery.receipts import TopicPublish
+from dep2p.delivery.entry import TopicDraft
+from dep2p.delivery.receipts import Receipt, TopicPublish, report_ends
 from dep2p.delivery.service import TTL_MAX_S
+from dep2p.errors import DeliveryUnknownError
 from dep2p.gossipsub.topic_types import Acknowledgement, Lagged
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
@@ -84,6 +89,29 @@ async def wait_for_receipt(control: Control, op: ReceiptOp) -> DeliveryReceipt:
     return receipt_reply(receipt)
 
 
+async def _wait_for_receipts(control: Control, ops: Sequence[ReceiptOp], calls: JoinedAnswers) -> None:
+    """Do `wait_for_receipt` for several calls. None of them waits for another's message."""
+    wait_s, waiting = _wait_s(control, ops[0].wait_s), dict[int, Receipt]()
+    for index, op in enumerate(ops):
+        try:
+            receipt = control.receipts.find(op.id)
+        except DeliveryUnknownError as error:
+            calls.fail(index, error)
+            continue
+        if isinstance(receipt, DeliveryReceipt):
+            calls.answer(index, receipt)
+        else:
+            waiting[index] = receipt
+
+    def answer(index: int) -> None:
+        calls.answer(index, receipt_reply(waiting.pop(index)))
+
+    with trio.move_on_after(wait_s):
+        await report_ends(dict(waiting), answer)
+    for index in list(waiting):
+        answer(index)
+
+
 async def look(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the state of an accepted message, after waiting up to ``wait_s`` for its outcome."""
     query = query_fields(request)
@@ -106,6 +134,30 @@ async def accept_publish(control: Control, op: ReliablePublishOp) -> TopicPublis
         published = await topics.publish(op.topic, op.body, by, op.wait, origin=origin, headers=headers)
     control.receipts.add(*published.receipts)
     return published
+
+
+async def accept_publishes(
+    control: Control, first: ReliablePublishOp, drafts: Sequence[TopicDraft], calls: JoinedAnswers
+) -> None:
+    """Put checked messages with the options of the first call into the outbox. Further calls run alone."""
+    topics = control.node.delivery(first.realm).topics
+    assert topics is not None  # every realm has pub/sub
+    by = Acknowledgement(first.critical_peers or None, first.wait_for, checked_ttl_s(first.ttl_s))
+    with control.lifecycle.work():
+        appended = topics.append_ready(drafts, by, control.topics.handle(first.handle))
+        calls.run_alone(sum(each.entry.items for each in appended))
+        start = 0
+        for each in appended:
+            try:
+                await each.entry.stored()
+            except Exception as error:  # the other entries may be on disk
+                for index in range(start, start + each.entry.items):
+                    calls.fail(index, error)
+            else:
+                for index, published in enumerate(each.published, start):
+                    control.receipts.add(*published.receipts)
+                    calls.answer(index, (published.result, list(map(receipt_reply, published.receipts))))
+            start += each.entry.items
 
 
 async def publish_reliably(control: Control, topic: str, data: bytes, call: PublishCall) -> ReliablePublishReply:
@@ -240,7 +292,7 @@ ROUTES: list[ApiRoute] = [
         look,
         AnyName(RightKind.REQUEST, RightKind.PUBLISH, RightKind.QUEUE_PUBLISH, RightKind.OBSERVE),
         returns(DeliveryReceipt, {"wait_s": float}),
-        link={ReceiptOp: wait_for_receipt},
+        link={ReceiptOp: CallJoining(wait_for_receipt, attrgetter("wait_s"), _wait_for_receipts)},
     ),
     ApiRoute("GET", "/v1/outbox", outbox, OBSERVE, returns(OutboxList, {**REALM_QUERY, "failed": Flag})),
     ApiRoute("POST", "/v1/outbox/flush", flush, owner_only, takes(FlushOutbox, OutboxLeft)),

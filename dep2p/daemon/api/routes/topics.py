@@ -1,10 +1,11 @@
 """Publish/subscribe: publish one message or a stream of them, read a topic, describe topics."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
+from operator import attrgetter
 from urllib.parse import unquote
 
 import trio
@@ -71,12 +72,13 @@ from dep2p.daemon.api.route_types import (
     returns,
     takes,
 )
-from dep2p.daemon.api.routes.delivery import accept_publish, publish_reliably
-from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
+from dep2p.daemon.api.routes.delivery import accept_publish, accept_publishes, publish_reliably
+from dep2p.daemon.api.routing import ApiRoute, CallJoining, JoinedAnswers, WithShortcut, path_text
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.node_interface import PubSubInterface
 from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
 from dep2p.daemon.tokens import IssuedToken
+from dep2p.delivery.entry import TopicDraft
 from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError, TopicNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted
 from dep2p.gossipsub.topic_names import are_usual_names
@@ -104,6 +106,8 @@ from dep2p.protocols.rights.right_set import RightKind
 _Item = tuple[bytes, MessageHeaders | None]
 _ON_NO_PEERS: tuple[OnNoPeers, ...] = ("error", "queue", "ok")
 _ON_FULL: tuple[OnFull, ...] = ("drop_oldest", "drop_newest", "pause")
+_OPTIONS = attrgetter("realm", "handle", "critical_peers", "wait_for", "ttl_s")
+"""What reliable publishes must have in common to be carried out as one."""
 _FAILED_PARTS_MAX = 1_024
 _ITEMS = "application/octet-stream"
 _LINES = "application/x-ndjson"
@@ -189,6 +193,18 @@ async def publish_one_reliably(control: Control, op: ReliablePublishOp) -> tuple
     topic_headers(op.headers, control.config.limits)
     published = await accept_publish(control, op)
     return published.result, list(map(receipt_reply, published.receipts))
+
+
+async def _publish_all_reliably(control: Control, ops: Sequence[ReliablePublishOp], calls: JoinedAnswers) -> None:
+    drafts: list[TopicDraft] = []
+    for op in ops:
+        try:
+            _check_message(control, op.topic, op.body, False)
+            headers = topic_headers(op.headers, control.config.limits)
+        except Dep2pError:
+            break  # it runs alone, and fails there
+        drafts.append(TopicDraft(op.topic, op.body, NO_HEADERS if headers is None else headers))
+    await accept_publishes(control, ops[0], drafts, calls)
 
 
 async def _retain(control: Control, op: PublishOp, headers: MessageHeaders | None) -> PublishResult:
@@ -607,7 +623,7 @@ ROUTES: list[ApiRoute] = [
         link={
             PublishOp: WithShortcut(publish_one, attempt=try_publish_one),
             PublishBatchOp: publish_batch,
-            ReliablePublishOp: publish_one_reliably,
+            ReliablePublishOp: CallJoining(publish_one_reliably, _OPTIONS, _publish_all_reliably, attrgetter("topic")),
         },
         path_names=("topic",),
     ),

@@ -35,7 +35,7 @@ from dep2p.daemon.api.queue_choice import broker_queues, chosen_queues
 from dep2p.daemon.api.route_types import BROKER_QUERY, ITEMS, RouteTypes, Whole, of_broker
 from dep2p.daemon.api.routes.queues.reading import broker_and_body
 from dep2p.daemon.api.routes.queues.rights import OnQueue
-from dep2p.daemon.api.routing import ApiRoute, CallJoining, path_text
+from dep2p.daemon.api.routing import ApiRoute, CallJoining, JoinedAnswers, path_text
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.problems import Problem, json_response, problem_response
 from dep2p.deprecated import routes as deprecated
@@ -106,7 +106,15 @@ def _join_key(op: QueuePublishOp) -> object:
     return None if op.key or op.dedup_id is not None else (op.queue, op.realm, op.peer, op.timeout_s)
 
 
-async def _publish_joined(control: Control, ops: Sequence[QueuePublishOp]) -> list[PublishedMessage]:
+async def _publish_joined(control: Control, ops: Sequence[QueuePublishOp], calls: JoinedAnswers) -> None:
+    replies = await _publish_together(control, ops)
+    for index, reply in enumerate(replies):
+        calls.answer(index, reply)
+    calls.run_alone(len(replies))
+
+
+async def _publish_together(control: Control, ops: Sequence[QueuePublishOp]) -> list[PublishedMessage]:
+    """Return a reply for each call, or none if it did nothing."""
     queues = await _destination(control, first := ops[0])
     if not isinstance(queues, RealmQueues):
         return []
