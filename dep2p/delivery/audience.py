@@ -14,9 +14,9 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.record_entry import sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.topic_types import WaitFor
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, TOPIC_LANES, LanePrefixes, prefixes_of
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, TOPIC_LANES
 from dep2p.protocols.delivery.late_readers import RowSelection
-from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow
+from dep2p.protocols.delivery.readers.rows import ReaderRow
 from dep2p.pubsub.logged import MARKS_MAX
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
@@ -87,23 +87,13 @@ class ReaderLanes:
         self._was_reached = inferred.was_reached
         self._is_reachable = known.is_up
         self._lacks_way = membership.topology.unreached.lacks_way
-        self._prefixes: dict[PeerId, LanePrefixes] = {}
         self._job_lanes: dict[PeerSender, None] = {}
         self._has_jobs = trio.Event()
-        known.subscribers.append(self._forget_prefixes)
-
-    def _forget_prefixes(self, peer: PeerId, *_listings: object) -> None:
-        self._prefixes.pop(peer, None)
+        log.serves_several = lambda peer, topic: known.directory.get(peer).shares_lane(topic)
 
     def lane(self, peer: PeerId, topic: str) -> PeerSender:
         """Return a reader's lane for what a program publishes."""
-        if peer not in self._prefixes:
-            rows = self._directory.get(peer).rows
-            self._prefixes[peer] = LanePrefixes(
-                prefixes_of(each.filter for each in rows if each.kind in ORDERED_KINDS),
-                prefixes_of(each.filter for each in rows if each.kind is ReaderKind.SESSIONS),
-            )
-        return self._log.lane_of_topic(peer, topic, TOPIC_LANES, self._prefixes[peer])
+        return self._log.lane_of_topic(peer, topic, TOPIC_LANES, self._directory.get(peer).lane_prefixes)
 
     def follow(self, peer: PeerId, first: str, topics: Sequence[str]) -> bool:
         """Whether `lane` would send messages of all these topics after a waiting one of the topic ``first``."""

@@ -107,6 +107,8 @@ class MessageLog:
         self.context = context
         self.uploads: LaneUploads | None = None
         self.parcels: Callable[[], HeldParcels]
+        self.serves_several: Callable[[PeerId, str], bool] = lambda _peer, _topic: False
+        """See `MemberReaders.shares_lane`."""
         self.unaddressed: UnaddressedCopies
         self.succession: CaptureKeeper
         self.stand_ins: StandIns = StandIns()

@@ -1,44 +1,36 @@
 """Gives the messages of lanes to this node's subscriptions, and reports what their programs make of them."""
 
-import math
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
-from msgspec import msgpack
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.base.topic_patterns import matches
 from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
-from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.log import MessageLog, logger
-from dep2p.delivery.sender import PeerSender
-from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
+from dep2p.delivery.log import MessageLog
+from dep2p.delivery.program_filters import ProgramFilters
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.protocols.delivery.lanes import LanePrefixes, prefixes_of
 from dep2p.pubsub.logged import GroupChoice
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
-    from dep2p.delivery.slow_programs import SlowPrograms
+    from dep2p.delivery.slow_programs import SlowPrograms, SubscriptionLane
 
 _REMEMBERED_MAX: Final = 16_384
 """Messages whose fate is remembered, for a lane that brings them after gossip did, or once more."""
 _AWAITED_MAX: Final = 131_072
 """Above this, the oldest message that waits for its program is left to its sender's retry."""
-_ENDED_MAX: Final = 1_024
 _EARLY_MAX: Final = 512
 """Messages reach programs before their commit while those hold fewer than this."""
 _RETURNING: Final = PeerId("programs")
 """In place of a member, for the gaps that wait for this node's programs."""
 _STUCK_S: Final = 10.0
 _ROOM_CHECK_S: Final = 1.0
-_NOTE: Final = "programs"
 _OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
 
 
@@ -67,114 +59,13 @@ class _Verdicts:
         self._newer.pop(message_id, None)
 
 
-class ProgramFilters:
-    """What this node's programs subscribe to, and did lately. After a start they are expected back for a while."""
-
-    def __init__(self, context: DeliveryContext, on_gone: Callable[[str], None]) -> None:
-        self.armed_at: float = math.inf
-        self._context = context
-        self._on_gone = on_gone
-        self.on_opened: Callable[[], None] = lambda: None
-        self._open: dict[str, None] = {}
-        self._ended: dict[str, float] = {}
-        """When each one's last subscription ended, the earliest first."""
-        self._returning: dict[str, None] = {}
-        self._overdue: dict[str, None] = {}
-        """The subscriptions of the last run that have not come back in time."""
-        self._returning_until_s = self._save_at_s = math.inf
-        self._prefixes: LanePrefixes | None = None
-
-    def restore(self) -> None:
-        """Expect the subscriptions of the last run."""
-        now = trio.current_time()
-        if names := msgpack.decode(self._context.notes.get(_NOTE, b"\x90"), type=list[str]):
-            self._returning, self._ended = dict.fromkeys(names), dict.fromkeys(names, now)
-            self._returning_until_s = now + RETURN_S
-            self._context.due.schedule(self)
-
-    def set(self, name: str, *, is_open: bool) -> None:
-        """Note whether a program subscribes to a topic or pattern."""
-        if is_open == (name in self._open):
-            return
-        self._prefixes, now = None, trio.current_time()
-        if is_open:
-            self._open[name] = None
-            self._ended.pop(name, None)
-            self._returning.pop(name, None)
-            if name in self._overdue:
-                del self._overdue[name]
-                self._context.counts["programs_returned_late"] += 1
-                logger.warning(
-                    "a program subscribed to %r again over a minute after this node's start, and may have missed "
-                    "messages: start it with its node, or give it a durable name",
-                    name,
-                )
-            self.on_opened()
-        else:
-            del self._open[name]
-            self._ended[name] = now
-        self._save_at_s = min(self._save_at_s, now if is_open else now + SHUTDOWN_S)
-        self._context.due.schedule(self)
-
-    def names(self) -> list[str]:
-        """Return the subscriptions that are open, expected back, or may have ended only because the node stops."""
-        since_s = trio.current_time() - SHUTDOWN_S
-        return [*self._open, *self._returning, *(name for name, at_s in self._ended.items() if at_s > since_s)]
-
-    def prefixes(self) -> LanePrefixes:
-        """Return what separates the subscriptions into lanes."""
-        if self._prefixes is None:
-            self._prefixes = LanePrefixes(prefixes_of([*self._open, *self._returning]))
-        return self._prefixes
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether it knows of no subscription."""
-        return not (self._open or self._ended or self._returning or self._overdue)
-
-    def is_returning(self, topic: str) -> bool:
-        """Whether a program read the topic until this node restarted, and may still come back."""
-        return bool(self._returning) and any(matches(name, topic) for name in self._returning)
-
-    def is_overdue(self, topic: str) -> bool:
-        """Whether such a program is late, or will not come back."""
-        return bool(self._overdue) and any(matches(name, topic) for name in self._overdue)
-
-    def was_read(self, topic: str) -> bool:
-        """Whether a program read the topic within the usual life of a message."""
-        return any(matches(name, topic) for name in self._ended)
-
-    def next_deadline(self) -> float | None:
-        """Return when a subscription is stored or forgotten."""
-        forget_s = next(iter(self._ended.values()), math.inf) + self._context.limits.delivery_age_max_s
-        first = min(self._save_at_s, self._returning_until_s, forget_s)
-        return None if first == math.inf else first
-
-    def on_deadline(self, now: float) -> None:
-        """Store the subscriptions, and stop waiting for those that have not come back."""
-        excess, age_max_s = len(self._ended) - _ENDED_MAX, self._context.limits.delivery_age_max_s
-        gone = [name for at, (name, at_s) in enumerate(self._ended.items()) if at < excess or at_s + age_max_s <= now]
-        for name in gone:
-            del self._ended[name]
-        if now >= self._returning_until_s:
-            self._overdue = self._returning
-            gone, self._returning, self._returning_until_s = [*gone, *self._returning], {}, math.inf
-        # A subscription that has just ended may have ended with the node.
-        recent = [name for name, at_s in self._ended.items() if now < at_s + SHUTDOWN_S]
-        self._save_at_s = now + SHUTDOWN_S if recent else math.inf
-        names = sorted({*self._open, *self._returning, *recent})
-        self._context.note(_NOTE, msgpack.encode(names) if names else None)
-        for name in gone:
-            self._on_gone(name)
-
-
 class ProgramFeed:
     """Sets itself as `JoinedTopics.outcomes`. A message is settled by the first subscription that is done with it."""
 
     def __init__(self, log: MessageLog, pubsub: PubSub, resend: Callable[[str], None]) -> None:
         """``resend``: has the senders repeat what waits for a topic or pattern."""
         self._log, context = log, log.context
-        self._slow_lanes: dict[Subscription, PeerSender] = {}
+        self._slow_lanes: dict[Subscription, SubscriptionLane] = {}
         self.filters: ProgramFilters = ProgramFilters(context, resend)
         self._origins: dict[bytes, object] = {}
         """The handles that have published own messages, and must not hear them."""
@@ -260,13 +151,15 @@ class ProgramFeed:
                 source.settle(arrival, "unsubscribed")
                 return True
             size = len(arrival.payload) + message.headers.size_bytes
-            if any(self._has_room(one, size) for one in programs) and not any(one.holds_publishers for one in programs):
+            has_room = any(self._has_room(one, size) for one in programs)
+            is_paused = any(one.holds_publishers for one in programs)
+            if not is_paused and (has_room or self._may_hold(arrival, programs)):
                 payload, groups = arrival.payload, arrival.groups
                 if self.may_come_by_gossip(arrival):
                     self._logged.mark_seen(message)
                 self._await(arrival, "here")
                 self._context.counts["topic_messages_delivered_direct"] += 1
-                self._give(message, arrival.author, payload, origin, groups)
+                self._give(message, arrival.author, payload, origin, groups, is_held=not has_room)
                 return True
             stuck_s = stuck_s or trio.current_time() + _STUCK_S
             # A hub forwards all topics of all its leaves on one link.
@@ -281,11 +174,16 @@ class ProgramFeed:
     def _has_room(self, subscription: Subscription, size_bytes: int) -> bool:
         return subscription.has_room(size_bytes) and subscription not in self._slow_lanes
 
+    def _may_hold(self, arrival: Arrival, programs: list[Subscription]) -> bool:
+        """Whether a message for full buffers can leave its link, on which other readers' messages may follow."""
+        has_others = arrival.is_kept or self._log.serves_several(self._own, arrival.message.topic)
+        return has_others and len(programs) == 1 and self._slow.can_hold(programs[0])
+
     @cached_property
     def _slow(self) -> "SlowPrograms":
         from dep2p.delivery.slow_programs import SlowPrograms
 
-        return SlowPrograms(self._log, self._slow_lanes, self._put, self._release)
+        return SlowPrograms(self._log, self._slow_lanes, self._put, self._release, self._room)
 
     def _release(self, message_id: bytes) -> None:
         if message_id in self._holders:
@@ -329,7 +227,14 @@ class ProgramFeed:
         self._is_behind = True
 
     def _give(
-        self, message: RpcMessage, author: PeerId, payload: bytes, origin: object | None, groups: GroupChoice
+        self,
+        message: RpcMessage,
+        author: PeerId,
+        payload: bytes,
+        origin: object | None,
+        groups: GroupChoice,
+        *,
+        is_held: bool = False,
     ) -> None:
         chosen, is_own, now = self._logged.chosen(message, origin, groups), author == self._own, trio.current_time()
         self._unread.pop(message.id, None)
@@ -340,12 +245,12 @@ class ProgramFeed:
         self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
         if is_own:
             self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
+        if is_held:
+            self._slow.hold(chosen[0], message, author, payload)
+            return
         size = len(payload) + message.headers.size_bytes
         ready = [
-            one
-            for one in chosen
-            if self._has_room(one, size)
-            or not (one.wants_all and self._context.journal.is_durable and self._slow.keep(one, message, author))
+            one for one in chosen if self._has_room(one, size) or not self._slow.keep(one, message, author, payload)
         ]
         self._put(ready, message, author, payload)
 
@@ -391,6 +296,8 @@ class ProgramFeed:
         self._pubsub.joined.readers_changed()
         if has_new:
             self._report_stored_gaps()
+        elif self._slow_lanes:
+            self._slow.release_ended()
         topic = self._pubsub.topics_by_name.get(name)
         self.filters.set(name, is_open=topic is not None and any(one.is_program for one in topic.subscriptions))
         self._room.wake_all()

@@ -17,7 +17,7 @@ from dep2p.delivery.receipts import UNSTORED, Receipt
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, has_link, lane_key
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, PROGRAM_LANES, TOPIC_LANES, has_link, lane_key
 from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -104,6 +104,7 @@ class LaneOwner(Protocol):
     policy: DeliveryPolicy
     uploads: LaneUploads | None
     parcels: Callable[[], HeldParcels]
+    serves_several: Callable[[PeerId, str], bool]
 
     async def before_link(self, connection: Connection) -> None: ...
     async def until_turn(self, lane: "PeerSender") -> None: ...
@@ -365,9 +366,18 @@ class PeerSender:
             if number > self._reach:
                 return False
         if len(unsettled) + items > self._window_items + self.waiting_for_programs:
-            return False
+            if len(unsettled) + items > self._window_items + _WAITING_ITEMS_MAX or not self._may_pass_program():
+                return False
         has_own = not unsettled or ((self.link is not None or self.is_forwarded) and self.size_bytes < _WINDOW_BYTES)
         return has_own or context.resident_bytes <= context.limits.delivery_queue_bytes_max
+
+    def _may_pass_program(self) -> bool:
+        """Whether the window may be full of one slow program's messages, while other readers wait for theirs."""
+        first = next(iter(self.core.unsettled.values()), None)
+        waits_for_programs = self.lane in TOPIC_LANES or self.lane in PROGRAM_LANES or self.lane == PARCEL_LANES[0]
+        if first is None or not (waits_for_programs and self._has_answered):
+            return False
+        return self._owner.serves_several(self.peer, first.topic)
 
     def _page_if_needed(self) -> None:
         core = self.core

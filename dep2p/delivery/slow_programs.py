@@ -1,14 +1,21 @@
-"""Keeps reliable messages on disk for a subscription that is slower than another one of the same node.
+"""Gives a subscription whose buffer is full a lane of its own, so that the link goes on for the node's other readers.
 
-The faster one confirms them, so their senders forget them. Waiting for the slower one would delay the faster.
+A message that a faster subscription confirms is forgotten by its sender, so it waits on disk. One that only the slow
+subscription wants waits in memory: its sender still has it, and sends it again if the subscription or this node ends.
+
+Invariant: the subscription gets both kinds in the order of their arrival. While it has a lane, nothing else fills its
+buffer with reliable messages, and each one in memory names the stored ones before it.
 """
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import trio
+from msgspec import Struct, field
 
+from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import message_of_record
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt
@@ -24,62 +31,146 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.types import PeerId, peer_id_bytes
 
 _POLL_S: Final = 0.02, 1.0
+_HELD_OVERHEAD_BYTES: Final = 1_024
+"""About the memory of the objects around a message that awaits its verdict."""
 
 PutMessage = Callable[[list[Subscription], RpcMessage, PeerId, bytes], None]
+
+
+class _HeldMessage(Struct, frozen=True):
+    message: RpcMessage
+    author: PeerId
+    payload: bytes
+    after: int
+    """The number of the last stored message before it."""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.payload) + self.message.headers.size_bytes
+
+
+class SubscriptionLane(Struct, frozen=True):
+    """What waits for room in one subscription's buffer."""
+
+    stored: PeerSender
+    held: deque[_HeldMessage] = field(default_factory=deque[_HeldMessage])
 
 
 class SlowPrograms:
     """Each such subscription has a lane until it has caught up or ended.
 
-    ``put`` gives it a message. ``release`` is told of each message that it will not get.
+    ``put`` gives it a message. ``release`` is told of each that it will not get. ``room`` is woken as programs read.
     """
 
     def __init__(
-        self, log: MessageLog, lanes: dict[Subscription, PeerSender], put: PutMessage, release: Callable[[bytes], None]
+        self,
+        log: MessageLog,
+        lanes: dict[Subscription, SubscriptionLane],
+        put: PutMessage,
+        release: Callable[[bytes], None],
+        room: WaitQueue,
     ) -> None:
         self._log = log
         self._context = log.context
         self._lanes = lanes
         self._put = put
         self._release = release
+        self._room = room
+        self._held_bytes = 0
 
-    def keep(self, subscription: Subscription, message: RpcMessage, author: PeerId) -> bool:
-        """Take a message for later. Returns False if the subscription's own buffer must take it."""
-        log, lane = self._log, self._lanes.get(subscription)
-        if lane is None:
-            used = {each.lane for each in self._lanes.values()}
-            if (
-                free := next((each for each in SLOW_LANES if each not in used), None)
-            ) is None or not log.bounds.has_spare_room:
-                return False
-            lane = self._lanes[subscription] = log.lane(self._context.gate.rights.own, free)
-            self._context.start(partial(self._feed, subscription, lane))
+    def _lane_of(self, subscription: Subscription) -> SubscriptionLane:
+        if subscription not in self._lanes:
+            used = {each.stored.lane for each in self._lanes.values()}
+            free = next(each for each in SLOW_LANES if each not in used)
+            self._lanes[subscription] = SubscriptionLane(self._log.lane(self._context.gate.rights.own, free))
+            self._context.start(partial(self._feed, subscription))
+        return self._lanes[subscription]
+
+    def _can_have_lane(self, subscription: Subscription) -> bool:
+        return subscription in self._lanes or len(self._lanes) < len(SLOW_LANES)
+
+    # In memory
+
+    def can_hold(self, subscription: Subscription) -> bool:
+        """Whether `hold` may be called."""
+        return self._held_bytes < self._context.limits.delivery_queue_bytes_max and self._can_have_lane(subscription)
+
+    def hold(self, subscription: Subscription, message: RpcMessage, author: PeerId, payload: bytes) -> None:
+        """Take a message for later that no other subscription gets."""
+        lane = self._lane_of(subscription)
+        lane.held.append(held := _HeldMessage(message, author, payload, lane.stored.core.next_number - 1))
+        self._held_bytes += held.size_bytes + _HELD_OVERHEAD_BYTES
+
+    def _pop_held(self, lane: SubscriptionLane) -> _HeldMessage:
+        held = lane.held.popleft()
+        self._held_bytes -= held.size_bytes + _HELD_OVERHEAD_BYTES
+        return held
+
+    def release_ended(self) -> None:
+        """Give back what waits for ended subscriptions, in one step, so that a successor gets it in order."""
+        for subscription, lane in self._lanes.items():
+            while subscription.is_over and lane.held:
+                self._release(self._pop_held(lane).message.id)
+
+    # On disk
+
+    def keep(self, subscription: Subscription, message: RpcMessage, author: PeerId, payload: bytes) -> bool:
+        """Take a message for later that others get now. Returns False if the subscription's own buffer must take it."""
+        log = self._log
+        may_store = subscription.wants_all and self._context.journal.is_durable and log.bounds.has_spare_room
+        if may_store and self._can_have_lane(subscription):
+            self._store(subscription, message, author)
+        elif subscription not in self._lanes:
+            return False
+        elif self._lanes[subscription].held and self.can_hold(subscription):
+            self.hold(subscription, message, author, payload)
+        else:
+            self._miss(subscription, message.id)
+        return True
+
+    def _store(self, subscription: Subscription, message: RpcMessage, author: PeerId) -> None:
+        lane = self._lane_of(subscription).stored
         record = TopicRecord(message.topic, message.seqno, message.headers.encoded, message.data, author=author)
         entry = _SlowEntry(record, TTL_MAX_S, lambda _topic: [lane])
         entry.on_refused = partial(self._miss, subscription, message.id)
-        if not (log.bounds.has_spare_room and log.try_append(entry) and entry.kept):
+        if not (self._log.try_append(entry) and entry.kept):
             entry.on_refused()
-        return True
 
     def _miss(self, subscription: Subscription, message_id: bytes) -> None:
         self._context.drops.lose("messages_dropped_slow_program")
         subscription.put_missed(1)
         self._release(message_id)
 
-    async def _feed(self, subscription: Subscription, lane: PeerSender) -> None:
-        pause_s = _POLL_S[0]
+    # Into the buffer
+
+    async def _feed(self, subscription: Subscription) -> None:
+        lane, pause_s = self._lanes[subscription], _POLL_S[0]
         try:
-            while lane.backlog:
-                first = next(iter(lane.core.unsettled.values()), None)
-                if first is not None and (subscription.is_over or subscription.has_room(len(first.body))):
-                    await self._give(subscription, first)
-                    lane.finish([first])
+            while lane.held or lane.stored.backlog:
+                if await self._give_next(subscription, lane):
                     pause_s = _POLL_S[0]
                 else:
-                    await trio.sleep(pause_s)
+                    with trio.move_on_after(pause_s):
+                        await self._room.wait()
                     pause_s = min(2 * pause_s, _POLL_S[1])
         finally:
             del self._lanes[subscription]
+            self._room.wake_all()
+
+    async def _give_next(self, subscription: Subscription, lane: SubscriptionLane) -> bool:
+        """Return False if the buffer has no room, or the next message has yet to come from the disk."""
+        if lane.held and lane.held[0].after <= lane.stored.core.settled:
+            if has_room := subscription.has_room(lane.held[0].size_bytes):
+                held = self._pop_held(lane)
+                self._put([subscription], held.message, held.author, held.payload)
+            return has_room
+        first = next(iter(lane.stored.core.unsettled.values()), None)
+        if first is None or (lane.held and first.number > lane.held[0].after):
+            return False
+        if has_room := subscription.is_over or subscription.has_room(len(first.body)):
+            await self._give(subscription, first)
+            lane.stored.finish([first])
+        return has_room
 
     async def _give(self, subscription: Subscription, kept: Receipt) -> None:
         record = decode_topic_record(kept.body)

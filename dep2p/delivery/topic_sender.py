@@ -20,7 +20,8 @@ from dep2p.delivery.entry import AppendedPublishes, TopicDraft
 from dep2p.delivery.job_feed import JobFeed
 from dep2p.delivery.member_routes import MemberRoutes
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
-from dep2p.delivery.programs import ProgramFeed, ProgramFilters
+from dep2p.delivery.program_filters import ProgramFilters
+from dep2p.delivery.programs import ProgramFeed
 from dep2p.delivery.realm_readers import RealmReaders
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.sender import PeerSender

@@ -4,14 +4,17 @@ Invariant: `on_change` has been called for a row before `of_topic` returns it, b
 relies on that to give a new reader the messages that wait for it before any later one.
 """
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
 from msgspec import Struct
 
+from dep2p.protocols.delivery.lanes import LanePrefixes, prefixes_of
 from dep2p.protocols.delivery.readers.filter_index import FilterIndex
 from dep2p.protocols.delivery.readers.rows import (
     NO_LINEAGE,
+    ORDERED_KINDS,
     Lineage,
     ReaderKind,
     ReaderRow,
@@ -51,6 +54,25 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
     def captures(self) -> tuple[ReaderRow, ...]:
         """The rows of its capturing queues."""
         return tuple(each for each in self.rows if each.is_capture)
+
+    @cached_property
+    def lane_prefixes(self) -> LanePrefixes:
+        """What separates its readers into lanes."""
+        return LanePrefixes(
+            prefixes_of(each.filter for each in self.rows if each.kind in ORDERED_KINDS),
+            prefixes_of(each.filter for each in self.rows if each.kind is ReaderKind.SESSIONS),
+        )
+
+    @cached_property
+    def _shared_roots(self) -> frozenset[str]:
+        root_of = self.lane_prefixes.root_of
+        readers = Counter(root_of(each.filter) for each in self.rows if each.kind in ORDERED_KINDS)
+        of_programs = {root_of(each.filter) for each in self.rows if each.kind is ReaderKind.PROGRAM}
+        return frozenset(root for root in of_programs if readers[root] > 1)
+
+    def shares_lane(self, topic: str) -> bool:
+        """Whether the lane of a topic serves a program and another reader."""
+        return bool(self._shared_roots) and self.lane_prefixes.root_of(topic) in self._shared_roots
 
     def within(self, scope: Sequence[str]) -> tuple[ReaderRow, ...]:
         """Return the rows that a leaf with this scope holds."""
