@@ -40,6 +40,13 @@ class MemberRoutes:
         self._has_third_member = False
         self._through_hub: WeakSet[PeerSender] = WeakSet()
         self._offered_at_stop: set[PeerSender] = set()
+        self._own_leaves: set[PeerId] = set()
+        """Those that have had this node as their hub, and so will look for their messages here."""
+        self._topology.subscribe(self._note_leaf)
+
+    def _note_leaf(self, peer: PeerId) -> None:
+        if self._topology.is_attached(peer) and self._topology.is_leaf_peer(peer):
+            self._own_leaves.add(peer)
 
     # New messages
 
@@ -97,7 +104,9 @@ class MemberRoutes:
             return
         if self._has_third_member and lane in self._through_hub:
             self._handover_of(lane).parcels.route(lane)
-        elif lane.link is None and self._is_away(lane) and self._may_hand_on(lane):
+        elif (
+            lane.link is None and lane.peer not in self._own_leaves and self._is_away(lane) and self._may_hand_on(lane)
+        ):
             self._handover_of(lane).parcels.offer(lane)
 
     def paged_in(self, lane: PeerSender) -> None:
@@ -128,7 +137,7 @@ class MemberRoutes:
         if self._handover is not None and self._handover.parcels.has(lane):
             if lane in self._through_hub:
                 await self._handover.parcels.until_direct(lane)
-            elif self._known.is_up(lane.peer):
+            elif self._known.is_up(lane.peer) and lane.peer not in self._own_leaves:
                 await self._handover.until_delivered(lane)
         lane.is_forwarded = False
 
@@ -141,10 +150,8 @@ class MemberRoutes:
         return lane in self._through_hub or lane in self._offered_at_stop or self._is_away(lane)
 
     def _may_hand_on(self, lane: PeerSender) -> bool:
-        """A job moves to another worker instead, and a hub is itself the place where its leaves look."""
-        if not (self._is_durable and is_of_subscribers(lane.lane)) or self._log.succession.is_orphaned(lane):
-            return False
-        return not (self._topology.is_leaf_peer(lane.peer) and self._topology.kind_of(self._known.own) == "hub")
+        """A job moves to another worker instead."""
+        return self._is_durable and is_of_subscribers(lane.lane) and not self._log.succession.is_orphaned(lane)
 
     def _handover_of(self, lane: PeerSender) -> "Handover":
         if self._handover is None:

@@ -54,3 +54,16 @@ async def test_a_member_that_may_not_read_a_topic_holds_none_of_it(fleet):
             await trio.sleep(60)
             assert author.delivery().outbox()
         assert not other.delivery().counters().get("parcels_stored")
+
+
+@in_a_fleet
+async def test_a_command_for_a_sleeping_leaf_outlasts_its_author_although_that_is_a_hub(fleet):
+    await fleet.leave_subscribed("leaf", "a", is_leaf=True)
+    async with fleet.running("author") as author:
+        await trio.sleep(120)
+        assert author.delivery().context.gate.topology.kind_of(author.peer_id) == "hub"
+        await author.publish_reliably("a", b"0", ttl_s=WEEK_S)
+        await trio.sleep(60)
+        author.host.kill()
+    async with fleet.running("leaf") as leaf, leaf.subscribe("a") as messages:
+        assert await read(messages) == numbers(1)
