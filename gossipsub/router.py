@@ -273,7 +273,12 @@ class Router:
         """Return the neighbours that would get a message from a sender, or an own one. It counts as traffic."""
         core, routes = self._core, self._core.routes(topic)
         if sender is None:
-            found = self.publisher.all_targets(routes, now)
+            found = dict(self.publisher.all_targets(routes, now))
+            # Hubs come on top of the mesh, whose members also get the message from each other.
+            meshed = [peer for peer, state in routes[0].mesh.items() if not state.is_hub] if len(routes) == 1 else []
+            for peer in meshed[core.params.d_lo :]:
+                if len(found) > core.params.d_hi:
+                    found.pop(peer, None)
         else:
             found = further_targets(core, routes, core.peers.get(sender))
             for route in routes:

@@ -69,8 +69,9 @@ class PlannedNetwork(OfficeNetwork):
 
     def post(self, sender, receiver, deliver, size_bytes=0):
         ends = self.hosts[sender].number, self.hosts[receiver].number
-        self.sent_bytes[ends[0]] += size_bytes
-        self.received_bytes[ends[1]] += size_bytes
+        if ends[0] != ends[1]:  # a node's link to itself uses no network
+            self.sent_bytes[ends[0]] += size_bytes
+            self.received_bytes[ends[1]] += size_bytes
         if ends not in self._lanes:
             self._lanes[ends] = deque()
             with on_machine(ends[1]):
