@@ -140,8 +140,9 @@ class ArrivalReader(Protocol):
         """Whether a message of an author's lane was handled, by whichever route it came."""
         ...
 
-    def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> None:
-        """Pass on the `RecordBatch.gaps` of an author's lane."""
+    def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
+        """Pass on the `RecordBatch.gaps` of an author's lane. Returns `PlacesHandled.has_read_gaps`."""
+        ...
 
 
 def message_of_record(author: bytes, record: TopicRecord) -> RpcMessage:

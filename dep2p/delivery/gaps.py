@@ -1,13 +1,14 @@
-"""Reports of messages that will never arrive: to their reader with its next message, and to the operator."""
+"""Reports of messages that will never arrive: to their reader, and to the operator."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
+from os.path import commonprefix
 from typing import Final
 from zlib import crc32
 
 import trio
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 
 from dep2p.api.control.losses import ACCEPTED_MESSAGES
 from dep2p.base.token_bucket import TokenBucket
@@ -23,7 +24,7 @@ _UNASKED: Final = PeerId("unasked")
 _SERVED: Final = "served "
 """Before a member's id, for how many of those messages it had a copy of its own."""
 _TOPICS_MAX: Final = 256
-"""Losses on further topics are counted for the last of these."""
+"""Losses on further topics are counted for the most similar of these."""
 _CAUSES: Final = {
     "messages_dropped_slow_program": "a slow subscription ended, or the outbox had no room for its backlog",
     "messages_dropped_program_gone": "their program did not subscribe again after this node's start",
@@ -32,13 +33,29 @@ _CAUSES: Final = {
 """By counter, which also names the note."""
 
 
+class GapReport(Struct, eq=False):
+    """Counts that are on their way to a member. It recognises a repetition by the id."""
+
+    counts: dict[str, int]
+    id: int
+    carrier: Receipt | None = None
+    """The message in whose frame they travel."""
+
+
 class GapReports:
-    """Keeps the counts in the log's notes until a message that carried them is acknowledged."""
+    """Keeps the counts in the log's notes until their member has confirmed them.
+
+    Topics that the same programs read share one count, so the counts stay few, and each reaches only its own readers.
+    """
 
     def __init__(self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None]) -> None:
         self._notes = notes
         self._note = note
-        self._carried: dict[PeerId, tuple[Receipt, dict[str, int]]] = {}
+        self._reports: dict[PeerId, GapReport] = {}
+        self.filters_of: Callable[[PeerId, str], list[str]] = lambda _peer, _topic: []
+        """The filters by which a member has declared that its programs read a topic."""
+        self.on_untold: Callable[[PeerId], None] = lambda _peer: None
+        """Told of a member that may have counts for which no message will come."""
         self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
         """The losses on open links about which the reader has yet to be asked. No message carries them meanwhile."""
 
@@ -50,9 +67,24 @@ class GapReports:
     def add(self, peer: PeerId, topic: str, count: int = 1) -> None:
         """Count lost messages."""
         counts = self.counts(peer)
-        if topic not in counts and len(counts) >= _TOPICS_MAX:
-            topic = next(reversed(counts))
+        topic = self._counted_as(peer, topic, counts)
         self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + count}))
+        self.on_untold(peer)
+
+    def _counted_as(self, peer: PeerId, topic: str, counts: Mapping[str, int]) -> str:
+        if topic in counts:
+            return topic
+        if filters := self.filters_of(peer, topic):
+            return next((each for each in counts if self.filters_of(peer, each) == filters), topic)
+        if len(counts) < _TOPICS_MAX:
+            return topic
+        return max(counts, key=lambda each: len(commonprefix([each, topic])))  # noqa: RUF071  (no paths)
+
+    def _without(self, peer: PeerId, taken: Mapping[str, int]) -> dict[str, int]:
+        left = Counter(self.counts(peer))
+        for topic, count in taken.items():
+            left -= Counter({self._counted_as(peer, topic, left): count})
+        return dict(left)
 
     def add_unasked(self, topic: str, served: Sequence[PeerId]) -> None:
         """Count a message that was lost before a leaf could ask who else subscribes."""
@@ -81,27 +113,45 @@ class GapReports:
 
     def remove(self, peer: PeerId, counts: Mapping[str, int]) -> None:
         """Undo `add` for so many messages of each topic."""
-        left = dict(Counter(self.counts(peer)) - Counter(counts))
+        left = self._without(peer, counts)
         self._note(_NOTE + peer, msgpack.encode(left) if left else None)
+        if not left:
+            self._reports.pop(peer, None)
+
+    def is_awaited(self, peer: PeerId) -> bool:
+        """Whether a member has a program that has yet to be told of a loss."""
+        return any(self.filters_of(peer, topic) for topic in self.counts(peer))
+
+    def report(self, peer: PeerId, new_id: int) -> GapReport | None:
+        """Return what a member is to be told next."""
+        self.review(peer)
+        if peer not in self._reports and (certain := self._without(peer, self.doubted.get(peer, {}))):
+            self._reports[peer] = GapReport(dict(islice(certain.items(), GAPS_MAX)), new_id or 1)
+        return self._reports.get(peer)
 
     def to_send_with(self, messages: Sequence[Receipt]) -> tuple[dict[str, int], int]:
         """Return the counts by topic that belong into the frame of these messages, and their id."""
-        self.review(peer := messages[0].peer)
-        if not self.has(peer):
+        first = messages[0]
+        if not self.has(first.peer) or (report := self.report(first.peer, crc32(first.body))) is None:
             return {}, 0
-        if peer not in self._carried:
-            if not (certain := Counter(self.counts(peer)) - self.doubted.get(peer, Counter[str]())):
-                return {}, 0
-            self._carried[peer] = messages[0], dict(islice(certain.items(), GAPS_MAX))
-        carrier, counts = self._carried[peer]
-        return (counts, crc32(carrier.body) or 1) if carrier in messages else ({}, 0)
+        report.carrier = report.carrier or first
+        return (report.counts, report.id) if report.carrier in messages else ({}, 0)
+
+    def confirm(self, peer: PeerId, report: GapReport) -> None:
+        """Forget what a member has been told."""
+        if self._reports.get(peer) is report:
+            del self._reports[peer]
+            self.remove(peer, report.counts)
 
     def review(self, peer: PeerId) -> None:
-        """Forget what the member has been told. If the carrier has failed, another message takes its place."""
-        if peer in self._carried and self._carried[peer][0].has_ended:
-            carrier, counts = self._carried.pop(peer)
-            if carrier.state is DeliveryState.ACKNOWLEDGED:
-                self.remove(peer, counts)
+        """Act on the end of a carrier. If it has failed, a new report takes the place of its own."""
+        report = self._reports.get(peer)
+        if report is not None and report.carrier is not None and report.carrier.has_ended:
+            if report.carrier.state is DeliveryState.ACKNOWLEDGED:
+                self.confirm(peer, report)
+                self.on_untold(peer)
+            else:
+                del self._reports[peer]
 
 
 class DropReports:

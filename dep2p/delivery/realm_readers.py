@@ -72,6 +72,7 @@ class RealmReaders:
         )
         # In the order of their messages: what waits for another capture is older.
         known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
+        context.gaps.filters_of = lambda peer, topic: known.directory.get(peer).program_filters(topic)
         self.reboot_gaps: RebootGaps = RebootGaps(context.gaps)
         known.subscribers.append(self.reboot_gaps.on_listing)
         self.finder: AudienceFinder = AudienceFinder(

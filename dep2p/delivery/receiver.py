@@ -90,7 +90,9 @@ class DeliveryInbound:
         """Say which of a sender's messages were handled here."""
         keys = {lane_key(peer, each.lane) for each in asked.places}
         indexes = [index for index, each in enumerate(asked.places) if self._has_handled(peer, each)]
-        return PlacesHandled(indexes, is_final=not any(each.key in keys for each in self._receiving[peer]))
+        has_read_gaps = bool(asked.gaps_id) and self.topics.report_gaps(peer, asked.gaps, asked.gaps_id)
+        is_final = not any(each.key in keys for each in self._receiving[peer])
+        return PlacesHandled(indexes, is_final, has_read_gaps)
 
     def _has_handled(self, peer: PeerId, place: SentPlace) -> bool:
         window = self._windows.get(peer, {}).get(place.lane)

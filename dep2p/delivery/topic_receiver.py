@@ -158,15 +158,17 @@ class TopicReceiver:
         """See `ArrivalReader`."""
         return self.forwarded.has_handled(key, run, number)
 
-    def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> None:
-        """Tell subscriptions, once, how many messages of each topic a sender has given up."""
-        if self._told_gaps.get(key) == gaps_id:
-            return
+    def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
+        """Tell subscriptions, once, how many messages of each topic a sender has given up. See `ArrivalReader`."""
         sender, _lane = split_key(key)
+        is_repeat = gaps_id in (self._told_gaps.get(key), self._told_gaps.get(sender))
         self._told_gaps[key] = gaps_id
+        if is_repeat:
+            return not any(one.has_unread_gap() for topic in gaps for one in self._pubsub.logged.programs(topic))
         for topic, count in gaps.items():
             if not self._rights.lacks(sender, RightKind.PUBLISH, topic):
                 self._programs.report_gap(topic, count)
+        return False
 
     # Checks
 

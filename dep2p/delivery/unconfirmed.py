@@ -1,6 +1,7 @@
 """Asks readers about the lost messages that had left without an answer, and takes back the loss of those that arrived.
 
-A lane asks before it opens a link, so the gap that it then carries counts only what the reader lacks.
+A lane asks before it opens a link, so the gap that it then carries counts only what the reader lacks. If no
+message is left to carry that gap, it travels in place of a question.
 """
 
 from contextlib import suppress
@@ -22,7 +23,7 @@ from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.parcels import decoded, forwarding_frame
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.unconfirmed import ASKED_MAX, PlacesAsked, PlacesHandled, SentPlace
-from dep2p.protocols.delivery.wire import READERS_FEATURE
+from dep2p.protocols.delivery.wire import NUMBER_MAX, READERS_FEATURE
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
@@ -49,6 +50,7 @@ class LossKeeper(Protocol):
     context: DeliveryContext
     lost: LostList
 
+    def is_caught_up(self, peer: PeerId) -> bool: ...
     def take_back_loss(self, message: LostMessage) -> None: ...
 
 
@@ -61,6 +63,7 @@ class UnconfirmedLosses:
         self._gate = log.context.gate
         self._pursued: set[PeerId] = set()
         self._turns: WeakValueDictionary[PeerId, trio.Lock] = WeakValueDictionary()
+        log.context.gaps.on_untold = self.pursue
 
     def _spans(self, peer: PeerId) -> list[_Span]:
         return msgpack.decode(self._context.notes.get(_NOTE + peer, b"\x90"), type=list[_Span])
@@ -80,35 +83,51 @@ class UnconfirmedLosses:
         self.pursue(lane.peer)
 
     def pursue(self, peer: PeerId) -> None:
-        """Begin to ask a member that may be up, if there is a question for it."""
-        if _NOTE + peer in self._context.notes and peer not in self._pursued and self._gate.topology.may_answer(peer):
+        """Begin to ask a member that may be up, if there is a question or a gap for it."""
+        if peer not in self._pursued and self._is_due(peer) and self._context.start(partial(self._pursue, peer)):
             self._pursued.add(peer)
-            self._context.start(partial(self._pursue, peer))
+
+    def _is_due(self, peer: PeerId) -> bool:
+        if not self._gate.topology.may_answer(peer):
+            return False
+        return _NOTE + peer in self._context.notes or self._context.gaps.is_awaited(peer)
 
     async def _pursue(self, peer: PeerId) -> None:
         try:
             for count in range(1, _ROUNDS_MAX + 1):
                 await trio.sleep(_PAUSE.after(count))
-                if _NOTE + peer not in self._context.notes or not self._gate.topology.may_answer(peer):
+                if not self._is_due(peer):
                     return
                 with suppress(Dep2pError):
                     connection = await self._gate.connect(peer, timeout_s=self._gate.dial_timeout_s)
-                    await self.ask(connection, is_last=count == _ROUNDS_MAX)
+                    if await self.ask(connection, is_last=count == _ROUNDS_MAX):
+                        await self._tell_gaps(connection)
         finally:
             self._pursued.remove(peer)
             self._context.gaps.doubted.pop(peer, None)
 
-    async def ask(self, connection: Connection, *, is_last: bool = False) -> None:
-        """Ask once, if there is a question. Without an answer, the losses stay listed."""
+    async def _tell_gaps(self, connection: Connection) -> None:
+        peer, gaps = connection.peer, self._context.gaps
+        if not (gaps.is_awaited(peer) and self._log.is_caught_up(peer)):
+            return
+        report = gaps.report(peer, int(self._context.rng.random() * NUMBER_MAX))
+        if report is not None and report.carrier is None:
+            answer = await self._request(connection, PlacesAsked([], report.counts, report.id))
+            if answer is not None and answer.has_read_gaps:
+                gaps.confirm(peer, report)
+
+    async def ask(self, connection: Connection, *, is_last: bool = False) -> bool:
+        """Ask once, if there is a question. Returns False if no answer came: the losses then stay listed."""
         peer, context = connection.peer, self._context
         if _NOTE + peer not in context.notes:
-            return
+            return True
         async with self._turns.setdefault(peer, trio.Lock()):
             noted, asked = context.notes.get(_NOTE + peer), self._questions(peer)
             can_answer = peer == self._gate.rights.own or READERS_FEATURE in self._gate.features(connection)
-            answer = await self._request(connection, list(asked)) if asked and can_answer else PlacesHandled([], True)
+            question = PlacesAsked(list(asked))
+            answer = await self._request(connection, question) if asked and can_answer else PlacesHandled([], True)
             if answer is None:
-                return
+                return False
             listed, handled = {each.id for each in self._log.lost.all()}, set(answer.indexes)
             for index, message in enumerate(asked.values()):
                 if index in handled and message.id in listed:
@@ -117,6 +136,7 @@ class UnconfirmedLosses:
             context.gaps.doubted.pop(peer, None)
             if (answer.is_final or is_last) and context.notes.get(_NOTE + peer) == noted:
                 context.note(_NOTE + peer, None)
+            return True
 
     def _questions(self, peer: PeerId) -> dict[SentPlace, LostMessage]:
         found, spans = dict[SentPlace, LostMessage](), self._spans(peer)
@@ -128,7 +148,7 @@ class UnconfirmedLosses:
                 found[SentPlace(lane, number, epochs[-1], run)] = message
         return found
 
-    async def _request(self, connection: Connection, places: list[SentPlace]) -> PlacesHandled | None:
+    async def _request(self, connection: Connection, question: PlacesAsked) -> PlacesHandled | None:
         context, answers, ended = self._context, list[PlacesHandled](), trio.Event()
 
         def on_frames(_link: SessionLink, frames: list[Frame]) -> None:
@@ -142,7 +162,7 @@ class UnconfirmedLosses:
             link = context.make_link(stream, LinkCalls(lambda _size: [], on_frames, lambda _link, _error: ended.set()))
             link.start()
             context.start(link.run)
-            link.out.put_urgent(forwarding_frame(FrameType.REQUEST, PlacesAsked(places)))
+            link.out.put_urgent(forwarding_frame(FrameType.REQUEST, question))
             with trio.move_on_after(self._gate.topology.timeout_s(context.limits.delivery_ack_timeout_s, 4)):
                 await ended.wait()
             link.end(StreamClosedError("the question is over"), abort=not answers)

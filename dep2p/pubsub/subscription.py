@@ -301,6 +301,10 @@ class Subscription(BaseSubscription):
         self._lagged += count
         self._lot.unpark()
 
+    def has_unread_gap(self) -> bool:
+        """Whether the program has yet to get a count of `put_missed`. Called by the router's shell."""
+        return self._lagged > 0
+
     def _note_gap(self, message: TopicMessage) -> None:
         self._count_lagged(message)
         last = self._items[-1]

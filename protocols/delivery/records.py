@@ -24,6 +24,7 @@ RECORD_OVERHEAD_BYTES: Final = 16_384
 """More than a frame and a parcel add to the data and headers of their only record."""
 
 _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
+GapCounts = Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)]
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 
 
@@ -78,7 +79,7 @@ class RecordBatch(Struct, array_like=True, omit_defaults=True):
     """The unused numbers after each record but the last; empty if there are none."""
     ages_s: list[_Count] = []
     """How long each record has waited at its sender; empty if none has waited a second."""
-    gaps: Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)] = {}
+    gaps: GapCounts = {}
     """How many messages of each topic the sender has given up for this receiver."""
     gaps_id: _Count = 0
     """The same in each repetition of these gaps."""

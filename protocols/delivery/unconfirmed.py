@@ -4,6 +4,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from dep2p.protocols.delivery.records import GapCounts
 from dep2p.protocols.delivery.wire import EPOCH_BYTES, NUMBER_MAX
 
 ASKED_MAX: Final = 1_024
@@ -23,6 +24,9 @@ class PlacesAsked(Struct, array_like=True, frozen=True):
     """The author's request."""
 
     places: Annotated[list[SentPlace], Meta(max_length=ASKED_MAX)]
+    gaps: GapCounts = {}
+    """As in a `RecordBatch`, when no message is there to carry them."""
+    gaps_id: Annotated[int, Meta(ge=0, le=NUMBER_MAX)] = 0
 
 
 class PlacesHandled(Struct, array_like=True, frozen=True):
@@ -31,3 +35,5 @@ class PlacesHandled(Struct, array_like=True, frozen=True):
     indexes: Annotated[list[int], Meta(max_length=ASKED_MAX)]
     is_final: bool
     """False while one of those lanes has a link, whose handlers may still finish."""
+    has_read_gaps: bool = False
+    """Whether they have come before, and have left the buffers of their programs."""

@@ -20,6 +20,7 @@ from dep2p.protocols.delivery.readers.rows import (
     ReaderRow,
     ReaderTable,
     filters_overlap,
+    rows_of_topic,
 )
 from dep2p.types import PeerId
 
@@ -69,6 +70,11 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
         readers = Counter(root_of(each.filter) for each in self.rows if each.kind in ORDERED_KINDS)
         of_programs = {root_of(each.filter) for each in self.rows if each.kind is ReaderKind.PROGRAM}
         return frozenset(root for root in of_programs if readers[root] > 1)
+
+    def program_filters(self, topic: str) -> list[str]:
+        """Return the filters by which its programs read a topic; none for a member that declares nothing."""
+        rows = rows_of_topic(self.rows, topic) if self.table.version else []
+        return [each.filter for each in rows if each.kind in (ReaderKind.PROGRAM, ReaderKind.WORKER)]
 
     def shares_lane(self, topic: str) -> bool:
         """Whether the lane of a topic serves a program and another reader."""
