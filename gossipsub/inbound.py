@@ -602,11 +602,9 @@ class Inbound:
             before, merged = merged, TopicState(first.name)
             merged.mesh, merged.extra = before.mesh | route.mesh, before.extra | route.extra
             merged.delivers, merged.counts_deliveries = before.delivers or route.delivers, first.counts_deliveries
-        if core.is_hub or core.is_leaf or (core.hubs and sender is not None and not sender.tells_role):
+        if core.is_hub or core.is_leaf:
             before, merged = merged, TopicState(first.name)
             merged.mesh, merged.extra = before.mesh, further_targets(core, routes, sender)
-            if not (core.is_hub or core.is_leaf):
-                merged.extra |= before.extra
             # The shell must know of a message that a hub only carries: it is seen, and yet no program has it.
             merged.delivers, merged.counts_deliveries = before.delivers or not first.joined, first.counts_deliveries
         return merged

@@ -17,7 +17,6 @@ from dep2p.messaging.context import MessageCall, MessagingContext, OnAnswer, Wit
 from dep2p.protocols.messaging.notify import (
     NOTIFIES_BODY_BYTES_MAX,
     NOTIFIES_BYTES_MAX,
-    NOTIFIES_FEATURE,
     NOTIFIES_MAX,
     encode_notifies,
 )
@@ -69,8 +68,6 @@ class OutboundLink(Link):
         )
         self._places = trio.lowlevel.ParkingLot()
         self._batch = 0
-        gate = context.gate
-        self.takes_notifies: bool = NOTIFIES_FEATURE in gate.features(self.connection) or self.peer == gate.rights.own
         self.last_notify_head: bytes = b""
 
     @property
@@ -373,7 +370,7 @@ class Caller:
         self._counters["notifies_sent"] += 1
         if head is not link.last_notify_head:  # the encoder gives the same object for a name without headers
             link.last_notify_head = head
-        elif out.items > 1 and may_join and link.takes_notifies and not headers and len(data) <= self._joined_bytes_max:
+        elif out.items > 1 and may_join and not headers and len(data) <= self._joined_bytes_max:
             self._open_notifies(link, name, head, version)
         if out.waiting_bytes >= YIELD_BYTES:
             await trio.lowlevel.checkpoint()

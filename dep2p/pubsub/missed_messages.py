@@ -15,7 +15,6 @@ from dep2p.errors import Dep2pError, HandlerError, RateLimitedError
 from dep2p.gossipsub.missed import Heard
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request
-from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic import SharedTopic
@@ -170,7 +169,7 @@ class MissedMessages:
             if not topic.is_over:
                 self._doubtful[topic, author] = was_disconnected or self._doubtful.get((topic, author), False)
             return
-        except (Dep2pError, struct.error):  # it is gone again, or runs dep2p 0.2: the range is compared with the next
+        except (Dep2pError, struct.error):  # it is gone again: the range is compared with the next
             if not (heard.was_cut_off and self._membership.topology.hubs()):
                 return
             heard.failures += 1
@@ -248,9 +247,7 @@ class MissedMessages:
     async def _ask_in_batches(self, author: PeerId) -> None:
         """Pass on all that wait in one request: after a command to each device, a whole fleet asks at once."""
         while waiting := self._passed[author]:
-            connection = self._membership.verified_connection(author)
-            takes_batches = connection is not None and HUBS_FEATURE in self._membership.features(connection)
-            questions = list(islice(waiting, _BATCH_MAX if takes_batches else 1))
+            questions = list(islice(waiting, _BATCH_MAX))
             for question, answer in zip(questions, await self._ask_author(author, questions), strict=False):
                 if passed := waiting.pop(question, None):
                     passed.answer = answer

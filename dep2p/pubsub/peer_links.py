@@ -269,7 +269,7 @@ class PubSubLinks:
                 self._owner.handle(StreamUp(peer, stream.protocol))
                 self._review_pace(known)
                 await known.queue.write_to(
-                    stream, self.wire.framing(stream.protocol), has_batches=self.wire.batch_codec is not None
+                    stream, self.wire.frame_messages, has_batches=self.wire.batch_codec is not None
                 )
         except ProtocolNotSupportedError:
             supported = False

@@ -12,7 +12,6 @@ from dep2p.host.interface import (
     PeerDisconnected,
     is_tunnelled,
 )
-from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.topology import Topology
 from dep2p.types import PeerId
@@ -82,14 +81,14 @@ class RealmNeighbours:
         self.is_admitted: Callable[[Connection], bool] = gate.is_verified
 
     def knows_hubs(self, connection: Connection) -> bool:
-        return HUBS_FEATURE in self._gate.features(connection)
+        return True
 
     def is_wanted(self, connection: Connection) -> bool:
         """Circuits and a leaf's other connections are closed when idle, so topics go through the hubs instead."""
         topology, peer = self._gate.topology, connection.peer
         if is_tunnelled(connection):
             return False
-        if not self.knows_hubs(connection) or peer in topology.hubs() or topology.is_attached(peer):
+        if peer in topology.hubs() or topology.is_attached(peer):
             return True
         if topology.is_leaf or topology.is_leaf_peer(peer):
             return topology.is_leaf and topology.is_leaf_peer(peer) and not topology.hubs()

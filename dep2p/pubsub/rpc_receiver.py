@@ -18,7 +18,7 @@ from msgspec import structs
 from dep2p.base.concurrency.two_cores import all_pass
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.codecs.realm import LONE_STARTS
-from dep2p.gossipsub.codecs.realm_batch import BATCH_START, UNIFORM_START, claimed_messages
+from dep2p.gossipsub.codecs.realm_batch import BATCH_START, claimed_messages
 from dep2p.gossipsub.effects import Effect
 from dep2p.gossipsub.interest import RealmInterest
 from dep2p.gossipsub.messages.message_cache import IsAuthentic
@@ -103,7 +103,7 @@ class RpcReceiver:
     def receive(self, peer: PeerId, payload: bytes, is_old: bool) -> int:
         """Take one RPC; ``is_old``: on a stream that another one has replaced. Returns its cost; see `Rpc.work`."""
         now = trio.current_time()
-        batch_codec = self._batch_codec if payload.startswith((BATCH_START, UNIFORM_START)) else None
+        batch_codec = self._batch_codec if payload.startswith(BATCH_START) else None
         if (
             batch_codec is not None
             and (claimed := claimed_messages(payload))

@@ -21,7 +21,6 @@ from dep2p.host.interface import is_tunnelled
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.realm.hub_messages import MemberQuery
-from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.protocols.realm.peer_selection import KEPT_MAX
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.protocols.rights.right_set import RightKind
@@ -32,8 +31,6 @@ from dep2p.realm.topology import CONNECT_ROUND_TRIPS
 from dep2p.types import PeerId
 
 ANNOUNCED_AS: Final = "$dep2p/topic"
-_OLDER_KIND: Final = "$dep2p/older"
-"""Announced by a hub of a large realm while a neighbour knows no hubs, and so finds subscribers only in records."""
 _LOOKUPS_MAX: Final = 32
 _HOLDER: Final = "pubsub"
 _HOLD_S: Final = 300.0
@@ -164,7 +161,6 @@ class TopicReaders:
         try:
             for member in self._membership.members():
                 self._on_topology(member.peer)
-            self._topology.watch(MemberQuery("group", "", _OLDER_KIND))
             task_status.started()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._mesh_dials.run)
@@ -176,13 +172,8 @@ class TopicReaders:
     async def _announce_uncarried(self) -> None:
         while True:
             self._wake = trio.Event()
-            has_older = self._has_older_neighbour()
-            self._membership.announce(_OLDER_KIND, [">"] if has_older and self._topology.is_hub else [])
             names = self._uncarried()
-            reporters = self._membership.announced(_OLDER_KIND).get(">", ())
-            is_mixed = has_older or any(map(self._topology.is_reachable, reporters))
-            named = self._pubsub.topic_names() if is_mixed else names
-            self._membership.announce(ANNOUNCED_AS, sorted(named, key=has_wildcard, reverse=True))
+            self._membership.announce(ANNOUNCED_AS, sorted(names, key=has_wildcard, reverse=True))
             self._refresh()
             await self._join_meshes(names)
             self._release_unneeded()
@@ -273,13 +264,6 @@ class TopicReaders:
         return not (rights.lacks(peer, RightKind.SUBSCRIBE, name) or rights.is_shut_out(peer))
 
     # Without hubs
-
-    def _has_older_neighbour(self) -> bool:
-        membership = self._membership
-        if self._topology.is_leaf or membership.member_count <= KEPT_MAX:
-            return False
-        connections = map(membership.verified_connection, self._pubsub.peers())
-        return any(each is not None and HUBS_FEATURE not in membership.features(each) for each in connections)
 
     async def _look_up(self, topic: str) -> None:
         """On a leaf whose hub may not read a topic, fetch the records that name subscriptions."""

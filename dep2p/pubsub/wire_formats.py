@@ -3,14 +3,13 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
 from dep2p.errors import ErrorCode, ProtocolError, WireError, error_from_wire
 from dep2p.gossipsub.codecs.interface import Codec
 from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
-from dep2p.gossipsub.codecs.realm_batch import encode_batch, encode_uniform_batch, whole_batch_at
+from dep2p.gossipsub.codecs.realm_batch import encode_batch, whole_batch_at
 from dep2p.gossipsub.events import Version
 from dep2p.gossipsub.gossip.idontwant import IDS_PER_RPC
 from dep2p.gossipsub.messages.message_id import MessageIdFn, MessageIds
@@ -41,9 +40,9 @@ FrameMessages = Callable[[Sequence[RpcMessage]], list[bytes]]
 """Returns messages in the form of one stream, as pieces to be joined."""
 
 
-def pubsub_protocol(realm_id: RealmId, version: str = "1.2.0") -> str:
+def pubsub_protocol(realm_id: RealmId) -> str:
     """The protocol id of a realm's pub/sub streams."""
-    return f"/dep2p/app/{realm_id}/pubsub/{version}"
+    return f"/dep2p/app/{realm_id}/pubsub/1.2.0"
 
 
 _ENCODED_MAX: Final = 8
@@ -101,8 +100,8 @@ class Wire(Protocol):
     idontwant_ids_max: int
     """Ids of one IDONTWANT."""
 
-    def framing(self, protocol: str) -> FrameMessages:
-        """Return the function that frames messages for a stream of this protocol."""
+    def frame_messages(self, messages: Sequence[RpcMessage]) -> list[bytes]:
+        """See `FrameMessages`."""
         ...
 
     def frame(self, payload: bytes) -> bytes:
@@ -165,12 +164,7 @@ class RealmWire:
 
     def __init__(self, identity: Identity, psk: bytes, realm_id: RealmId, params: GossipParams) -> None:
         self._encoded: dict[object, list[bytes]] = {}
-        self._framings: dict[str, FrameMessages] = {
-            pubsub_protocol(realm_id): partial(self._frame_messages, encode_batch),
-            pubsub_protocol(realm_id, "1.1.0"): partial(self._frame_messages, encode_uniform_batch),
-            pubsub_protocol(realm_id, "1.0.0"): partial(self._frame_messages, lambda _batch: []),
-        }
-        self.protocols: Mapping[str, Version] = dict.fromkeys(self._framings, Version.V1_2)
+        self.protocols: Mapping[str, Version] = {pubsub_protocol(realm_id): Version.V1_2}
         self.idontwant_ids_max = 512
         self.policy = SigningPolicy.STRICT_SIGN
         self.half_close_ends = True
@@ -196,22 +190,19 @@ class RealmWire:
     def frame(self, payload: bytes) -> bytes:
         return encode_header(_GOSSIP, len(payload)) + payload
 
-    def framing(self, protocol: str) -> FrameMessages:
-        return self._framings[protocol]
-
-    def _encode_once(self, encode_whole: FrameMessages, batch: Sequence[RpcMessage]) -> list[bytes]:
+    def _encode_once(self, batch: Sequence[RpcMessage]) -> list[bytes]:
         """The writers of all neighbours in a mesh take the same batches, one after the other."""
-        key = encode_whole, batch[0].batch
+        key = batch[0].batch
         parts = self._encoded.get(key)
         if parts is None:
-            parts = encode_whole(batch)
+            parts = encode_batch(batch)
             if sum(map(len, parts)) <= _ENCODED_BYTES_MAX:
                 self._encoded[key] = parts
             if len(self._encoded) > _ENCODED_MAX:
                 del self._encoded[next(iter(self._encoded))]
         return parts
 
-    def _frame_messages(self, encode_whole: FrameMessages, messages: Sequence[RpcMessage]) -> list[bytes]:
+    def frame_messages(self, messages: Sequence[RpcMessage]) -> list[bytes]:
         pieces: list[bytes] = []
         start = 0
         while start < len(messages):
@@ -219,8 +210,8 @@ class RealmWire:
             if not message.signature:
                 self._codec.sign_waiting()
             if message.batch is not None and (batch := whole_batch_at(messages, start)):
-                parts = self._encode_once(encode_whole, batch)
-                if parts and (size := sum(map(len, parts))) <= self._payload_bytes_max:
+                parts = self._encode_once(batch)
+                if (size := sum(map(len, parts))) <= self._payload_bytes_max:
                     pieces += (encode_header(_GOSSIP, size), *parts)
                     start += len(batch)
                     continue
@@ -319,8 +310,8 @@ class PublicWire:
     def frame(self, payload: bytes) -> bytes:
         return encode_length_prefixed(payload)
 
-    def framing(self, protocol: str) -> FrameMessages:
-        return self._codec.frame_messages
+    def frame_messages(self, messages: Sequence[RpcMessage]) -> list[bytes]:
+        return self._codec.frame_messages(messages)
 
     def decoder(self) -> RpcDecoder:
         return _Delimited(self._payload_bytes_max)

@@ -22,12 +22,9 @@ from dep2p.errors import (
 )
 from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
 from dep2p.protocols.delivery.wire import READERS_FEATURE
-from dep2p.protocols.messaging.notify import NOTIFIES_FEATURE
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
-    EXTENSIONS_FEATURE,
-    LEDGER_EXCERPTS_FEATURE,
-    LEDGER_NOTICES_FEATURE,
+    REQUIRED_FEATURES,
     HandshakeBytes,
     HandshakeChannel,
     HandshakeEffect,
@@ -36,31 +33,18 @@ from dep2p.protocols.realm.handshake import (
     HandshakeResponder,
     HandshakeStreamEnded,
     PeerAuthenticated,
+    PeerTooOldError,
     ResponderKeys,
     SendBytes,
     check_features,
 )
 from dep2p.protocols.realm.handshake_limits import FailureLimit, address_key
 from dep2p.protocols.realm.keys import PSK_BYTES, RealmKeys, derive_keys
-from dep2p.protocols.realm.marks import CHAINS_FEATURE, HUBS_FEATURE
-from dep2p.protocols.realm.messages import LAPSED_FEATURE
 from dep2p.protocols.wire.frame import encode_error
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
 from dep2p.types import PeerId, RealmId, Rng
 
-FEATURES: Final = (
-    "zstd",
-    NOTIFIES_FEATURE,
-    "idle-acks",
-    "lanes",
-    READERS_FEATURE,
-    EXTENSIONS_FEATURE,
-    LEDGER_NOTICES_FEATURE,
-    LEDGER_EXCERPTS_FEATURE,
-    LAPSED_FEATURE,
-    HUBS_FEATURE,
-    CHAINS_FEATURE,
-)
+FEATURES: Final = ("zstd", READERS_FEATURE, *REQUIRED_FEATURES)
 """Features of this implementation. The same for all realms, or they would tell them apart."""
 RESPONDING_MAX: Final = 256
 """The most inbound handshakes in progress. Each holds a stream and a few hundred bytes."""
@@ -85,6 +69,10 @@ class AnsweredRealm(Protocol):
 
     def verify(self, connection: Connection, features: tuple[str, ...]) -> None:
         """The peer proved itself on the connection; called before any later byte of it is looked at."""
+        ...
+
+    def note_too_old(self, peer: PeerId) -> None:
+        """The peer proved itself, and was refused for its release."""
         ...
 
 
@@ -196,6 +184,8 @@ class RealmResponder:
         if isinstance(verdict, HandshakeFailed) and not connection.is_closed and not dropped:
             if isinstance(verdict.error, NotMemberError) and not verdict.by_peer:
                 self.counts["handshake_no_common_realm"] += 1  # it saw the decoy: no offence
+            elif isinstance(verdict.error, PeerTooOldError):
+                realms[core.realm_id].note_too_old(peer)  # a rate limit would hide the reason, and outlast the upgrade
             else:
                 self._note_failure(connection, verdict.error)
         await end_stream(stream, self._limits.close_timeout_s)

@@ -1,12 +1,14 @@
 """Handshakes of one realm that this node initiates, and the connections that are verified in it."""
 
 import copy
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.base.limits import Limits
 from dep2p.errors import (
@@ -23,11 +25,19 @@ from dep2p.protocols.realm.handshake import (
     HandshakeChannel,
     HandshakeFailed,
     HandshakeInitiator,
+    PeerTooOldError,
     check_features,
+    too_old_text,
 )
 from dep2p.protocols.realm.keys import RealmKeys
 from dep2p.realm.handshake_responder import RealmResponder, drive, end_stream
 from dep2p.types import PeerId, Rng
+
+_TOO_OLD_S: Final = 1_800.0
+"""How long a peer that was refused for its release is reported. One that still runs tries again before that."""
+_TOO_OLD_MAX: Final = 1_024
+
+_logger = logging.getLogger("dep2p.realm")
 
 
 @dataclass(slots=True)
@@ -86,6 +96,7 @@ class Handshakes:
         self._admission = admission
         self._responder = responder
         self._attempts: dict[int, Attempt] = {}
+        self._too_old_at: FIFOCache[PeerId, float] = FIFOCache(_TOO_OLD_MAX)
         self._nursery: trio.Nursery | None = None
         self._one_over = trio.Event()
 
@@ -175,6 +186,8 @@ class Handshakes:
                 # The streams of a connection that ends are lost a few steps before it counts as closed.
                 if connection.is_closed or verdict.is_lost:
                     attempt.error = StreamClosedError(f"the connection to {connection.peer} ended in the handshake")
+                elif isinstance(verdict.error, PeerTooOldError):
+                    self.note_too_old(connection.peer)
                 elif verdict.by_peer and not isinstance(verdict.error, NotMemberError):
                     self._counts["handshake_failed"] += 1
                     self._counts["handshake_failed_protocol"] += 1
@@ -196,7 +209,19 @@ class Handshakes:
         if connection.is_closed:
             return
         self._counts["handshake_ok"] += 1
+        self._too_old_at.pop(connection.peer, None)
         self._admission.proved(connection, features)
+
+    def note_too_old(self, peer: PeerId) -> None:
+        """The peer proved itself, and was refused for its release."""
+        if not self.too_old():  # one line for a whole fleet
+            _logger.warning("%s", too_old_text(peer))
+        self._too_old_at[peer] = trio.current_time()
+
+    def too_old(self) -> list[PeerId]:
+        """Return the peers that were refused for their release lately, and have not been accepted since."""
+        since = trio.current_time() - _TOO_OLD_S
+        return [peer for peer, at in self._too_old_at.items() if at > since]
 
     def revoke(self, connection: Connection) -> bool:
         """Count the connection as not verified; return whether that is new."""

@@ -41,15 +41,15 @@ from dep2p.protocols.addresses.dialable import addrs_for_others, dial_target, li
 from dep2p.protocols.realm.announcements import with_announcements
 from dep2p.protocols.realm.anti_entropy import SendFrames
 from dep2p.protocols.realm.clone_watch import CloneWatch
-from dep2p.protocols.realm.handshake import EXTENSIONS_FEATURE, withdrawn_auth_protocol
+from dep2p.protocols.realm.handshake import REQUIRED_FEATURES, too_old_text, withdrawn_auth_protocol
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
 from dep2p.protocols.realm.ledger.witnesses import WitnessRule
 from dep2p.protocols.realm.lookups import ANSWER_MAX, UP_QUERY
-from dep2p.protocols.realm.marks import CHAINS_FEATURE, HUBS_FEATURE, INTERMITTENT_MARK, LEAF_MARK
+from dep2p.protocols.realm.marks import INTERMITTENT_MARK, LEAF_MARK
 from dep2p.protocols.realm.member_record import TRANSIENT_FEATURE
 from dep2p.protocols.realm.member_table import MemberTable, RealmMember
-from dep2p.protocols.realm.messages import LAPSED_FEATURE, MembersMessage, encode_records, members_protocol
+from dep2p.protocols.realm.messages import MembersMessage, encode_records, members_protocol
 from dep2p.protocols.realm.offer_index import OfferIndex
 from dep2p.protocols.realm.own_record import OwnRecord
 from dep2p.protocols.realm.record_store import UNPROVED_PER_INTRODUCER_MAX, RecordStore
@@ -438,7 +438,8 @@ class Membership(LedgerStanding):
     def problems(self) -> tuple[str, ...]:
         """Why connected peers are not verified although this node tries, a sentence for each; at most eight."""
         now = trio.current_time()
-        refusals = self._handshake_scheduler.refusals()
+        too_old = self._too_old()
+        refusals = [each for each in self._handshake_scheduler.refusals() if each.peer not in too_old]
         texts = [
             f"no realm handshake with {refusal.peer}: {refusal.reason}; "
             f"retrying in {max(0.0, refusal.retry_at - now):.0f} s"
@@ -451,8 +452,7 @@ class Membership(LedgerStanding):
             "more are accepted from it until some of them are verified"
             for peer in self._table.full_introducers()[:PROBLEMS_MAX]
         ]
-        unverified = dict.fromkeys(each.peer for each in self._host.connections() if each.id not in self._verified)
-        texts += [text for peer in unverified if (text := self._too_old(peer))][:PROBLEMS_MAX]
+        texts += map(too_old_text, too_old[:PROBLEMS_MAX])
         texts += self.topology.problems() + self.topology.unreached.problems()
         texts += [] if self._files.problem is None else [self._files.problem]
         own = ledger_problems(self._core, self._host.peer_id, self.admission.time().now_ms)
@@ -647,7 +647,9 @@ class Membership(LedgerStanding):
                 await self._wait_ended(connection)
                 continue
             except (ProtocolNotSupportedError, NotMemberError):
-                refusal = self.admission.refusal(connection) or self._too_old(peer)
+                refusal = (
+                    too_old_text(peer) if self._has_withdrawn_handshake(peer) else self.admission.refusal(connection)
+                )
                 raise NotMemberError(refusal or f"{peer} is not in the realm {self.realm.name!r}") from None
             if connection.id in self._verified:
                 return connection
@@ -669,14 +671,18 @@ class Membership(LedgerStanding):
                 raise
             return connection
 
-    def _too_old(self, peer: PeerId) -> str | None:
-        """Return a sentence if the peer has announced, in identify, the withdrawn handshake for this realm."""
-        if withdrawn_auth_protocol(self.realm_id) not in self._host.peer_protocols(peer):
-            return None
-        return (
-            f"{peer} runs release 0.1.0 of dep2p, which is too old: its realm handshake was withdrawn for security. "
-            "Upgrade that node; its invite is not the cause"
-        )
+    def _has_withdrawn_handshake(self, peer: PeerId) -> bool:
+        """Whether identify shows a member of release 0.1.0, with which no handshake begins."""
+        return withdrawn_auth_protocol(self.realm_id) in self._host.peer_protocols(peer)
+
+    def _too_old(self) -> list[PeerId]:
+        """Return the members whose release this node refuses, also those that it only hears of from a hub."""
+        overlay = self._table.overlay
+        unverified = (each.peer for each in self._host.connections() if each.id not in self._verified)
+        reported = {each.peer: each for each in overlay.reported_records()}
+        current = {peer for peer, record in reported.items() if set(record.features).issuperset(REQUIRED_FEATURES)}
+        suspects = [*self._handshakes.too_old(), *filter(self._has_withdrawn_handshake, unverified), *reported]
+        return [peer for peer in dict.fromkeys(suspects) if peer not in current and not self.is_removed(peer)]
 
     async def _wait_ended(self, connection: Connection) -> None:
         """Give a connection whose stream was lost the time to end, so that the next dial does not take it again."""
@@ -858,11 +864,7 @@ class Membership(LedgerStanding):
             link,
             connection.peer,
             scope,
-            takes_extensions=EXTENSIONS_FEATURE in features,
-            takes_lapsed=LAPSED_FEATURE in features,
-            takes_hubs=HUBS_FEATURE in features,
             is_leaf=LEAF_MARK in features,
-            takes_chains=CHAINS_FEATURE in features,
             host="" if target is None else target.host,
             is_tunnelled=is_tunnelled(connection),
         )

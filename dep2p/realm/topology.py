@@ -14,7 +14,7 @@ from dep2p.host.connection_interest import ConnectionInterest
 from dep2p.host.interface import RELAY_INTEREST, Connection, Host, with_round_trips
 from dep2p.protocols.realm.hub_messages import CHAIN_HOPS_MAX, MemberQuery
 from dep2p.protocols.realm.lookups import HUBS_QUERY
-from dep2p.protocols.realm.marks import HUB_MARK, HUBS_FEATURE, LEAF_MARK
+from dep2p.protocols.realm.marks import HUB_MARK, LEAF_MARK
 from dep2p.protocols.realm.member_record import LIFE_MS
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.protocols.realm.table_events import (
@@ -141,7 +141,7 @@ class Topology:
         # A node that has just joined has connections, and no records yet.
         verified = self._handshakes.verified
         offers = {each.peer: verified[each.id].features for each in self._host.connections() if each.id in verified}
-        full = [peer for peer, features in offers.items() if HUBS_FEATURE in features and LEAF_MARK not in features]
+        full = [peer for peer, features in offers.items() if LEAF_MARK not in features]
         return [*(peer for peer in full if not choice.is_ranked(peer)), *choice.dialable()]
 
     def full_members(self) -> list[PeerId]:
@@ -412,14 +412,9 @@ class Topology:
         return [ProbePeer(peer, self._table.dialable_addrs(peer)) for peer in spares if peer not in self._overlay.hubs]
 
     def problems(self) -> list[str]:
-        """Return a sentence if this leaf has no member that can be its hub, or members are too far away for topics."""
-        if not self.is_leaf:
-            far = self._overlay.at_horizon()
-            return [f"{far[0]}{f' and {len(far) - 1} more' * (len(far) > 1)} {_TOO_FAR}"] if far else []
-        verified = [each for each in self._handshakes.verified.values() if not self.is_leaf_peer(each.connection.peer)]
-        if not verified or any(HUBS_FEATURE in each.features for each in verified):
-            return []
-        return ["this leaf has no hub, because the members that it reaches run release 0.3.0 or older. Upgrade one"]
+        """Return a sentence if members are too far away for topics."""
+        far = [] if self.is_leaf else self._overlay.at_horizon()
+        return [f"{far[0]}{f' and {len(far) - 1} more' * (len(far) > 1)} {_TOO_FAR}"] if far else []
 
     def end(self) -> None:
         """Redial nobody any more."""
@@ -438,11 +433,11 @@ class Topology:
         if self.is_leaf or self.is_leaf_peer(peer):
             return self.is_leaf and not overlay.hubs
         # A member that no hub reports may be the only way to a part of the realm.
-        is_bridge = HUBS_FEATURE not in entry.features or not overlay.is_reported(peer)
+        is_bridge = not overlay.is_reported(peer)
         return is_bridge or (overlay.is_small and connection.circuit is None)
 
     def _prefers_hub_to(self, relay: PeerId) -> bool:
         """Whether this node is a leaf whose hub is as good a relay as that member."""
         has_mark = self._overlay.has_mark
-        is_local = has_mark(relay, HUBS_FEATURE) and not has_mark(relay, HUB_MARK)
+        is_local = self._overlay.has_record(relay) and not has_mark(relay, HUB_MARK)
         return self.is_leaf and any(is_local or has_mark(hub, HUB_MARK) for hub in self._overlay.hubs)

@@ -15,7 +15,6 @@ from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, PeerNotFoundError, StreamClosedError
 from dep2p.host.interface import ByteStream, Connection, Host, is_tunnelled, with_round_trips
 from dep2p.protocols.realm.hub_messages import CHAIN_HOPS_MAX
-from dep2p.protocols.realm.marks import CHAINS_FEATURE
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.realm.handshakes import Handshakes
 from dep2p.realm.topology import Topology
@@ -80,7 +79,7 @@ class Tunnels:
         if any(each.circuit is None for relay in relays for each in self._host.connections(relay)):
             return False
         overlay = self._table.overlay
-        takes_tunnels = overlay.is_reported(peer) and overlay.has_mark(peer, CHAINS_FEATURE)
+        takes_tunnels = overlay.is_reported(peer) and overlay.has_record(peer)
         return self._host.uses_relays and (takes_tunnels or self._topology.has_only_leaves)
 
     def _next_hop(self, peer: PeerId) -> Connection | None:

@@ -8,7 +8,6 @@ import trio
 from cachetools import FIFOCache
 
 from dep2p.errors import PeerNotFoundError
-from dep2p.protocols.realm.marks import CHAINS_FEATURE
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.types import PeerId
 
@@ -44,7 +43,7 @@ class UnreachedMembers:
 
     def lacks_way(self, peer: PeerId) -> bool:
         """Whether a failed dial is likely to fail again, because neither a relay nor a tunnel leads to the member."""
-        return peer in self._failed_at or not self._table.overlay.has_mark(peer, CHAINS_FEATURE)
+        return peer in self._failed_at or not self._table.overlay.has_record(peer)
 
     def problems(self) -> list[str]:
         """Return a sentence if such a dial has failed lately."""

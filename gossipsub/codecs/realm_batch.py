@@ -1,7 +1,7 @@
 """Whole batches on the realm wire (docs/spec/pubsub.md §4.2): messages under one signature, without their proofs.
 
 A receiver hashes each message once, builds the tree, and checks one MAC and one signature over its root. The signature
-is that of version 1.0, so every member can give a message its single form. Why: docs/design/pubsub.md.
+is that of the single form, so every member can give a message that form. Why: docs/design/pubsub.md.
 """
 
 import hmac
@@ -13,10 +13,10 @@ from hashlib import sha256
 from itertools import accumulate, pairwise, repeat
 from typing import Final
 
-from dep2p.base.encoding.cbor import BYTES, TEXT, UINT, CborReader, encode_bytes, encode_text, head
+from dep2p.base.encoding.cbor import BYTES, TEXT, UINT, CborReader, encode_bytes, head
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.codecs.interface import DecodeLimits
-from dep2p.gossipsub.headers import HEADERS_BYTES_MAX, NO_HEADERS, MessageHeaders, decoded_headers
+from dep2p.gossipsub.headers import HEADERS_BYTES_MAX, MessageHeaders, decoded_headers
 from dep2p.gossipsub.rpc import RpcMessage, SignedBatch
 from dep2p.gossipsub.signing.merkle_batch import BATCH_MAX, HASH_BYTES, make_tree, proof_in
 
@@ -29,9 +29,6 @@ AUTHOR_PREFIX: Final = bytes([0x00, 0x24, 0x08, 0x01, 0x12, 0x20])
 AUTHOR_BYTES: Final = 38
 BATCH_START: Final = b"\xa1\x0a\x8a"
 """A map with the one key 10, and a list of ten."""
-UNIFORM_START: Final = b"\xa1\x09\x87"
-"""The same for key 9: the batch of version 1.1, which has one topic and no headers."""
-_UNIFORM_MAX: Final = 64
 _SHARED_BYTES_MAX: Final = 256
 """Bytes of a topic or of headers that are sent once for all messages. They are hashed for each message, so longer ones
 would make a batch cost more than its size suggests."""
@@ -66,7 +63,7 @@ class BatchCodec:
             message.batch = batch
 
     def decode(self, payload: bytes) -> tuple[RpcMessage, ...]:
-        """Decode a payload that begins with `BATCH_START` or `UNIFORM_START`. Raises :class:`ProtocolError`.
+        """Decode a payload that begins with `BATCH_START`. Raises :class:`ProtocolError`.
 
         It hashes no data, since most batches in a mesh are duplicates. `check_mac` comes before any other use.
         """
@@ -86,19 +83,16 @@ class BatchCodec:
         reader.position = len(BATCH_START)
         author = reader.bytes_(AUTHOR_BYTES)
         first = reader.uint()
-        is_uniform, topic_bytes_max = payload.startswith(UNIFORM_START), self._limits.topic_bytes_max
-        topics, headers = [reader.text(topic_bytes_max)] if is_uniform else [], [NO_HEADERS]
         signature = reader.bytes_(SIGNATURE_BYTES)
         mac = reader.bytes_(MAC_BYTES)
-        count_max = min(_UNIFORM_MAX if is_uniform else BATCH_MAX, self._limits.messages_max)
+        count_max = min(BATCH_MAX, self._limits.messages_max)
         data = _read_column(reader, count_max, message_bytes_max)
         count = len(data)
-        if not is_uniform:
-            try:
-                topics = list(map(bytes.decode, _read_shared_column(reader, count, topic_bytes_max)))
-            except UnicodeDecodeError:
-                raise ProtocolError("a topic of a batch is not UTF-8") from None
-            headers = list(map(decoded_headers, _read_shared_column(reader, count, HEADERS_BYTES_MAX)))
+        try:
+            topics = list(map(bytes.decode, _read_shared_column(reader, count, self._limits.topic_bytes_max)))
+        except UnicodeDecodeError:
+            raise ProtocolError("a topic of a batch is not UTF-8") from None
+        headers = list(map(decoded_headers, _read_shared_column(reader, count, HEADERS_BYTES_MAX)))
         reader.finish()
         check_parts(author, topics[0] if all(topics) else "", signature, mac)
         if not _SEQNO_MIN <= first <= (1 << 64) - count:
@@ -225,19 +219,6 @@ def encode_batch(messages: Sequence[RpcMessage]) -> list[bytes]:
         *_column([message.data for message in messages]),
         _shared_column([message.topic.encode() for message in messages]),
         _shared_column([message.headers.encoded for message in messages]),
-    ]
-
-
-def encode_uniform_batch(messages: Sequence[RpcMessage]) -> list[bytes]:
-    """Do `encode_batch` for version 1.1. Returns nothing for a batch that this version cannot carry."""
-    first = messages[0]
-    data = [each.data for each in messages if each.topic == first.topic and each.headers is NO_HEADERS]
-    if not len(messages) == len(data) <= _UNIFORM_MAX:
-        return []
-    return [
-        UNIFORM_START + encode_bytes(first.author) + b"\x1b" + first.seqno + encode_text(first.topic),
-        encode_bytes(first.signature) + encode_bytes(_batch_of(first).mac),
-        *_column(data),
     ]
 
 

@@ -22,8 +22,6 @@ def further_targets(
             found |= targets_of_hub(core, route, sender)
         elif core.is_leaf and not core.hubs:
             found |= {peer: state for peer, state in route.extra.items() if state.is_leaf}
-        elif route.reported and sender is not None and not sender.tells_role:
-            found |= hubs_for(core, route, reaches_neighbours=False)  # an older member sends nothing to hubs
     return found
 
 

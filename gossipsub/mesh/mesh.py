@@ -104,7 +104,7 @@ class Mesh:
         core = self._core
         params = core.params
         if core.is_leaf or state.is_leaf:
-            return  # an older member keeps a leaf in its mesh, and so sends it everything
+            return
         for name in names:
             topic = core.topics.get(name)
             if topic is None or not topic.joined:

@@ -18,8 +18,6 @@ _ITEM_OVERHEAD_BYTES: Final = 64
 _NOTIFY: Final = int(FrameType.NOTIFY)
 _NOTIFIES: Final = int(FrameType.NOTIFIES)
 
-NOTIFIES_FEATURE: Final = "notifies"
-"""The feature by which a peer offers to take NOTIFIES frames, in its realm handshake."""
 NOTIFIES_MAX: Final = 128
 """Notifies in one frame."""
 NOTIFIES_BODY_BYTES_MAX: Final = 32_768

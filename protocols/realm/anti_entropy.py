@@ -58,7 +58,7 @@ WANTED_PER_LINK_MAX: Final = 4_096
 INVALID_PER_LINK_MAX: Final = 32
 """Bad records after which a link is closed."""
 OWN_WANTS_MAX: Final = 2
-"""A neighbour that asks more often for the same record of this node refuses it, as 0.2.0 does for a wrong date."""
+"""A neighbour that asks more often for the same record of this node refuses it."""
 SUMMARY_INTERVAL_S: Final = 60.0
 SUMMARY_DELAY_S: Final = 1.0
 """Seconds after records were pulled until neighbours are asked to compare: time to gather more."""
@@ -88,8 +88,8 @@ class _Claim:
 class _SyncLink:
     peer: PeerId
     scope: AddressScope
-    takes_extensions: bool
     takes_lapsed: bool
+    """False on a link with a leaf."""
     next_digest_at: float = float("-inf")
     wanted: dict[PeerId, float] = field(default_factory=dict[PeerId, float])
     invalid: int = 0
@@ -136,21 +136,20 @@ class MemberSync:
         now: float,
         *,
         scope: AddressScope = AddressScope.PUBLIC,
-        takes_extensions: bool = False,
-        absent: Sequence[tuple[PeerId, int]] | None = None,
+        absent: Sequence[tuple[PeerId, int]] = (),
         gossips: bool = True,
     ) -> list[SendFrames]:
         """Greet a link's peer with our own record, then compare. ``scope``: how far the connection's addresses
-        reach. ``absent``: the numbers of absent members' records; None if the peer takes no expired records."""
+        reach. ``absent``: the numbers of absent members' records."""
         self.closed(link)
-        self._links[link] = _SyncLink(peer, scope, takes_extensions, absent is not None)
+        self._links[link] = _SyncLink(peer, scope, takes_lapsed=gossips)
         self._by_peer.setdefault(peer, []).append(link)
         if self._summary_due is None:
             self._summary_due = now + self._jittered(SUMMARY_INTERVAL_S)
         frames = encode_records([own.envelope]) if (own := self._store.get(self._store.own)) else []
         if gossips:
             self._gossiping[link] = None
-            frames += [encode_summary(self._store.summary()), *encode_digest(absent or ())]
+            frames += [encode_summary(self._store.summary()), *encode_digest(absent)]
         return [SendFrames(link, tuple(frames), is_reply=False)]
 
     def exclude(self, link: int) -> None:
@@ -255,20 +254,8 @@ class MemberSync:
         news, entry.news = entry.news, []
         without = {entry.peer, news[0][0]} if len(news) == 1 else {entry.peer}
         links = [each for peer, each in self._gossip_links().items() if peer not in without]
-        if self._withheld(owner for owner, _ in news):
-            # The others get the rest of these records when they compare.
-            links = [each for each in links if self._links[each].takes_extensions]
-            self.pulled(now)
         frames = tuple(encode_records([envelope for _, envelope in news]))
         return [SendFrames(link, frames, is_reply=False) for link in self._sample(links)]
-
-    def _withheld(self, peers: Iterable[PeerId]) -> dict[PeerId, None]:
-        """Return those of the peers whose records have extensions."""
-        return {peer: None for peer in peers if (sealed := self._store.get(peer)) and sealed.record.extensions}
-
-    def _digest_for(self, link: _SyncLink, entries: list[tuple[PeerId, int]]) -> list[bytes]:
-        withheld = {} if link.takes_extensions else self._withheld(peer for peer, _ in entries)
-        return encode_digest([each for each in entries if each[0] not in withheld])
 
     def on_summary(self, link: int, digest: bytes, now: float) -> list[SendFrames]:
         """Answer with our own sum and list when the sums differ and the peer has not just got our list.
@@ -285,9 +272,9 @@ class MemberSync:
         entry.next_digest_at = now + DIGEST_INTERVAL_S
         if (new := self._store.entries_since(digest)) is not None:
             self._counts["digest_of_changes"] += 1
-            return [SendFrames(link, tuple(self._digest_for(entry, new)), is_reply=True)]
+            return [SendFrames(link, tuple(encode_digest(new)), is_reply=True)]
         entry.next_digest_at = now + max(DIGEST_INTERVAL_S, len(self._store) / DIGEST_ENTRIES_PER_S)
-        frames = (encode_summary(self._store.summary()), *self._digest_for(entry, self._store.entries()))
+        frames = (encode_summary(self._store.summary()), *encode_digest(self._store.entries()))
         return [SendFrames(link, frames, is_reply=True)]
 
     def on_digest(self, link: int, digest: Digest, now: float) -> list[SendFrames]:
@@ -382,8 +369,7 @@ class MemberSync:
             return []
         if self._store.own in want.peers:
             self._note_own_wanted(self._links[link])
-        withheld = {} if self._links[link].takes_extensions else self._withheld(want.peers)
-        found = [self._store.get(peer) for peer in dict.fromkeys(want.peers) if peer not in withheld]
+        found = [self._store.get(peer) for peer in dict.fromkeys(want.peers)]
         frames = tuple(encode_records([sealed.envelope for sealed in found if sealed is not None]))
         frames += tuple(self._lapsed_for(self._links[link], dict.fromkeys(want.peers)))
         return [SendFrames(link, frames, is_reply=True)] if frames else []

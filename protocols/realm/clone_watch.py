@@ -14,8 +14,6 @@ CLONED_FEATURE: Final = "cloned"
 """In the record of a node that knows of a clone, so that its neighbours can report it too."""
 QUIET_S: Final = 120.0
 """Seconds without a record of the clone after which it counts as gone."""
-UNMARKED_OVERTAKES: Final = 3
-"""Release 0.2.0 marks no run. It counts as a clone when it overtakes this node's answer this many times in a row."""
 _RUN: Final = "run="
 _AFTER: Final = "after="
 _RUN_BYTES: Final = 8
@@ -36,20 +34,16 @@ class CloneWatch:
         self._run = rng.randbytes(_RUN_BYTES).hex()
         self._after = ""
         self._seen_at = float("-inf")
-        self._unmarked = 0
 
     def features(self) -> tuple[str, ...]:
         """Return the marks for the next record."""
         after = (_AFTER + self._after,) if self._after else ()
         return (_RUN + self._run, *after, *(() if self.clone is None else (CLONED_FEATURE,)))
 
-    def seen(self, record: MemberRecord, now: float, *, was_answered: bool) -> None:
-        """Judge a record that is ahead of ours. ``was_answered``: this node has overtaken all earlier such records."""
+    def seen(self, record: MemberRecord, now: float) -> None:
+        """Judge a record that is ahead of ours."""
         run = run_of(record)
-        if now - self._seen_at > QUIET_S:
-            self._unmarked = 0
-        self._unmarked += was_answered and not run
-        if self.clone is not None or _AFTER + self._run in record.features or self._unmarked > UNMARKED_OVERTAKES:
+        if self.clone is not None or _AFTER + self._run in record.features:
             self.clone = record
         if run == self._run:
             # A snapshot of a running machine was resumed. If the original runs too, it finds its id in our answer.

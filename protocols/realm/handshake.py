@@ -24,6 +24,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dep2p._version import __version__
 from dep2p.base.encoding.decoded import are_texts, is_array
 from dep2p.errors import (
     ErrorCode,
@@ -59,12 +60,20 @@ FEATURE_BYTES_MAX: Final = 32
 LEDGER_FEATURE: Final = "ledger"
 """The feature by which a side says that the secret alone admits no peer. Only a peer that has proved it hears that."""
 
-LEDGER_EXCERPTS_FEATURE: Final = "ledger-excerpts"
-"""The node announces large ledger entries, and serves leaves (docs/spec/realm.md §11.1, §11.2)."""
-LEDGER_NOTICES_FEATURE: Final = "ledger-notices"
-"""The node reads the ledger messages that release 0.2.0 refuses: a peer's clock, and the name that it proposes."""
-EXTENSIONS_FEATURE: Final = "extensions"
-"""The feature of a node that takes member records and ledger entries with optional fields of later releases."""
+OLDEST_RELEASE: Final = "0.5.0"
+"""The oldest release whose nodes this one talks to."""
+REQUIRED_FEATURES: Final = (
+    "notifies",
+    "idle-acks",
+    "lanes",
+    "extensions",
+    "ledger-notices",
+    "ledger-excerpts",
+    "lapsed",
+    "hubs",
+    "chains",
+)
+"""What every node of that release offers. A side that offers one refuses a peer without it, so no other code asks."""
 
 _FIRST: Final = 1
 _SECOND: Final = 2
@@ -83,6 +92,18 @@ def withdrawn_auth_protocol(realm_id: RealmId) -> str:
 
 class HandshakeEndedError(ProtocolError):
     """The peer has closed the stream before the verdict, as it does when its own deadline passes on a slow link."""
+
+
+class PeerTooOldError(ProtocolError):
+    """The peer has proved the realm's secret, but lacks one of `REQUIRED_FEATURES`."""
+
+
+def too_old_text(peer: PeerId) -> str:
+    """Return the refusal of such a peer, in words that fit on both nodes."""
+    return (
+        f"{peer} runs a release of dep2p before {OLDEST_RELEASE}, which is too old for a node of {__version__}. "
+        f"Upgrade it to {OLDEST_RELEASE} or later, on the same data directory: see docs/howto/upgrade.md"
+    )
 
 
 class HandshakeBytes(Struct, frozen=True):
@@ -172,6 +193,7 @@ class _Handshake(ABC):
         "_own_headers",
         "_peer",
         "_peer_features",
+        "_peer_id",
     )
 
     def __init__(
@@ -189,6 +211,7 @@ class _Handshake(ABC):
         self._keys = keys
         self._own = peer_id_bytes(channel.own)
         self._peer = peer_id_bytes(channel.peer)
+        self._peer_id = channel.peer
         self._own_headers = encode_headers({HeaderKey.FEATURES: list(check_features(features))}) if features else b""
         self._features = tuple(features)
         self._peer_features: tuple[str, ...] = ()
@@ -201,6 +224,11 @@ class _Handshake(ABC):
     def is_over(self) -> bool:
         """Whether there was a verdict; later events are ignored."""
         return self._is_over
+
+    @property
+    def realm_id(self) -> RealmId:
+        """The realm that the handshake is about; a decoy's until a responder has recognised one."""
+        return self._keys.realm_id
 
     def next_deadline(self) -> float | None:
         """When `on_deadline` is due; None after the verdict."""
@@ -274,6 +302,11 @@ class _Handshake(ABC):
         features = [*self._features[: FEATURES_MAX - 1], LEDGER_FEATURE]
         return encode_headers({HeaderKey.FEATURES: features}) if has_ledger else b""
 
+    def _check_release(self) -> None:
+        """Raises PeerTooOldError. Call it after the peer's proof, so that no stranger gets into `dep2p check`."""
+        if any(each in self._features and each not in self._peer_features for each in REQUIRED_FEATURES):
+            raise PeerTooOldError(too_old_text(self._peer_id), ErrorCode.UNSUPPORTED_VERSION)
+
     def _succeed(self) -> PeerAuthenticated:
         self._is_over = True
         return PeerAuthenticated(self._keys.realm_id, self._peer_features)
@@ -330,6 +363,7 @@ class HandshakeInitiator(_Handshake):
             raise ProtocolError("the peer sent our own nonce back")
         if not equal_in_constant_time(proof, self._proof("R", nonce_r)):
             return self._refuse(NotMemberError("the peer does not hold this realm's secret"))
+        self._check_release()
         self._state = _SECOND
         headers = self._last_headers(has_ledger=self._has_ledger)
         return [self._message(FrameType.REQUEST, _SECOND, self._proof("I", nonce_r), headers)]
@@ -382,6 +416,7 @@ class HandshakeResponder(_Handshake):
             return [self._message(FrameType.RESPONSE, _FIRST, answer, self._own_headers)]
         if not equal_in_constant_time(body, self._proof("I")):
             return self._refuse(NotMemberError("the peer proved membership of none of this node's realms"))
+        self._check_release()
         headers = self._last_headers(has_ledger=self._keys.realm_id in self._with_ledger)
         return [self._message(FrameType.RESPONSE, _SECOND, b"", headers), self._succeed()]
 

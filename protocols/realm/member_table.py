@@ -410,22 +410,14 @@ class MemberTable:
                     entry.last_seen_s += wall_s - before_s
 
     def _on_link_opened(self, event: LinkOpened, now: float) -> list[TableEffect]:
-        absent = None
+        absent: list[tuple[PeerId, int]] = []
         gossips = not (event.is_leaf or self.overlay.is_leaf or self.overlay.has_mark(event.peer, LEAF_MARK))
-        if event.takes_lapsed and gossips:
+        if gossips:
             latest = sorted(
                 (entry for entry in self._absent.all() if entry.envelope), key=lambda entry: -entry.received_s
             )
             absent = [(entry.peer, entry.seq) for entry in latest[:ENTRIES_PER_MESSAGE_MAX]]
-        greeting = self._sync.opened(
-            event.link,
-            event.peer,
-            now,
-            scope=event.scope,
-            takes_extensions=event.takes_extensions,
-            absent=absent,
-            gossips=gossips,
-        )
+        greeting = self._sync.opened(event.link, event.peer, now, scope=event.scope, absent=absent, gossips=gossips)
         if not event.is_tunnelled:  # the overlay carries tunnels, so it cannot rest on them
             self.overlay.opened(event)
         return list(greeting)

@@ -26,8 +26,6 @@ ENTRIES_PER_MESSAGE_MAX: Final = 512
 """Entries of a DIGEST or a WANT at most."""
 SUMMARY_BYTES: Final = 32
 
-LAPSED_FEATURE: Final = "lapsed"
-"""The feature of a node that takes the message LAPSED."""
 
 _RECORDS, _DIGEST, _WANT, _SUMMARY, _LAPSED = range(1, 6)
 _Seq = Annotated[int, Meta(ge=0, le=SEQ_MAX)]

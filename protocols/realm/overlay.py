@@ -27,7 +27,8 @@ from dep2p.protocols.realm.hub_messages import (
     encode_call,
 )
 from dep2p.protocols.realm.lookups import HUBS_QUERY, HubAnswers, LeafQueries
-from dep2p.protocols.realm.marks import CHAINS_FEATURE, HUBS_FEATURE, LEAF_MARK
+from dep2p.protocols.realm.marks import LEAF_MARK
+from dep2p.protocols.realm.member_record import MemberRecord
 from dep2p.protocols.realm.presence_feed import Audience, PresenceFeed
 from dep2p.protocols.realm.record_store import RecordStore
 from dep2p.protocols.realm.spares import Spares, places_of
@@ -79,9 +80,7 @@ class OverlayChange:
 @dataclass(slots=True)
 class _OverlayLink:
     peer: PeerId
-    takes_hubs: bool
     is_leaf: bool
-    takes_chains: bool
     host: str
     is_attached: bool = False
     is_hub: bool = False
@@ -115,7 +114,6 @@ class Overlay:
         """The members of a small realm that only others reach."""
         self._spares = Spares()
         self._apart_due = math.inf
-        self._is_on = HUBS_FEATURE in features
         self._table = table
         self._store = store
         self._sync = sync
@@ -135,6 +133,15 @@ class Overlay:
         self._review_at = 0.0
 
     # Queries
+
+    def has_record(self, peer: PeerId) -> bool:
+        """Whether a member has a live record."""
+        return peer in self._store
+
+    def reported_records(self) -> list[MemberRecord]:
+        """Return the records of the members that a neighbour says are up."""
+        found = (self._store.get(peer) for peer, _ in self._store.entries() if self.is_reported(peer))
+        return [sealed.record for sealed in found if sealed is not None]
 
     def has_mark(self, peer: PeerId, mark: str) -> bool:
         """Whether a member's live record has a feature or mark."""
@@ -161,7 +168,7 @@ class Overlay:
         if peer in self._linked:
             link = self._linked[peer][-1]
         entry = None if link is None else self._links.get(link)
-        return entry.peer if entry is not None and entry.takes_chains else None
+        return None if entry is None else entry.peer
 
     def _spares_for(self, leaf: PeerId) -> list[PeerId]:
         return self._spares.near(self._places(leaf))
@@ -181,8 +188,6 @@ class Overlay:
         sealed = self._store.get(peer)
         if self.is_leaf or sealed is None or LEAF_MARK in sealed.record.features:
             return False
-        if not self._is_on or HUBS_FEATURE not in sealed.record.features:
-            return True
         if not self.is_small:
             return False
         reach = reach_of(sealed.record, self._table.dialable_addrs(peer))
@@ -201,9 +206,7 @@ class Overlay:
 
     def _is_near(self, peer: PeerId, audience: Audience) -> bool:
         """A connection that closes when it is idle is no evidence to pass on."""
-        if peer in self.attached or (audience == "attached" and peer in self.hubs):
-            return True
-        return any(not self._links[link].takes_hubs for link in self._linked.get(peer, ()))
+        return peer in self.attached or (audience == "attached" and peer in self.hubs)
 
     def next_deadline(self) -> float | None:
         """When `settle` is due without an event."""
@@ -225,9 +228,7 @@ class Overlay:
         """Note a new members stream."""
         link, peer = event.link, event.peer
         self.closed(link)
-        self._links[link] = _OverlayLink(
-            peer, event.takes_hubs and self._is_on, event.is_leaf, event.takes_chains, event.host
-        )
+        self._links[link] = _OverlayLink(peer, event.is_leaf, event.host)
         self._linked.setdefault(peer, []).append(link)
         self._relink(peer)
 
@@ -254,15 +255,12 @@ class Overlay:
             self.full.pop(peer, None)
             self._punched.pop(peer, None)
             self.choice.discard(peer)
-        elif self._is_on:
+        else:
             self._needs_review = True
             if not is_own:
                 self.full[peer] = None
-            if HUBS_FEATURE in sealed.record.features:
-                addrs = sealed.record.addrs if is_own else self._table.dialable_addrs(peer)
-                self.choice.offer(sealed.record, addrs, carries=self._carries(peer))
-            else:
-                self.choice.discard(peer)
+            addrs = sealed.record.addrs if is_own else self._table.dialable_addrs(peer)
+            self.choice.offer(sealed.record, addrs, carries=self._carries(peer))
             if self.is_small:
                 self._set_mode()  # at once, or a newcomer would dial everyone in its first list of records
         if peer in self._linked:
@@ -290,7 +288,7 @@ class Overlay:
     def on_message(self, link: int, message: HubMessage, now: float) -> None:
         """Take a message. One that does not fit the link may have crossed a change of hubs, and is ignored."""
         entry = self._links.get(link)
-        if entry is None or not entry.takes_hubs:
+        if entry is None:
             return
         match message:
             case Attach() if not self.is_leaf:
@@ -326,12 +324,12 @@ class Overlay:
         link = self.queries.link if self.is_leaf else self._feed.link_towards(call.callee)
         if call.callee in self._linked and (call.callee in self.attached or call.callee in self.hubs):
             link = self._linked[call.callee][-1]
-        if link is not None and self._links[link].takes_hubs:
+        if link is not None:
             records = self._answers.records([call.caller]) if self._links[link].is_leaf else []
             self._change.frames.append(SendFrames(link, (*records, encode_call(call)), is_reply=False))
 
     def _touch(self, peers: Iterable[PeerId]) -> None:
-        for peer in peers if self._is_on else ():
+        for peer in peers:
             self._change.presence[peer] = None
             self._needs_review |= peer in self.full
             if not self.is_leaf:
@@ -344,7 +342,7 @@ class Overlay:
             entry = self._links[link]
             entry.is_leaf |= self.has_mark(peer, LEAF_MARK)
             is_attached |= entry.is_attached
-            if entry.takes_hubs and entry.is_hub != (peer in self.hubs):
+            if entry.is_hub != (peer in self.hubs):
                 entry.is_hub = not entry.is_hub
                 frames = (encode_attach(is_on=entry.is_hub),)
                 self._change.frames.append(SendFrames(link, frames, is_reply=False, is_vital=True))
@@ -355,7 +353,7 @@ class Overlay:
             self._sync.set_attached(link, is_attached=entry.is_attached)
             hears_all = entry.is_attached or (entry.is_hub and bool(self.bridged))
             audience: Audience | None = "attached" if hears_all else "hubs" if entry.is_hub else None
-            self._change.frames += self._feed.set_audience(link, audience, takes_chains=entry.takes_chains)
+            self._change.frames += self._feed.set_audience(link, audience)
         if is_attached and not self.attached:
             self._touch(self.full)  # `seeks` changes
         if is_attached != (self.attached.pop(peer, peer) is None):
@@ -368,9 +366,8 @@ class Overlay:
 
     def settle(self, now: float) -> OverlayChange:
         """Do what is due, and return all that has followed since the last call."""
-        if self._is_on and self._review_due() <= now:
+        if self._review_due() <= now:
             self._review(now)
-        self._needs_review &= self._is_on
         self._untold |= dict.fromkeys(self._feed.end_holds(now))
         if self._untold and self._report_at <= now:
             untold, self._untold = self._untold, {}
@@ -422,7 +419,7 @@ class Overlay:
     def _find_gaps(self, hubs: list[PeerId], now: float) -> None:
         """Find the members that are cut off from this node, and those that are cut off from its hubs."""
         kept = filter(self.keeps, self.full if self.is_small else ())
-        unlinked = [each for each in kept if each not in self._linked and self.has_mark(each, CHAINS_FEATURE)]
+        unlinked = [each for each in kept if each not in self._linked]
         self._unlinked_since = {each: self._unlinked_since.get(each, now) for each in filter(self.next_hop, unlinked)}
         linked = [each for each in self.full if each in self._linked and each in self.choice]
         self._unreported_since = {

@@ -150,7 +150,7 @@ class OwnRecord:
         if self._issued_at is None or self.has_left or self._seq_seen >= SEQ_MAX:
             return
         if self._clones is not None:
-            self._clones.seen(record, now, was_answered=self._overtake_due is None)
+            self._clones.seen(record, now)
         self._overtake_due = max(now, self._overtaken_at + REISSUE_INTERVAL_S)
 
     def next_deadline(self, wall_offset_s: float) -> float | None:

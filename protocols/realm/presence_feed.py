@@ -30,7 +30,6 @@ class PresenceFeed:
         """The distance of each reported member, by link."""
         self._heard_on: dict[int, dict[PeerId, None]] = {}
         self._told: dict[Audience, dict[PeerId, int]] = {each: {} for each in _AUDIENCES}
-        self._hops_max: dict[int, int] = {}
         self.held: dict[PeerId, float] = {}
         """The members whose distant reports are withheld, each with the end of that; the earliest first."""
 
@@ -62,9 +61,8 @@ class PresenceFeed:
         """Return the members that are reported on a link."""
         return list(self._heard_on.get(link, ()))
 
-    def set_audience(self, link: int, audience: Audience | None, *, takes_chains: bool) -> list[SendFrames]:
+    def set_audience(self, link: int, audience: Audience | None) -> list[SendFrames]:
         """Set what a link's peer is told, and return the difference from what it knows."""
-        most = self._hops_max[link] = CHAIN_HOPS_MAX if takes_chains else HOPS_MAX
         before = self._audiences.pop(link, None)
         if audience is not None:
             self._audiences[link] = audience
@@ -72,12 +70,11 @@ class PresenceFeed:
             return []
         known, due = (self._told[each] if each else {} for each in (before, audience))
         changes = [(peer, due.get(peer, 0)) for peer in known | due if known.get(peer) != due.get(peer)]
-        return [SendFrames(link, _encoded(changes, most), is_reply=False, is_vital=True)] if changes else []
+        return [SendFrames(link, encode_presence(changes), is_reply=False, is_vital=True)] if changes else []
 
     def closed(self, link: int) -> None:
         """Forget a link and its reports."""
         self._audiences.pop(link, None)
-        self._hops_max.pop(link, None)
         self.hear(link, [(peer, 0) for peer in self.heard_on(link)])
         del self._heard_on[link]
 
@@ -114,18 +111,15 @@ class PresenceFeed:
                     changes[audience].append((peer, hops))
                 if hops:
                     told[peer] = hops
-        kinds: dict[int, tuple[Audience, int]] = {
-            link: (each, self._hops_max[link]) for link, each in self._audiences.items() if changes[each]
-        }
-        frames = {kind: _encoded(changes[kind[0]], kind[1]) for kind in dict.fromkeys(kinds.values())}
-        return [SendFrames(link, frames[kind], is_reply=False, is_vital=True) for link, kind in kinds.items()]
+        frames = {each: encode_presence(changes[each]) for each in dict.fromkeys(self._audiences.values())}
+        return [
+            SendFrames(link, frames[each], is_reply=False, is_vital=True)
+            for link, each in self._audiences.items()
+            if changes[each]
+        ]
 
     def _distance(self, peer: PeerId, audience: Audience) -> int:
         sources = _AUDIENCES if audience == "attached" else ("attached",)
         heard = self._heard.get(peer, {}).items()
         hops = min((each for link, each in heard if self._audiences.get(link) in sources), default=CHAIN_HOPS_MAX)
         return hops + 1 if hops < CHAIN_HOPS_MAX else 0
-
-
-def _encoded(changes: Iterable[tuple[PeerId, int]], hops_max: int) -> tuple[bytes, ...]:
-    return encode_presence((peer, hops if hops <= hops_max else 0) for peer, hops in changes)

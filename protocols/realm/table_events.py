@@ -88,12 +88,7 @@ class LinkOpened(Struct, frozen=True):
     peer: PeerId
     scope: AddressScope = AddressScope.PUBLIC
     """How far the connection's addresses reach."""
-    takes_extensions: bool = False
-    """Whether the peer has offered that feature."""
-    takes_lapsed: bool = False
-    takes_hubs: bool = False
     is_leaf: bool = False
-    takes_chains: bool = False
     host: str = ""
     """The IP address or name of a peer that is connected directly."""
     is_tunnelled: bool = False

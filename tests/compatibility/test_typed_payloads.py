@@ -65,7 +65,7 @@ async def test_both_releases_the_command_line_and_http_pass_types_and_codes(tree
         async def old_one_listens():
             return (old / "control.sock").exists()
 
-        start(*daemon_command(tree_of("0.2.0"), old))
+        start(*daemon_command(THIS_TREE, old))
         start(*daemon_command(THIS_TREE, new))
         async with Client.open(data_dir=new) as client:
             await until(client.healthy)

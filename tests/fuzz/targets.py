@@ -30,10 +30,8 @@ from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
 from dep2p.gossipsub.codecs.realm import RealmCodec
 from dep2p.gossipsub.codecs.realm_batch import (
     BATCH_START,
-    UNIFORM_START,
     claimed_messages,
     encode_batch,
-    encode_uniform_batch,
     messages_of,
 )
 from dep2p.gossipsub.headers import NO_HEADERS, message_headers
@@ -175,11 +173,10 @@ def _member_record(data: bytes) -> None:
 def _rpc(codec: Codec) -> Callable[[bytes], None]:
     def run(data: bytes) -> None:
         with suppress(ProtocolError):
-            if isinstance(codec, RealmCodec) and data.startswith((BATCH_START, UNIFORM_START)):
+            if isinstance(codec, RealmCodec) and data.startswith(BATCH_START):
                 claimed, rpc = claimed_messages(data), Rpc(codec.batches.decode(data))
                 assert claimed is None or claimed[2] == tuple(message.id for message in rpc.messages)
                 assert codec.batches.decode(b"".join(encode_batch(rpc.messages))) == rpc.messages
-                assert data.startswith(BATCH_START) or b"".join(encode_uniform_batch(rpc.messages)) == data
                 codec.batches.separate(rpc.messages)
             else:
                 rpc = codec.decode(data)
@@ -202,7 +199,7 @@ def _rpcs(codec: Codec) -> list[bytes]:
         codec.batches.sign(batch, _OWN.sign)
         mixed = messages_of(batch[0].author, 2**60, ["a", "é.b"], [b"", b"x"], [NO_HEADERS, message_headers({"a": 1})])
         codec.batches.sign(mixed, _OWN.sign)
-        batches += map(b"".join, (encode_uniform_batch(batch), encode_batch(batch), encode_batch(mixed)))
+        batches += map(b"".join, (encode_batch(batch), encode_batch(mixed)))
         headers = message_headers({"text": "value", "raw": b"\x00\xff", "count": -3, "many": ["a", True]})
         with_headers = [Rpc(messages=(codec.compose_with_headers("topic", b"data", bytes(8), headers), message))]
     parts = (

@@ -24,13 +24,13 @@ PARAMS = GossipParams(topic_bytes_per_peer_max=1 << 24)
 
 class Routers:
     def __init__(self, hubs=2):
-        self.routers, self.codecs, self.older, self.flying = {}, {}, set(), deque()
+        self.routers, self.codecs, self.flying = {}, {}, deque()
         self.received_bytes, self.delivered, self.hubs = Counter(), [], []
         for _ in range(hubs):
             self.hubs.append(self.add(*self.hubs))
             self.handle(self.hubs[-1], SetHub(True))
 
-    def add(self, *neighbours, is_leaf=False, is_older=False):
+    def add(self, *neighbours, is_leaf=False):
         identity = Identity.generate()
         peer, author = identity.peer_id, peer_id_bytes(identity.peer_id)
         codec = self.codecs[peer] = RealmCodec(author, identity.sign, bytes(32), PARAMS)
@@ -39,15 +39,13 @@ class Routers:
         self.routers[peer] = Router(
             peer, author, params=PARAMS, signing=signing, rng=random.Random(0), now=0, options=options
         )
-        if is_older:
-            self.older.add(peer)
         for other in neighbours:
             self.connect(peer, other)
         return peer
 
     def connect(self, *ends):
         for one, other in (ends, ends[::-1]):
-            self.handle(one, PeerUp(other, peer_id_bytes(other), tells_role=self.older.isdisjoint(ends)))
+            self.handle(one, PeerUp(other, peer_id_bytes(other), tells_role=True))
         for one, other in (ends, ends[::-1]):
             self.handle(one, StreamUp(other))
 
@@ -149,16 +147,6 @@ def test_connected_hubs_get_one_copy_of_a_message_and_agree_who_is_absent():
     realm.handle(readers[0], Leave("t"))
     realm.disconnect(readers[1], realm.hubs[2])
     assert [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in realm.hubs] == [readers[1:]] * 4
-
-
-def test_an_older_member_reaches_all_leaves_through_one_and_hears_them():
-    realm = Routers()
-    leaves = [realm.add(hub, is_leaf=True) for hub in realm.hubs * 2]
-    older = realm.add(realm.hubs[0], leaves[0], is_older=True)
-    for peer in (*leaves, older):
-        realm.handle(peer, Join("t"))
-    assert realm.publish(older, "t") == sorted(leaves)
-    assert older in realm.publish(leaves[1], "t")
 
 
 def test_a_leaf_with_ever_new_topics_leaves_bounded_state_and_none_when_it_is_gone():

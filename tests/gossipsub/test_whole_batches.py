@@ -14,7 +14,7 @@ from dep2p.base.encoding.cbor import CborReader
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub import reasons
 from dep2p.gossipsub.codecs.realm import RealmCodec
-from dep2p.gossipsub.codecs.realm_batch import BATCH_START, encode_batch, encode_uniform_batch, whole_batch_at
+from dep2p.gossipsub.codecs.realm_batch import BATCH_START, encode_batch, whole_batch_at
 from dep2p.gossipsub.effects import Deliver, Effect, Lane, Send, Validate
 from dep2p.gossipsub.events import (
     ConfigureTopic,
@@ -78,20 +78,13 @@ def payload_of(bodies: list[bytes], key: bytes = KEY) -> bytes:
     return b"".join(encode_batch(signed(codec(key=key), bodies)))
 
 
-def test_the_vectors_of_the_specification() -> None:
-    blocks = (Path(__file__).parents[2] / "docs/spec/pubsub.md").read_text().split("\n\n")
-    three, large = (bytes.fromhex(block.partition("\n")[2]) for block in blocks if "(key 9)\n" in block)
-    assert b"".join(encode_uniform_batch(signed(codec(), [b"a", b"b", b"c"]))) == three
-    assert b"".join(encode_uniform_batch(signed(codec(), [bytes(4_096)]))) == large + bytes(4_096)
-
-
 def mixed(by: RealmCodec) -> tuple[RpcMessage, ...]:
     made = by.compose_all(SEQNO, ["chat", "news"], [b"a", b"b"], [NO_HEADERS, message_headers({"n": 1})])
     by.sign_waiting()
     return made
 
 
-def test_a_mixed_batch_is_that_of_the_specification_and_separates_for_older_nodes() -> None:
+def test_a_mixed_batch_is_that_of_the_specification_and_separates() -> None:
     block = (Path(__file__).parents[2] / "docs/spec/pubsub.md").read_text().partition("(key 10)\n")[2]
     payload, reader = bytes.fromhex(block.partition("\n\n")[0]), codec()
     assert payload == b"".join(encode_batch(mixed(codec()))) == cbor2.dumps(cbor2.loads(payload), canonical=True)

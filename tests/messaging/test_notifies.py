@@ -378,9 +378,8 @@ async def test_a_few_compressed_bytes_do_not_hold_up_the_others(autojump_clock: 
         assert max(held_up) <= 8
 
 
-@pytest.mark.parametrize("is_offered", [False, True])
-async def test_a_burst_shares_frames_where_the_peer_offers_it(autojump_clock: trio.abc.Clock, is_offered: bool) -> None:
-    async with sides(features=frozenset({"notifies"} if is_offered else ())) as (a, b):
+async def test_a_burst_shares_frames(autojump_clock: trio.abc.Clock) -> None:
+    async with sides(features=frozenset()) as (a, b):
         got, others = await collect(b), await collect(b, "other")
         sent = [
             ("n" if index % 333 else "other", b"%04d" % index, {} if index % 401 else {"a": 1})
@@ -392,7 +391,7 @@ async def test_a_burst_shares_frames_where_the_peer_offers_it(autojump_clock: tr
         await settled()
         assert [(each.name, each.body, each.headers) for each in got + others] == sorted(sent)
         assert b.count("notifies_received") == 2_000
-        assert (a.link_to(b).stream.sent_bytes < 12 * 2_000) == is_offered
+        assert a.link_to(b).stream.sent_bytes < 12 * 2_000
 
 
 async def test_a_small_cap_of_the_receiver_holds_for_each_body_of_a_burst(autojump_clock: trio.abc.Clock) -> None:

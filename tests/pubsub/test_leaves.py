@@ -8,7 +8,6 @@ import trio
 
 from dep2p import Lagged, Limits, NoPeersSubscribedError, SealedNames
 from dep2p.gossipsub.router import Router
-from dep2p.pubsub import topic_readers
 from tests.delivery.test_log import in_a_fleet
 from tests.pubsub.fleet import open_fleet
 from tests.pubsub.nodes import take, until
@@ -224,19 +223,6 @@ async def test_a_topic_that_hubs_may_not_read_goes_around_them(autojump_clock):
             await trio.sleep(10)
             assert (await author.publish("t", b"x")).sent_to == (reader.peer_id,)
             assert await take(messages, 1) == [b"x"]
-
-
-async def test_leaves_name_their_topics_in_records_only_for_an_older_member_of_a_large_realm(
-    autojump_clock, monkeypatch
-):
-    monkeypatch.setattr(topic_readers, "KEPT_MAX", 1)
-    async with open_fleet(1) as fleet, fleet.leaves[0].subscribe("t"):
-        hub = fleet.hub_of(fleet.leaves[0]).membership()
-        await trio.sleep(30)
-        assert not hub.announced(topic_readers.ANNOUNCED_AS)
-        monkeypatch.setattr(topic_readers, "HUBS_FEATURE", "one that the newcomer lacks")
-        newcomer = (await fleet.add()).membership()
-        await until(lambda: newcomer.announced(topic_readers.ANNOUNCED_AS) == {"t": [fleet.leaves[0].peer_id]})
 
 
 async def test_idle_subscribers_send_nothing_and_have_few_heartbeats(autojump_clock, monkeypatch):

@@ -39,12 +39,6 @@ async def test_each_leaf_asks_once_and_gets_its_own_count(autojump_clock, monkey
     assert await command_all(monkeypatch) == (list(range(12)), 12)
 
 
-async def test_an_author_without_batches_answers_all_in_the_end(autojump_clock, monkeypatch):
-    monkeypatch.setattr(missed_messages, "HUBS_FEATURE", "one that the author lacks")
-    counts, questions = await command_all(monkeypatch)
-    assert counts == list(range(12)) and questions > 12
-
-
 async def test_only_a_hub_gets_answers_to_a_batch(autojump_clock):
     async with open_fleet(1) as fleet:
         leaf, body = fleet.leaves[0], 600 * encode_length_prefixed(struct.pack(">QQ", 0, 1) + b"t")

@@ -11,7 +11,6 @@ from dep2p.gossipsub.codecs import realm
 from dep2p.gossipsub.codecs.realm_batch import BatchCodec
 from dep2p.gossipsub.headers import NO_HEADERS, message_headers
 from dep2p.protocols.rights.seal_mark import MARK
-from dep2p.pubsub.wire_formats import pubsub_protocol
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.pubsub.fleet import open_fleet
 from tests.pubsub.nodes import joined, pubsub_nodes, take
@@ -45,19 +44,14 @@ def verified(monkeypatch):
     return calls
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_256_readings_are_one_batch_and_reach_local_and_older_readers(autojump_clock, verified, is_old):
+async def test_256_readings_are_one_batch_and_reach_local_and_remote_readers(autojump_clock, verified):
     async with pubsub_nodes(2) as (a, b), a.subscribe("a.*") as near, b.subscribe("a.*") as far:
         await trio.sleep(2)
-        if is_old:
-            b.host.remove_stream_handler(pubsub_protocol(b.realm().realm_id))
-            b.pubsub()._links.reset_inbound(a.peer_id)
-            await trio.sleep(5)
         sent = [*readings(511), ("a.sealed", MARK + b"x", NO_HEADERS)]
         assert await publish(a, sent) == {}
         assert await read(near, 512) == await read(far, 512) == sent
-        assert len(verified) == (2 if is_old else 0)
-        assert b.counters().get("pubsub_batches_taken_whole", 0) == (0 if is_old else 2)
+        assert not verified
+        assert b.counters().get("pubsub_batches_taken_whole", 0) == 2
 
 
 async def test_each_member_gets_only_its_topics_of_a_batch(autojump_clock):

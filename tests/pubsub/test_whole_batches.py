@@ -11,7 +11,6 @@ from dep2p.gossipsub.codecs.realm_batch import encode_batch
 from dep2p.identity import Identity
 from dep2p.protocols.rights.seal_mark import MARK
 from dep2p.protocols.wire.frame import FrameType, encode_frame
-from dep2p.pubsub.wire_formats import pubsub_protocol
 from dep2p.types import peer_id_bytes
 from tests.pubsub.nodes import joined, pubsub_nodes, take
 from tests.pubsub.test_floods import member_at
@@ -52,21 +51,14 @@ async def test_a_burst_stays_whole_and_apps_see_what_the_publisher_was_told(auto
         assert nodes[1].counters()["pubsub_batches_taken_whole"] == 10
 
 
-@pytest.mark.parametrize("lacks", [(), ("1.2.0",), ("1.2.0", "1.1.0")])
-async def test_a_node_forwards_a_batch_in_the_form_that_its_neighbour_reads(
-    autojump_clock: Clock, lacks: tuple[str, ...]
-) -> None:
+async def test_a_node_forwards_a_batch_whole(autojump_clock: Clock) -> None:
     async with pubsub_nodes(3) as nodes:
         *_, last = await joined(nodes)
-        for version in lacks:
-            nodes[2].host.remove_stream_handler(pubsub_protocol(nodes[2].realm().realm_id, version))
-            nodes[2].pubsub()._links.reset_inbound(nodes[1].peer_id)  # pyright: ignore[reportPrivateUsage]
-            await trio.sleep(5)
         _, stream, _ = await member_at(nodes[0], nodes[1])
         async with last.subscribe() as messages:
             stream.write_nowait(frames(nodes[0], range(100)))
             assert await take(messages, 100) == bodies(range(100))
-        assert nodes[2].counters().get("pubsub_batches_taken_whole", 0) == (0 if "1.1.0" in lacks else 2)
+        assert nodes[2].counters().get("pubsub_batches_taken_whole", 0) == 2
 
 
 @pytest.mark.parametrize("forged", ["mac", "signature"])

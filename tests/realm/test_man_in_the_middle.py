@@ -19,7 +19,7 @@ from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
 from dep2p.protocols.realm.keys import derive_keys
-from dep2p.realm.handshake_responder import RealmResponder
+from dep2p.realm.handshake_responder import FEATURES, RealmResponder
 from dep2p.realm.handshakes import Handshakes
 from tests.host.conftest import eventually
 
@@ -51,7 +51,7 @@ def handshakes(host: LibP2PHost) -> Handshakes:
         KEYS,
         Limits(),
         responder=responder,
-        features=[],
+        features=FEATURES,
         rng=Random(host.peer_id),
         counts=counts,
         admission=WithoutLedger(),

@@ -9,14 +9,14 @@ import trio
 from dep2p.errors import NotMemberError, ProtocolError
 from dep2p.identity import Identity
 from dep2p.protocols.realm import own_record
-from dep2p.protocols.realm.handshake import withdrawn_auth_protocol
+from dep2p.protocols.realm.handshake import too_old_text, withdrawn_auth_protocol
 from dep2p.protocols.realm.keys import length_prefixed
 from dep2p.protocols.realm.ledger.entries import InviteClaim, InviteWithdrawal, decode_entry, key_bytes, sign_entry
 from dep2p.protocols.realm.member_record import seal_fitting
 from tests.realm.ledger.test_governance import meshed, problems, talks
 from tests.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
 
-FEATURES_OF_0_2 = ("zstd", "notifies")
+FEATURES_OF_0_4 = ("zstd", "notifies", "idle-acks", "extensions", "ledger-notices", "ledger-excerpts", "lapsed", "hubs")
 EXTENSIONS = ((11, {"zone": [1, b"x"]}), (200, "later"))
 
 
@@ -28,14 +28,15 @@ def extended(content, signer):
     return cbor2.dumps([body, key_bytes(signer.peer_id) + signature], canonical=True)
 
 
+def failures_logged(caplog):
+    return " ".join(each for each in caplog.messages if each.startswith("realm handshake with"))
+
+
 def record_at(node, owner):
     return node.membership._table._store.get(owner.host.peer_id)
 
 
-@pytest.mark.parametrize("old_joins_first", [True, False])
-async def test_a_record_with_unknown_fields_is_forwarded_whole_but_not_to_an_old_node(
-    autojump_clock, monkeypatch, old_joins_first
-):
+async def test_a_record_with_unknown_fields_is_forwarded_whole(autojump_clock, monkeypatch):
     identity = Identity.generate()
 
     def seal(record, keys, sign):
@@ -45,26 +46,23 @@ async def test_a_record_with_unknown_fields_is_forwarded_whole_but_not_to_an_old
     monkeypatch.setattr(own_record, "seal_fitting", seal)  # without addresses, all records pass through the hub
     async with realm_nodes() as nodes:
         hub, new, later = await nodes.add(), await nodes.add(), await nodes.add(identity=identity)
-        old = await nodes.add(features=FEATURES_OF_0_2)
-        for node in (old, new, later) if old_joins_first else (later, new, old):
+        for node in (later, new):
             await node.connect(hub)
             await trio.sleep(1)
         await trio.sleep(200)
         assert record_at(new, later).record.extensions == EXTENSIONS
         assert record_at(new, later).envelope == record_at(later, later).envelope
-        assert record_at(old, later) is None
-        assert record_at(old, new) is not None
 
 
-async def test_an_entry_with_unknown_fields_counts_and_spreads_and_an_old_node_is_named(autojump_clock):
+async def test_an_entry_with_unknown_fields_counts_and_spreads(autojump_clock):
     async with realm_nodes() as nodes:
         ann = await nodes.add()
         realm = TEAM.with_bootstrap([ann.host.addr])
-        bob, old = await nodes.add(realm), await nodes.add(realm, features=FEATURES_OF_0_2)
-        await meshed(ann, bob, old)
+        bob = await nodes.add(realm)
+        await meshed(ann, bob)
         await ann.membership.governance.rotate()
         await trio.sleep(10)
-        await meshed(ann, bob, old)
+        await meshed(ann, bob)
         assert problems(ann) == ""
 
         encoded = extended(InviteWithdrawal(Identity.generate().peer_id), ann.host.identity)
@@ -73,9 +71,7 @@ async def test_an_entry_with_unknown_fields_counts_and_spreads_and_an_old_node_i
         await until(lambda: entry.id in bob.membership.admission.core.ledger.entries)
         await trio.sleep(100)
         assert bob.membership.admission.core.ledger.entries[entry.id].encoded == encoded
-        assert entry.id not in old.membership.admission.core.ledger.entries
-        assert talks(ann, old)
-        assert problems(bob).startswith(f"{old.host.peer_id} runs a dep2p that is too old")
+        assert talks(ann, bob) and problems(bob) == ""
 
 
 def test_a_claim_with_unknown_fields_is_refused():
@@ -93,4 +89,32 @@ async def test_a_peer_with_the_withdrawn_handshake_is_named_as_too_old(autojump_
         with pytest.raises(NotMemberError, match="is not in the realm"):
             await ann.connect(stranger)
         (problem,) = ann.membership.problems()
-        assert problem.startswith(f"{old.peer_id} runs release 0.1.0")
+        assert problem.startswith(f"{old.peer_id} runs a release of dep2p before 0.5.0")
+
+
+@pytest.mark.parametrize("old_dials", [True, False])
+async def test_a_member_before_0_5_0_is_refused_and_named_on_both_nodes_until_it_is_upgraded(
+    autojump_clock, caplog, old_dials
+):
+    caplog.set_level("INFO", "dep2p.realm")
+    async with realm_nodes() as nodes:
+        ann, old = await nodes.add(), await nodes.add(features=FEATURES_OF_0_4)
+        refusal = too_old_text(old.host.peer_id)
+        for _ in range(12 if old_dials else 1):  # more than the failures that a peer is allowed
+            with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.5\.0"):
+                await (old.connect(ann) if old_dials else ann.connect(old))
+        await until(lambda: refusal in (problems(old) if old_dials else failures_logged(caplog)))
+        assert ann.membership.problems() == (refusal,) and not talks(ann, old)
+        old.host.kill()
+        upgraded = await nodes.add(identity=old.host.identity)
+        await upgraded.connect(ann)
+        assert not ann.membership.problems()
+
+
+async def test_an_old_node_of_another_realm_is_not_reported(autojump_clock):
+    async with realm_nodes() as nodes:
+        ann, stranger = await nodes.add(), await nodes.add(OTHER, features=FEATURES_OF_0_4)
+        with pytest.raises(NotMemberError):
+            await stranger.connect(ann)
+        await trio.sleep(30)
+        assert not ann.membership.problems()

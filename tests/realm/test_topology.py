@@ -11,9 +11,7 @@ from dep2p.identity import Identity
 from dep2p.protocols.netcheck.state import NetworkState, RelayService
 from dep2p.protocols.realm import lookups, spares
 from dep2p.protocols.realm.hub_messages import MemberQuery
-from dep2p.protocols.realm.marks import HUBS_FEATURE
 from dep2p.protocols.realm.statement import ServiceOffer
-from dep2p.realm.handshake_responder import FEATURES
 from tests.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
 
 
@@ -106,16 +104,6 @@ async def test_the_halves_of_a_partition_find_each_other_again(autojump_clock):
         nodes.network.heal()
         await trio.sleep(90)
         assert all_up(members)
-
-
-async def test_a_member_of_an_earlier_release_keeps_its_connections(autojump_clock):
-    async with realm_nodes() as nodes:
-        members = await chain(nodes, 10)
-        old = await join(nodes, members[0], features=tuple(each for each in FEATURES if each != HUBS_FEATURE))
-        await trio.sleep(120)
-        connections = old.host.connections()
-        await trio.sleep(120)
-        assert len(connections) == 10 and old.host.connections() == connections and all_up([old, *members])
 
 
 async def test_leaves_spread_over_the_hubs_hold_only_those_and_fail_over(autojump_clock):
@@ -211,19 +199,6 @@ async def test_a_leaf_without_news_of_the_ledger_dials_its_spare_hub_once_an_hou
         monkeypatch.setattr(type(leaf.membership.admission), "is_stale", True)
         await trio.sleep(3_800)
         assert met == [spare, spare] and spare not in neighbours(leaf)
-
-
-async def test_a_leaf_among_older_members_and_leaves_says_that_it_has_no_hub(autojump_clock):
-    async with realm_nodes() as nodes:
-        old = await join(nodes, features=tuple(each for each in FEATURES if each != HUBS_FEATURE))
-        leaf, other = [await join(nodes, old, leaf=True) for _ in range(2)]
-        await leaf.connect(other)
-        await trio.sleep(2)
-        assert any("has no hub" in each for each in leaf.membership.problems())
-        old.host.kill()
-        await nodes.add(TEAM.with_bootstrap([leaf.host.addr]), identity=old.host.identity)
-        await until(leaf.membership.topology.hubs)
-        assert not leaf.membership.problems()
 
 
 async def test_hubs_find_a_member_that_is_down_and_cannot_dial_them(autojump_clock):

@@ -372,7 +372,7 @@ async def test_restarts_and_new_addresses_raise_no_alarm(autojump_clock, tmp_pat
         assert "identity" not in caplog.text
 
 
-@pytest.mark.parametrize("copy_is", ["alike", "in 1970", "of release 0.2.0", "a snapshot of the memory"])
+@pytest.mark.parametrize("copy_is", ["alike", "in 1970", "a snapshot of the memory"])
 async def test_a_clone_is_named_where_it_matters_until_it_is_stopped(
     autojump_clock, tmp_path, caplog, monkeypatch, copy_is
 ):
@@ -381,14 +381,12 @@ async def test_a_clone_is_named_where_it_matters_until_it_is_stopped(
         await trio.sleep(10)
         copy = await world.clone(original)
         copy.clock_off_s = -WALL_S if copy_is == "in 1970" else 0
-        if copy_is == "of release 0.2.0":
-            monkeypatch.setattr("dep2p.realm.membership.CloneWatch", lambda rng: None)
         if copy_is == "a snapshot of the memory":
             twin = CloneWatch(Random(0))
             twin._run = original.membership._table._own_record._clones._run
             monkeypatch.setattr("dep2p.realm.membership.CloneWatch", lambda rng: twin)
         await copy.start()
-        knowing = [hub, original] if copy_is == "of release 0.2.0" else [hub, original, copy]
+        knowing = [hub, original, copy]
         await until(lambda: all("dep2p id --renew" in each.problems for each in knowing), timeout_s=180)
         assert copy.addr.partition("/p2p/")[0] in original.problems and original.id in hub.problems
         await trio.sleep(QUIET_S + 20)

@@ -426,6 +426,8 @@ async def _ask_members(client: "Client", realm: "RealmSummary", own: str) -> lis
 def _todo_of_problem(problem: str) -> str:
     if "realm_witnesses_timeout_s" in problem:
         return "wait: this keeps out a member that was removed meanwhile, see docs/howto/realms.md"
+    if "too old" in problem:
+        return "upgrade that member: docs/howto/upgrade.md"
     if "dialing" in problem:
         return "ask whoever invited you whether their node is running and reachable: docs/howto/behind-a-router.md"
     return "wait for the next attempt; the log of that peer says more"

@@ -3,7 +3,6 @@ may be repeated. Reasons: docs/design/ordering.md."""
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -11,7 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.base.seams import entropy
-from dep2p.errors import Dep2pError, ProtocolError, QueueExistsError, QueueNotFoundError
+from dep2p.errors import Dep2pError, QueueExistsError, QueueNotFoundError
 from dep2p.protocols.queues.admin import AccessChange, DescribeQueue, QueueRoute
 from dep2p.protocols.queues.flow.moves import MovePlan, MoveStep, QueueMoves, ShardStage
 from dep2p.protocols.queues.operations.moves import CopyShard, ShardProgress, ShardTrail, StageShard, TrailShard
@@ -81,8 +80,7 @@ class PartitionMoves:
         except QueueNotFoundError:
             await self._define_target(queue, plan)
             await self._stage(queue, plan, node, "arriving")
-        with suppress(ProtocolError):  # a node of 0.2.0
-            await self._shards.ask(plan.source, TrailShard(queue=location.shard, target=node))
+        await self._shards.ask(plan.source, TrailShard(queue=location.shard, target=node))
         await self._go_to(queue, plan, "copying")
         logger.info("partition %d of the queue %r is moving from %s to %s", partition, queue.name, plan.source, node)
 
@@ -92,10 +90,7 @@ class PartitionMoves:
         location, before = queue.locations[partition], queue.moves
         if before.plan is not None and before.plan.partition != partition:
             return
-        try:
-            *passed, (node, last) = await self._trail(location)
-        except ProtocolError:  # a node of 0.2.0 keeps no trail
-            return
+        *passed, (node, last) = await self._trail(location)
         if last.stage not in _HOLDING or not (passed or before.is_behind(last.number, last.stage)):
             return
 

@@ -63,7 +63,6 @@ _CLOCK_TIMEOUT_S: Final = 2.0
 _UNSENT_BYTES: Final = 1_048_576
 """Unsent bytes of a link, besides three times the size of the ledger."""
 _OLD_VERSION: Final = "runs a version of dep2p without ledger support: upgrade it"
-_CANNOT_READ: Final = "runs a dep2p that is too old to read all of the ledger, and may miss a removal: upgrade it"
 _UNWITNESSED: Final = (
     "is on hold until this node, which was offline, has heard from another member: "
     "start one, or wait for realm_witnesses_timeout_s"
@@ -287,7 +286,7 @@ class AdmissionService:
     def problems(self) -> list[str]:
         """Return a sentence for each thing that an operator has to fix."""
         old = [each.connection.peer for each in self._proved.values() if isinstance(each.failure, NotMemberError)]
-        too_old, doubt = self.core.too_old(), self.core.clock_doubt(self.time())
+        doubt = self.core.clock_doubt(self.time())
         stopped = "; until then this admin cannot renew or invite members" * self.core.ledger.is_admin(
             self._host.peer_id
         )
@@ -296,8 +295,7 @@ class AdmissionService:
             *([] if self._save_failure is None else [self._save_failure]),
             *(f"{peer} does not admit this node: {one_line(why)}" for peer, why in self.core.refused_by().items()),
             *(self._hold_text(peer) for peer in self.core.waiting_for_witnesses()),
-            *(f"{peer} {_CANNOT_READ}" for peer in too_old),
-            *(f"{peer} {_DISAGREES}" for peer in self.core.disagreeing(trio.current_time()) if peer not in too_old),
+            *(f"{peer} {_DISAGREES}" for peer in self.core.disagreeing(trio.current_time())),
             *(f"{peer} {_OLD_VERSION}" for peer in old if peer in self.core.roster.valid),
         ]
 

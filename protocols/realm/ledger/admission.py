@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 
 from dep2p.errors import GovernanceError, ProtocolError
 from dep2p.identity import Identity, verify
-from dep2p.protocols.realm.handshake import EXTENSIONS_FEATURE, LEDGER_EXCERPTS_FEATURE, LEDGER_NOTICES_FEATURE
 from dep2p.protocols.realm.keys import RealmKeys
 from dep2p.protocols.realm.ledger.clocks import CLOCK_SET_MS, UNSET_CLOCK, clock_disagreement
 from dep2p.protocols.realm.ledger.effects import (
@@ -65,6 +64,7 @@ from dep2p.protocols.realm.ledger.messages import (
     LedgerWantKeys,
     LedgerWantVoucher,
     WitnessMessage,
+    in_messages,
 )
 from dep2p.protocols.realm.ledger.news import LedgerNews
 from dep2p.protocols.realm.ledger.roster import Roster
@@ -149,7 +149,6 @@ class RealmAdmission:
         self._claim: LedgerEntry | None = None
         self._invitation = b""
         self._proposed_name = ""
-        self._has_extensions = False
         self._keys_version: int = 0
         self._member_keys = self.keyring.member_keys(0.0)
         self._missing_keys: tuple[bytes, ...] = ()
@@ -227,11 +226,6 @@ class RealmAdmission:
         quiet = (each for each in links if each.verdict == "" and now - each.active_at > DISAGREEMENT_S)
         return [each.peer for each in quiet if each.peer_summary not in (self.ledger.summary, WITHHELD)]
 
-    def too_old(self) -> list[PeerId]:
-        """Return the listed peers that cannot read some entries of the ledger."""
-        links = self._links.values() if self._has_extensions else ()
-        return [each.peer for each in links if not each.takes_extensions and self._may_read(each.peer)]
-
     def clock_doubt(self, time: RealmTime) -> str:
         """Return why this node's clock may be wrong; "" when nothing speaks against it."""
         recent = (self.ledger.entries[each].issued_ms for each in self.ledger.envelopes or self.ledger.epochs)
@@ -242,7 +236,7 @@ class RealmAdmission:
     @property
     def awaits_clocks(self) -> bool:
         """Whether a member has not yet answered the question for its time."""
-        return any(each.takes_notices and not each.has_told_clock for each in self._listed_links())
+        return any(not each.has_told_clock for each in self._listed_links())
 
     def _listed_links(self) -> list[LinkState]:
         """Return the links to listed full members, and to a few leaves."""
@@ -389,16 +383,12 @@ class RealmAdmission:
         state = self._links[link] = LinkState(
             link,
             peer,
-            takes_extensions=EXTENSIONS_FEATURE in features,
-            takes_notices=LEDGER_NOTICES_FEATURE in features,
-            takes_excerpts=LEDGER_EXCERPTS_FEATURE in features,
             may_be_leaf=LEAF_MARK in features,
             is_dialed=is_dialed,
         )
         if self.leaf is not None:
             self.leaf.opened(state, time.now)
-            if state.takes_excerpts:
-                return [SendLedger(link, LedgerLeaf()), *self.settle(time, only=link)]
+            return [SendLedger(link, LedgerLeaf()), *self.settle(time, only=link)]
         return self.settle(time, only=link)
 
     def closed(self, link: int) -> None:
@@ -431,7 +421,7 @@ class RealmAdmission:
             self.closed(link)
             return [LinkBroken(link, error), *self.settle(time)]
         # More of the ledger may follow; a removal does not wait for it.
-        is_push = state.takes_excerpts and state.asked_at is None and self.leaf is None and self.is_admitted(link)
+        is_push = state.asked_at is None and self.leaf is None and self.is_admitted(link)
         if isinstance(message, LedgerEntries) and not is_push:
             if not any(self.grant_of(peer) for peer in self.ledger.removals):
                 return []
@@ -474,7 +464,7 @@ class RealmAdmission:
     def _offer_key(self, state: LinkState) -> list[SendLedger]:
         """Send the key ahead of its epoch, so that the peer can seal and open without a pause."""
         key, grant = self.keyring.current, self.roster.valid.get(state.peer)
-        if key is None or grant is None or not state.takes_excerpts or not self.is_admitted(state.number):
+        if key is None or grant is None or not self.is_admitted(state.number):
             return []
         return [SendLedger(state.number, LedgerKeys((key.at(level_of(grant.role)),)))]
 
@@ -501,7 +491,7 @@ class RealmAdmission:
                 state.is_leaf, state.is_compared = True, leaf is not None
             case LedgerFetch():
                 ids = dict.fromkeys(message.ids) if self._may_read(state.peer) else {}
-                held = state.messages_of(ledger.entries[each] for each in ids if each in ledger.entries)
+                held = in_messages(ledger.entries[each] for each in ids if each in ledger.entries)
                 if leaf is not None and not ids:
                     leaf.withheld(state)
                 return held if leaf is None else [*held, LedgerDone()]
@@ -553,7 +543,7 @@ class RealmAdmission:
             case LedgerHave():
                 held = dict.fromkeys(message.ids)
                 entries = self.ledger.entries.values() if self._may_read(state.peer) else ()
-                return [*state.messages_of(each for each in entries if each.id not in held), LedgerDone()]
+                return [*in_messages(each for each in entries if each.id not in held), LedgerDone()]
             case LedgerEntries():
                 self._on_entries(state, message.entries, time)
             case LedgerDone():
@@ -661,9 +651,6 @@ class RealmAdmission:
         if state.asked_at is None:
             raise ProtocolError("a ledger stream received a response that was not requested")
         self._end_trial(state)
-        if self.leaf is not None:
-            self.leaf.answered(state, None)
-            return []
         state.is_compared = state.is_compared or state.is_leaf
         return self._compare(state, state.asked_at)
 
@@ -708,7 +695,6 @@ class RealmAdmission:
             self._lapsing |= self._find_lapsing(joined, time)
         if is_stale:
             self.has_ledger = self.has_ledger or bool(ledger.entries)
-            self._has_extensions = any(each.has_extensions for each in ledger.entries.values())
             self.roster = Roster(ledger, time.now_ms)
             current = self._current_epoch = ledger.current_epoch()
             self._epoch_issued_ms = None if current is None else ledger.entries[current].issued_ms
@@ -773,7 +759,7 @@ class RealmAdmission:
             claim = state.claim
             if claim is None or not self._is_redeemable(claim, time):
                 continue
-            admins = (n for n, each in self._full_links.items() if each.takes_excerpts and ledger.is_admin(each.peer))
+            admins = (n for n, each in self._full_links.items() if ledger.is_admin(each.peer))
             is_bearer = not state.is_leaf and ledger.invitations[claim.signer][1].is_bearer
             if is_admin:
                 self._certify(state.peer, claim.signer, state.proposed_name, time)
@@ -841,8 +827,7 @@ class RealmAdmission:
         """Whether this node may renew by itself. No later epoch revokes the time that a fast clock grants."""
         if self.clock_doubt(time):
             return False
-        has_only_old_peers = not self.awaits_clocks and any(not each.takes_notices for each in self._listed_links())
-        if self.clock_offsets(time) or has_only_old_peers or not self.ledger.envelopes:
+        if self.clock_offsets(time) or not self.ledger.envelopes:
             return True
         # No member confirms the clock, so it must fit the ledger. Otherwise the renewal waits for the first member.
         earliest_ms = (self._epoch_issued_ms or 0) - self._epoch_interval_ms()
@@ -922,10 +907,10 @@ class RealmAdmission:
         """Return what this node owes the peer now."""
         ledger = self.ledger
         out: list[LedgerMessage] = []
-        if state.takes_notices and not state.has_asked_clock:
+        if not state.has_asked_clock:
             state.has_asked_clock = True
             out.append(_clock(time, wants_reply=True))
-        if state.takes_notices and state.sent_name != self._proposed_name and not self.roster.name_of(self._own):
+        if state.sent_name != self._proposed_name and not self.roster.name_of(self._own):
             state.sent_name = self._proposed_name
             out.append(LedgerName(self._proposed_name))
         if self._claim is not None and state.sent_claim is not self._claim and self._own not in ledger.certificates:
@@ -1025,4 +1010,4 @@ class RealmAdmission:
             return []
         removal = self.ledger.removals[state.peer][0]
         held = self.ledger.certificates.get(removal.signer)
-        return state.messages_of([removal] if held is None else [held[0], removal])
+        return in_messages([removal] if held is None else [held[0], removal])

@@ -15,12 +15,9 @@ from dep2p.protocols.realm.ledger.entries import EpochEnvelopes, LedgerEntry, Re
 from dep2p.protocols.realm.ledger.keyring import Keyring
 from dep2p.protocols.realm.ledger.link import LinkState
 from dep2p.protocols.realm.ledger.messages import (
-    WITHHELD,
     LedgerExcerpt,
-    LedgerHave,
     LedgerMessage,
     LedgerNeed,
-    LedgerSummary,
 )
 from dep2p.protocols.realm.ledger.state import RECENT_EPOCHS, RealmLedger
 from dep2p.types import PeerId
@@ -45,8 +42,6 @@ class _Source:
     was_ignored: bool = False
     may_lack_entries: bool = False
     """Whether it is owed a whole request once it is listed, which names the entries of this node."""
-    read_summary: bytes = b""
-    """The summary at which this node last read the whole ledger of a peer that serves no excerpts."""
 
 
 class LeafLedger:
@@ -100,8 +95,7 @@ class LeafLedger:
         return [at + wait_s for at in waiting for wait_s in (HUB_WAIT_S, ANSWER_WAIT_S) if now < at + wait_s]
 
     def _sources(self) -> list[_Source]:
-        found = [each for each in self._peers.values() if each.answered >= 0 and self._ledger.may_read(each.link.peer)]
-        return [each for each in found if each.link.takes_excerpts] or found
+        return [each for each in self._peers.values() if each.answered >= 0 and self._ledger.may_read(each.link.peer)]
 
     def _trusts(self, peer: _Source) -> bool:
         ledger, link = self._ledger, peer.link
@@ -147,9 +141,7 @@ class LeafLedger:
             return False
         if isinstance(entry.content, RealmEpoch) and entry.id not in self._ledger.entries:
             self._show_to_hub(entry.content, peer)
-        if link.takes_excerpts or link.asked_at is not None:
-            return not isinstance(entry.content, EpochEnvelopes)
-        return entry.subject in self._wanted
+        return not isinstance(entry.content, EpochEnvelopes)
 
     def _show_to_hub(self, epoch: RealmEpoch, sender: _Source) -> None:
         """Let the hub judge an epoch from another source, whose signer may have missed a removal."""
@@ -158,21 +150,19 @@ class LeafLedger:
             for hub in self._sources()[:1]:
                 hub.may_lack_entries |= hub is not sender
 
-    def answered(self, link: LinkState, end: LedgerExcerpt | None) -> None:
-        """Note the end of an answer; None for that of a peer that serves no excerpts."""
+    def answered(self, link: LinkState, end: LedgerExcerpt) -> None:
+        """Note the end of an answer."""
         peer = self._peers[link.number]
-        link.is_compared, link.asked_at = True, None
+        link.is_compared = True
         if not peer.was_ignored:
-            peer.answered = (peer.asked or 0) if end is None else end.number
-            peer.has_epoch = end is None or end.has_epoch
+            peer.answered = end.number
+            peer.has_epoch = end.has_epoch
 
     def trim(self) -> None:
         """Follow every member of the excerpt, and drop what exceeds its bounds."""
         from dep2p.protocols.realm.ledger.excerpt import excerpt_of
 
         ledger = self._ledger
-        if any(each.link.asked_at for each in self._peers.values()):
-            return
         if ledger.version != self._version:
             # Members that came unasked are the first to go.
             used = list(self._wanted)
@@ -187,7 +177,7 @@ class LeafLedger:
             self._wanted = {each: at for each, at in self._wanted.items() if each in kept or each in ledger.about}
             self._room = max(SUBJECTS_MAX, len(self._wanted) + SUBJECTS_MAX // 4)
             for peer in self._peers.values():
-                peer.asked = None if peer.link.takes_excerpts else self._number
+                peer.asked = None
         elif len(epochs) < len(ledger.epochs) or ledger.envelopes:
             ledger.reduce_to(excerpt_of(ledger, self._wanted, epochs))
         if ledger.version != self._version:
@@ -198,8 +188,6 @@ class LeafLedger:
         peer = self._peers[link.number]
         if link.is_leaf or not link.peer_summary:
             return []
-        if not link.takes_excerpts:
-            return self._owed_to_older(peer)
         is_trusted = self._trusts(peer)
         if peer.was_ignored and is_trusted:
             peer.was_ignored, peer.asked = False, None
@@ -216,29 +204,6 @@ class LeafLedger:
             return []
         peer.asked = self._number
         return [LedgerNeed(self._number, tuple(each for each, number in self._wanted.items() if number > asked))]
-
-    def _owed_to_older(self, peer: _Source) -> list[LedgerMessage]:
-        """Agree with the ledger of a peer that serves no excerpts. Read all of it only when no other peer does."""
-        link, ledger = peer.link, self._ledger
-        out: list[LedgerMessage] = []
-        summary = link.peer_summary
-        if summary == WITHHELD and ledger.may_read(link.peer):
-            summary = ledger.summary  # the peer lacks this node's certificate
-        elif link.peer_verdict == "":
-            summary = WITHHELD
-        if summary != link.sent_summary:
-            link.sent_summary = summary
-            out.append(LedgerSummary(summary))
-        if link.asked_at is not None or link.peer_summary == WITHHELD:
-            return out
-        others = (each for each in self._peers.values() if each is not peer and self._trusts(each))
-        if not self._trusts(peer) or any(each.answered >= 0 or each.link.asked_at for each in others):
-            link.is_compared, peer.answered, peer.asked = True, -1, None
-        elif (peer.asked, peer.read_summary) != (self._number, link.peer_summary):
-            peer.asked, peer.read_summary, peer.was_ignored = self._number, link.peer_summary, False
-            link.asked_at = (ledger.summary, link.peer_summary)
-            out.append(LedgerHave(ledger.ids_for(link.peer)))
-        return out
 
 
 def _is_subject(text: str) -> bool:

@@ -1,12 +1,10 @@
 """The state of one ledger stream at one of its ends. Pure."""
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from dep2p.protocols.realm.ledger.entries import LedgerEntry
 from dep2p.protocols.realm.ledger.epoch_keys import EpochKey
 from dep2p.protocols.realm.ledger.excerpt import LeafWatch
-from dep2p.protocols.realm.ledger.messages import LedgerEntries, in_messages
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.types import PeerId
 
@@ -17,9 +15,6 @@ class LinkState:
 
     number: int
     peer: PeerId
-    takes_extensions: bool = False
-    takes_notices: bool = False
-    takes_excerpts: bool = False
     may_be_leaf: bool = False
     """Whether the peer's handshake has the mark of a leaf. Its first message decides: an admin keeps all entries."""
     is_leaf: bool = False
@@ -62,7 +57,3 @@ class LinkState:
     """The links whose voucher for ``peer_nonce`` may still come."""
     verdict: str | None = None
     peer_verdict: str | None = None
-
-    def messages_of(self, entries: Iterable[LedgerEntry]) -> list[LedgerEntries]:
-        """Return the entries that the peer can read: it would end the link at any other."""
-        return in_messages(each for each in entries if self.takes_extensions or not each.has_extensions)

@@ -17,6 +17,7 @@ from dep2p.protocols.realm.ledger.messages import (
     LedgerFetch,
     LedgerMessage,
     LedgerSummary,
+    in_messages,
 )
 from dep2p.protocols.realm.ledger.state import RealmLedger
 
@@ -93,15 +94,15 @@ class LedgerNews:
         unknown = [each for each in news if each.id not in link.has_entries]
         for each in news:
             link.has_entries.pop(each.id, None)
-        if is_following and link.takes_excerpts and link.verdict == link.peer_verdict == "":
+        if is_following and link.verdict == link.peer_verdict == "":
             large = tuple(each.id for each in unknown if _is_announced(each))[-ANNOUNCED_MAX:]
             pushed = _pushed(each for each in unknown if each.id not in large)
-            out += link.messages_of(pushed)
+            out += in_messages(pushed)
             out += [LedgerAnnounce(large)] if large else []
             if self.summary_at is not None and len(pushed) + len(large) == len(unknown):
                 return out
         elif is_following and self._ledger.summary not in (link.sent_summary, link.peer_summary):
-            out += link.messages_of(_pushed(unknown))
+            out += in_messages(_pushed(unknown))
         if self._ledger.summary != link.sent_summary:
             link.sent_summary = self._ledger.summary
             out.append(LedgerSummary(link.sent_summary))

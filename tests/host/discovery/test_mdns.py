@@ -28,11 +28,10 @@ def record(*texts):
     return b"".join(bytes([len(text)]) + text.encode() for text in texts)
 
 
-def test_each_address_is_a_dnsaddr_and_0_2_0_reads_one_for_each_interface():
+def test_each_address_is_a_dnsaddr():
     relayed = f"/ip4/192.0.2.1/tcp/1/p2p/{Identity.generate().peer_id}/p2p-circuit/p2p/{PEER}"
     info = mdns._service_info("own", mdns.announced_addrs([QUIC, TCP, WS, OTHER, relayed]))
-    assert info.text == record(*(f"dnsaddr={addr}" for addr in (TCP, OTHER, QUIC, WS)), f"dnsaddr-1={OTHER}")
-    assert [value.decode() for key, value in info.properties.items() if key.startswith(b"dnsaddr")] == [TCP, OTHER]
+    assert info.text == record(*(f"dnsaddr={addr}" for addr in (TCP, OTHER, QUIC, WS)))
 
 
 @pytest.mark.parametrize(
@@ -40,7 +39,6 @@ def test_each_address_is_a_dnsaddr_and_0_2_0_reads_one_for_each_interface():
     [
         pytest.param([(record(f"dnsaddr={TCP}", f"dnsaddr={QUIC}"), 120)], id="repeated"),
         pytest.param([(record(f"dnsaddr={TCP}"), 120), (record(f"dnsaddr={QUIC}"), 120)], id="a record each"),
-        pytest.param([(record(f"dnsaddr={TCP}", f"dnsaddr1={QUIC}"), 120)], id="0.2.0"),
         pytest.param(
             [(record("", "x=1", "dnsaddr", f"DNSADDR={TCP}", f"dnsaddr={QUIC}") + b"\x7fdnsaddr=/", 120)],
             id="among junk",

@@ -16,6 +16,7 @@ from dep2p.protocols.realm.anti_entropy import (
     SUMMARY_DELAY_S,
     SendFrames,
 )
+from dep2p.protocols.realm.hub_messages import HubMessage
 from dep2p.protocols.realm.keys import derive_keys
 from dep2p.protocols.realm.member_record import LIFE_MS, SKEW_MS, MemberRecord, State, seal_record
 from dep2p.protocols.realm.member_table import MemberTable
@@ -100,13 +101,15 @@ def changes(effects: list[TableEffect]) -> list[tuple[str, PeerId]]:
 
 
 def messages(effects: list[TableEffect]) -> list[tuple[int, object]]:
-    return [
+    """The messages about records. Those about hubs have their own tests."""
+    sent = [
         (effect.link, decode_members(frame))
         for effect in effects
         if isinstance(effect, SendFrames)
         for encoded in effect.frames
         for frame in FrameDecoder(300_000).feed(encoded)
     ]
+    return [(link, message) for link, message in sent if not isinstance(message, HubMessage)]
 
 
 def give(target: MemberTable, *envelopes: bytes, link: int = 1, now: float = 0.0) -> list[TableEffect]:
@@ -451,9 +454,9 @@ def test_a_store_forgets_its_earlier_sums(since: str) -> None:
 
 
 def _summary(own: MemberTable) -> bytes:
-    (effect,) = own.handle(LinkOpened(77, B.peer_id), 0.0)
+    effects = own.handle(LinkOpened(77, B.peer_id), 0.0)
     own.handle(LinkClosed(77), 0.0)
-    return next(message.digest for _, message in messages([effect]) if isinstance(message, Summary))
+    return next(message.digest for _, message in messages(effects) if isinstance(message, Summary))
 
 
 def test_a_record_that_was_asked_for_is_asked_for_elsewhere_only_when_it_does_not_come() -> None:
@@ -638,7 +641,7 @@ class Net:
                 continue
             if self.rng.random() < duplication:
                 self.wire.append((to, sender, message))
-            assert isinstance(message, Records | Digest | Want | Summary)
+            assert isinstance(message, Records | Digest | Want | Summary | HubMessage)
             self.act(to, MessageReceived(self.link(to, sender), message))
 
     def pass_time(self, seconds: float) -> None:
@@ -796,7 +799,7 @@ def test_what_a_member_says_of_others_is_passed_on_at_a_rate_and_compared_above_
     assert own.counts["record_applied"] == len(made) and own.counts["record_not_passed_on_rate"] == 40
     due = own.next_deadline()
     assert due is not None and due <= SUMMARY_DELAY_S
-    compared = [message for _, message in messages(own.on_deadline(due))]
+    compared = [message for _, message in messages(own.on_deadline(SUMMARY_DELAY_S))]
     assert any(isinstance(message, Summary) for message in compared), "neighbours learn the rest when they compare"
     later = give(own, *[envelope(one, 2) for one in invented(1)], now=10.0)
     assert [link for link, message in messages(later) if isinstance(message, Records)] == [2]

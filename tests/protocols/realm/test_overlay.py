@@ -7,7 +7,7 @@ import pytest
 from dep2p.errors import ProtocolError
 from dep2p.protocols.realm import table_events as events
 from dep2p.protocols.realm.hub_messages import members_frame
-from dep2p.protocols.realm.marks import HUBS_FEATURE, LEAF_MARK
+from dep2p.protocols.realm.marks import LEAF_MARK
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.protocols.realm.messages import decode_members
 from dep2p.protocols.realm.own_record import OwnRecord
@@ -17,7 +17,7 @@ from tests.protocols.realm.test_member_table import ADDR, KEYS, OWN, WALL_S, A, 
 
 
 def table(identity, *marks):
-    own = OwnRecord(identity.peer_id, KEYS, identity.sign, features=(HUBS_FEATURE, *marks))
+    own = OwnRecord(identity.peer_id, KEYS, identity.sign, features=marks)
     made = MemberTable(own, RecordStore(own.peer, KEYS, records_max=10_000), members_max=10_000, rng=Random(1))
     made.handle(events.ClockObserved(WALL_S), 0.0)
     made.handle(events.AddrsChanged(() if marks else (ADDR,)), 0.0)
@@ -34,7 +34,7 @@ def connect(hub, leaf, link=1):
     for one, other in ((hub, leaf), (leaf, hub)):
         peer = other.own_record.peer
         one.handle(events.PeerVerified(link, peer), 0.0)
-        opened = events.LinkOpened(link, peer, takes_hubs=True, is_leaf=other is leaf)
+        opened = events.LinkOpened(link, peer, is_leaf=other is leaf)
         greetings.append((one.handle(opened, 0.0), one, other))
     for greeting in greetings:
         deliver(*greeting)

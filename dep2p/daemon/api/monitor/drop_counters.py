@@ -397,7 +397,7 @@ SHOWN: Final = (
     ShownCounters(
         "realm_record_refused_by_neighbour", "refusals", "members",
         "A member refuses this node's record, so it misses this node's addresses and services",
-        "Release 0.2.0 does that when clocks differ by over two minutes: set both clocks, or upgrade that member.",
+        "Run `dep2p check` on the other members to see which one does, and why.",
     ),
     ShownCounters(
         "realm_record_invalid", "refusals", "members",

@@ -16,10 +16,8 @@ WRONG_MS = {"1970": -WALL_MS, "behind": -30 * DAY_MS, "ahead": 4_000 * DAY_MS}
 wrong_clocks = pytest.mark.parametrize("skew_ms", WRONG_MS.values(), ids=WRONG_MS)
 
 
-def realm(count, *, admins=1, old=()):
+def realm(count, *, admins=1):
     world = World(count, is_governed=True)
-    for node in old:
-        world.features[node] = ()
     for node in range(1, count):
         terms = MemberTerms(role=Role.ADMIN if node < admins else Role.MEMBER)
         world.act(0, lambda signer, node=node, terms=terms: signer.admit(peer(node), terms, authority=AUTHORITY))
@@ -35,9 +33,8 @@ def end_ms(world, node, at=0):
     return world.nodes[at].roster.listed[peer(node)].not_after_ms
 
 
-@pytest.mark.parametrize("old", [(), (1,)], ids=["same release", "release 0.2.0"])
-def test_an_admin_renews_after_each_suspend(old):
-    world, (link,) = realm(2, old=old)
+def test_an_admin_renews_after_each_suspend():
+    world, (link,) = realm(2)
     for days in (16, 18, 400):
         world.skews_ms = [days * DAY_MS] * 2
         world.calm()
@@ -82,8 +79,9 @@ def test_an_admin_with_a_wrong_clock_still_removes_and_replaces_the_key(skew_ms)
     assert peer(2) not in world.nodes[1].roster.listed
 
 
-def test_a_slow_admin_that_no_peer_can_correct_takes_no_validity_away():
-    world, _ = realm(2, old=[1])
+def test_a_slow_admin_that_no_peer_can_correct_takes_no_validity_away(monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.realm.ledger.admission.RealmAdmission.clock_doubt", lambda *_: "")
+    world, _ = realm(2)
     world.act(0, lambda signer: signer.admit(peer(9), MemberTerms()))
     before = [end_ms(world, 1), end_ms(world, 9)]
     world.skews_ms[0] = -30 * DAY_MS

@@ -5,7 +5,6 @@ from collections import Counter
 import pytest
 
 from dep2p.errors import GovernanceError
-from dep2p.protocols.realm.handshake import EXTENSIONS_FEATURE, LEDGER_NOTICES_FEATURE
 from dep2p.protocols.realm.ledger import leaf, news
 from dep2p.protocols.realm.ledger.effects import SealEnvelopes
 from dep2p.protocols.realm.ledger.messages import (
@@ -23,7 +22,6 @@ from dep2p.realm.ledger.report import ledger_problems
 from tests.protocols.realm.ledger.world import AUTHORITY, World, peer
 
 DAY_S = 86_400.0
-OLDER = (EXTENSIONS_FEATURE, LEDGER_NOTICES_FEATURE)
 
 
 class Fleet(World):
@@ -297,25 +295,6 @@ def test_leaves_are_witnesses_for_a_hub_and_for_a_member_that_reaches_only_that_
     fleet.wait(4.0)
     fleet.flush()
     assert all(map(fleet.is_admitted, links))
-
-
-def test_a_leaf_works_with_a_hub_that_serves_no_excerpts():
-    fleet = Fleet(absent=3)
-    fleet.features[3] = OLDER
-    link = fleet.join(3, 0)
-    fleet.remove(100)
-    fleet.calm()
-    fleet.calm()
-    assert fleet.is_admitted(link) and fleet.has_key(3) and not fleet.nodes[3].grant_of(peer(100))
-    assert not fleet.nodes[0].disagreeing(fleet.now)
-
-
-def test_a_leaf_with_a_hub_does_not_read_the_ledger_of_an_older_member():
-    fleet = Fleet(absent=3)
-    fleet.join(3, 1)
-    fleet.features[2] = OLDER
-    fleet.kinds.clear()
-    assert fleet.is_admitted(fleet.meet(2, 3)) and not fleet.kinds[LedgerHave]
 
 
 def test_joins_extend_the_roster_and_cause_no_comparison():

@@ -8,7 +8,6 @@ from functools import cache
 from random import Random
 
 from dep2p.identity import Identity
-from dep2p.protocols.realm.handshake import EXTENSIONS_FEATURE, LEDGER_EXCERPTS_FEATURE, LEDGER_NOTICES_FEATURE
 from dep2p.protocols.realm.keys import derive_keys
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
 from dep2p.protocols.realm.ledger.effects import AdmissionEffect, LinkBroken, RealmTime, SealEnvelopes, SendLedger
@@ -55,7 +54,6 @@ class World:
         self.rng = Random(seed)
         self.now = 0.0
         self.skews_ms = [0] * count
-        self.features = [(EXTENSIONS_FEATURE, LEDGER_NOTICES_FEATURE, LEDGER_EXCERPTS_FEATURE)] * count
         self.nodes = [self._core(number) for number in range(count)]
         self.wires: dict[int, Wire] = {}
         self._numbers = itertools.count(1)
@@ -93,10 +91,7 @@ class World:
         link = next(self._numbers)
         self.wires[link] = Wire((a, b), {a: deque(), b: deque()})
         for own, other in ((a, b), (b, a)):
-            shared = [each for each in self.features[own] if each in self.features[other]]
-            self.perform(
-                own, self.nodes[own].opened(link, peer(other), self.time(own), features=shared, is_dialed=own == a)
-            )
+            self.perform(own, self.nodes[own].opened(link, peer(other), self.time(own), is_dialed=own == a))
         return link
 
     def cut(self, link: int) -> None:
